@@ -20,7 +20,7 @@ type Failure = Box<dyn std::error::Error>;
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let server = LocalCells::up()?.addrs("nyc")?;
-    let proxy = FaultProxy::to(&server).await?;
+    let proxy = FaultProxy::start(&server).await?;
     let conn = ZkConn::connect(&server, SessionOptions::default()).await?;
     let root = fresh_root();
     let nodes =

@@ -51,7 +51,7 @@ fn connect(servers: &[String], options: GlobalOptions) -> Result<GlobalConn, Err
 }
 
 async fn writes(servers: &[String]) -> Result<(), Failure> {
-    let proxies = try_join_all(servers.iter().map(|server| FaultProxy::to(server))).await?;
+    let proxies = try_join_all(servers.iter().map(|server| FaultProxy::start(server))).await?;
     let servers: Vec<_> = proxies.iter().map(FaultProxy::addr).collect();
     let (cell, alone) = (new_cell()?, new_cell()?.top);
     let replicator = connect(&servers, cell.clone())?;

@@ -124,7 +124,7 @@ async fn together(server: &str, path: &str, workers: usize) -> Result<Round, Fai
 
 /// The operations of simultaneous workers.
 async fn counted(server: &str, path: &str, workers: usize) -> Result<f64, Failure> {
-    let proxy = FaultProxy::to(server).await?;
+    let proxy = FaultProxy::start(server).await?;
     let at = proxy.addr();
     let conns = try_join_all((0..workers).map(|_| connect(&at))).await?;
     proxy.clear_log();

@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use zkcells::recipes::{Shard, ShardContender, ShardLock, Token, shard_contenders};
-use zkcells::{Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, Mode, tree};
+use zkcells::{Cells, Conn, ConnExt as _, MemoryEnsemble, MetaConn, Mode, tree};
 
 /// The number of rows.
 const ROWS: usize = 200;
@@ -103,7 +103,7 @@ pub type Connect = Box<
 struct Worker {
     conn: Arc<dyn Conn>,
     stop: Option<oneshot::Sender<()>>,
-    task: JoinHandle<Result<(), zkcells::Error>>,
+    task: JoinHandle<zkcells::Result<()>>,
 }
 
 impl Worker {
@@ -269,10 +269,10 @@ pub async fn run() -> Result<(), Failure> {
         passed
     } else {
         println!("in memory");
-        let quorum = MemoryQuorum::new();
-        quorum.connect().create("/jobs", "", Mode::Persistent).await?;
+        let ensemble = MemoryEnsemble::new();
+        ensemble.connect().create("/jobs", "", Mode::Persistent).await?;
         let connect: Connect = Box::new(move || {
-            let conn = quorum.connect();
+            let conn = ensemble.connect();
             Box::pin(async move { Ok(Arc::new(conn) as Arc<dyn Conn>) })
         });
         three_passes(connect, "/jobs/table").await

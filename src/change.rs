@@ -6,15 +6,15 @@ use bytes::Bytes;
 
 use crate::conn::Conn;
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, IntoPath, LeaveWatch, Node, Op, Reply, Request,
-    Stat, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Moment, Node, Op,
+    Reply, Request, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
 
 /// The result of [`retry_change`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Change {
+pub enum Outcome {
     /// The node was missing, and was created.
     Created(Node),
     /// The node has new data.
@@ -23,18 +23,18 @@ pub enum Change {
     Unchanged(Option<Node>),
 }
 
-impl Change {
+impl Outcome {
     /// Returns the node after the change; `None` if it does not exist.
     pub fn into_node(self) -> Option<Node> {
         match self {
-            Change::Created(node) | Change::Set(node) => Some(node),
-            Change::Unchanged(node) => node,
+            Outcome::Created(node) | Outcome::Set(node) => Some(node),
+            Outcome::Unchanged(node) => node,
         }
     }
 
     /// Whether something was written.
     pub fn is_written(&self) -> bool {
-        !matches!(self, Change::Unchanged(_))
+        !matches!(self, Outcome::Unchanged(_))
     }
 }
 
@@ -45,7 +45,7 @@ impl Change {
 /// node. Data that has not changed is not written. `options` are used only to create the node.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{MemoryConn, Mode, change};
 /// let conn = MemoryConn::new();
 /// for _ in 0..3 {
@@ -79,7 +79,7 @@ pub fn retry_change<D: Into<Bytes>>(
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
     compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
-) -> impl Future<Output = Result<Change, Error>> {
+) -> impl Future<Output = Result<Outcome, Error>> {
     retry_change_with_error(conn, path, options, None, compute)
 }
 
@@ -95,9 +95,9 @@ pub fn retry_change_by<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
-    deadline: Deadline,
+    deadline: Moment,
     compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
-) -> impl Future<Output = Result<Change, Error>> {
+) -> impl Future<Output = Result<Outcome, Error>> {
     retry_change_with_error(conn, path, options, Some(deadline), compute)
 }
 
@@ -128,14 +128,14 @@ pub fn retry_change_with_error<D, E>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
-    limit: Option<Deadline>,
+    limit: Option<Moment>,
     mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
-) -> impl Future<Output = Result<Change, E>>
+) -> impl Future<Output = Result<Outcome, E>>
 where
     D: Into<Bytes>,
     E: From<Error>,
 {
-    let deadline = limit.unwrap_or_else(|| Deadline::after(Deadline::DEFAULT));
+    let deadline = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
     let path = path.into_path();
     let options = options.into();
     async move {
@@ -148,10 +148,10 @@ where
         let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, conflicts: 0 };
         loop {
             let old = attempt.get().await?;
-            let Some(data) = compute(old.as_ref())? else { return Ok(Change::Unchanged(old)) };
+            let Some(data) = compute(old.as_ref())? else { return Ok(Outcome::Unchanged(old)) };
             let data: Bytes = data.into();
             let done = match old {
-                Some(old) if old.data == data => return Ok(Change::Unchanged(Some(old))),
+                Some(old) if old.data == data => return Ok(Outcome::Unchanged(Some(old))),
                 Some(old) => attempt.set(data, old.stat).await?,
                 None => attempt.create(data).await?,
             };
@@ -172,9 +172,9 @@ struct ChangeAttempt<'a> {
     path: ZkPath,
     options: CreateOptions,
     /// When to stop trying again.
-    deadline: Deadline,
+    deadline: Moment,
     /// The latest deadline of each request.
-    limit: Option<Deadline>,
+    limit: Option<Moment>,
     /// How many tries have failed because of other clients.
     conflicts: u32,
 }
@@ -189,20 +189,20 @@ impl ChangeAttempt<'_> {
     }
 
     /// Creates the node; `None` if another client was faster.
-    async fn create(&self, data: Bytes) -> Result<Option<Change>, Error> {
+    async fn create(&self, data: Bytes) -> Result<Option<Outcome>, Error> {
         let op = Op::Create { data: data.clone(), options: self.options.clone() };
         match self.call(op).await {
-            Ok(Reply::Created(_, stat)) => Ok(Some(Change::Created(Node { data, stat }))),
+            Ok(Reply::Created(_, stat)) => Ok(Some(Outcome::Created(Node { data, stat }))),
             Err(err) if err.kind() == ErrorKind::NodeExists => Ok(None),
             other => Err(self.error(other)),
         }
     }
 
     /// Sets the data; `None` if another client was faster.
-    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Change>, Error> {
+    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Outcome>, Error> {
         let op = Op::Set { data: data.clone(), version: Version::Exact(old.version) };
         match self.call(op).await {
-            Ok(Reply::Stat(stat)) => Ok(Some(Change::Set(Node { data, stat }))),
+            Ok(Reply::Stat(stat)) => Ok(Some(Outcome::Set(Node { data, stat }))),
             Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => Ok(None),
             other => Err(self.error(other)),
         }
@@ -267,7 +267,7 @@ mod tests {
         })
         .await
         .unwrap();
-        let Change::Created(node) = change else { panic!("{change:?}") };
+        let Outcome::Created(node) = change else { panic!("{change:?}") };
         assert_eq!(node, conn.get("/n").await.unwrap());
         assert!(node.stat.is_ephemeral());
         assert_eq!(conn.acl("/n").await.unwrap().0, file().acl);
@@ -285,7 +285,7 @@ mod tests {
         .await
         .unwrap();
         assert!(change.is_written());
-        let Change::Set(node) = change else { panic!("{change:?}") };
+        let Outcome::Set(node) = change else { panic!("{change:?}") };
         assert_eq!((node.data.as_ref(), node.stat.version), (&b"new"[..], 1));
         assert_eq!(conn.acl("/n").await.unwrap().0, Acl::open());
     }
@@ -305,7 +305,7 @@ mod tests {
     async fn none_writes_nothing() {
         let spy = Spy::new(MemoryConn::new());
         let change = retry_change(&spy, "/n", file(), |_| -> Never { Ok(None) }).await.unwrap();
-        assert_eq!(change, Change::Unchanged(None));
+        assert_eq!(change, Outcome::Unchanged(None));
         assert_eq!(spy.take(), ["get /n"]);
     }
 
@@ -367,7 +367,7 @@ mod tests {
         })
         .await
         .unwrap();
-        let Change::Created(node) = change else { panic!("{change:?}") };
+        let Outcome::Created(node) = change else { panic!("{change:?}") };
         assert_eq!(node.data, "second");
         assert_eq!(spy.acl("/n").await.unwrap().0, file().acl);
     }
@@ -465,7 +465,7 @@ mod tests {
             }
             None
         });
-        let deadline = Deadline::after(Duration::from_millis(500));
+        let deadline = Moment::after(Duration::from_millis(500));
         let err = retry_change_by(&spy, "/n", file(), deadline, |_| -> Never { Ok(Some("ours")) })
             .await
             .unwrap_err();
@@ -485,9 +485,9 @@ mod tests {
 
     #[tokio::test]
     async fn many_concurrent_writers_lose_no_update() {
-        let quorum = MemoryConn::new().quorum().clone();
+        let ensemble = MemoryConn::new().ensemble().clone();
         let writers = (0..8).map(|_| {
-            let conn = quorum.connect();
+            let conn = ensemble.connect();
             tokio::spawn(async move {
                 for _ in 0..25 {
                     retry_change(&conn, "/count", Mode::Persistent, |old| {
@@ -505,6 +505,6 @@ mod tests {
         for writer in writers.collect::<Vec<_>>() {
             writer.await.unwrap();
         }
-        assert_eq!(quorum.connect().get("/count").await.unwrap().data, "200");
+        assert_eq!(ensemble.connect().get("/count").await.unwrap().data, "200");
     }
 }

@@ -10,7 +10,7 @@
 //! example are in memory, so it runs without servers.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{Cells, Conn, ConnExt, ErrorKind, MetaConn, Mode, Version};
 //! use zkcells::{change, tree, wildcard};
 //!
@@ -54,11 +54,10 @@
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
 //! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`WithTimeout`], [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
-//! | many nodes | [`tree`], [`wildcard`], [`view`], [`archive`] |
+//! | many nodes | [`tree`], [`wildcard`], [`view`] |
 //! | coordination | [`change`]; [`recipes`]: locks, elections, barriers, shard locks, pid nodes, fenced registers |
 //! | service discovery | [`naming`] |
-//! | servers | [`serve`]: the test server, the gateway and DNS |
-//! | tests | `testing`: a fault proxy, local ensembles, the contract suite, history checkers; [`fault`] |
+//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`], [`Intercept`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
 //!
 //! # Logs and metrics
 //!
@@ -99,7 +98,7 @@
 //! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
-//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::QuorumStatus`] |
+//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::EnsembleStatus`] |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
@@ -108,19 +107,15 @@
 //!
 //! | feature | what it adds |
 //! |---|---|
-//! | `archive` (default) | [`archive`]: backups in files |
 //! | `cache` (default) | [`CachedConn`] |
-//! | `cli` (default) | the `zk` command |
-//! | `decode` (default) | [`decode`]: compressed and binary data as text |
-//! | `dns` (default) | a DNS server for service names: `serve::Dns` |
-//! | `dns-srv` (default) | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
-//! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
 //! | `sasl` (default) | SASL authentication with DIGEST-MD5 |
-//! | `serve` (default) | [`serve`]: an in-memory ZooKeeper server, and a gateway to all cells |
-//! | `tls` (default) | TLS connections to servers and to the gateway: see [`Tls`] |
-//! | `testing` | `testing`: the contract suite for implementations of [`Conn`], local cells, faults, and history checkers |
+//! | `tls` | TLS connections with PEM files: see [`Tls`]; needs a C compiler |
+//! | `key-stores` | `tls` with PKCS12 and JKS files, and with encrypted keys |
+//! | `dns-srv` | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
+//! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
+//! | `unstable` | building blocks for servers and tools, which any release may change |
 //!
-//! Without features this is a lean library. [`promises`] says what each operation guarantees under each fault,
+//! [`promises`] says what each operation guarantees under each fault,
 //! and [`replication`] how one tree is kept on several ensembles.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -144,12 +139,13 @@ mod spy;
 pub mod unstable;
 #[doc = include_str!("../etc/docs/replication.md")]
 pub mod replication {
-    pub use crate::conn::global::{Existing, Lag, Promotion, QuorumStatus, Replicate, Role};
+    pub use crate::conn::global::{EnsembleStatus, Existing, Lag, Promotion, Replicate, Role};
 }
 pub mod tree;
 pub mod view;
 pub mod wildcard;
 
+#[doc(no_inline)]
 pub use bytes::Bytes;
 pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
 #[cfg(feature = "cache")]
@@ -162,20 +158,16 @@ pub use conn::options::SessionOptions;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;
 pub use conn::{
-    Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryQuorum, MemorySnapshot, Pending,
+    Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, Pending,
 };
 pub use model::{
-    Acl, Auth, CellName, Children, CreateOptions, Deadline, Error, ErrorKind, Event, EventKind,
-    Hosts, Identity, IntoPath, Lease, Loss, Mode, Multi, MultiOp, MultiReply, Node, Perms, Read,
-    ReadReply, Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch,
-    Version, Watch, ZkPath, fault, is_directory, null,
+    Acl, Auth, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Event,
+    EventKind, Hosts, Identity, IntoPath, Lease, Loss, Mode, Moment, Multi, MultiOp, MultiReply,
+    Node, Perms, Read, ReadReply, Result, Secret, Session, SessionState, Stat, StorePassword, Tls,
+    TreeEvent, TreeWatch, Version, Watch, ZkPath, fault, is_directory, null,
 };
 
 /// The examples of the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../etc/docs/library.md")]
-mod library_guide {}

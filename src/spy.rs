@@ -10,7 +10,7 @@ use crate::conn::Intercept;
 use crate::conn::{Conn, MemoryConn, Pending};
 use crate::model::{Error, Op, Reply, Request};
 
-/// A session on a `MemoryQuorum` that records its requests.
+/// A session on a `MemoryEnsemble` that records its requests.
 #[derive(Debug)]
 pub struct Spy {
     conn: Arc<Intercept<MemoryConn>>,
@@ -37,7 +37,7 @@ impl Spy {
         inner: MemoryConn,
         mut meddler: impl FnMut(&Request, &MemoryConn) -> Option<Error> + Send + 'static,
     ) -> Self {
-        let other = inner.quorum().connect();
+        let other = inner.ensemble().connect();
         Spy::with(inner, move |request, _, _| {
             meddler(request, &other).map(|err| Pending::ready(Err(err)))
         })
@@ -127,6 +127,6 @@ impl fmt::Display for Spy {
 
 /// Returns an in-memory ensemble with the next age. The testkit's own function returns a type of another build.
 #[cfg(test)]
-pub(crate) fn aged_quorum() -> crate::MemoryQuorum {
-    crate::MemoryQuorum::new().with_age(zkcells_testkit::cells::next_age())
+pub(crate) fn aged_ensemble() -> crate::MemoryEnsemble {
+    crate::MemoryEnsemble::new().with_age(zkcells_testkit::cells::next_age())
 }

@@ -17,7 +17,7 @@ pub use crate::spy::Spy;
 /// Connections to the ensembles of a cell, without a `MetaConn`.
 pub mod dialer {
     pub use crate::conn::meta::dialer::{
-        defaults, ensemble, memory_quorum, replicated, whole_quorum,
+        defaults, ensemble, memory_ensemble, replicated, whole_ensemble,
     };
 }
 

@@ -112,10 +112,11 @@ impl CellsBuilder {
     pub fn replicated_cell(
         mut self,
         name: impl Into<String>,
-        quorums: impl IntoIterator<Item = impl Into<String>>,
+        ensembles: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        let quorums = quorums.into_iter().map(|addrs| ConfigValue::Text(addrs.into())).collect();
-        let cell = ConfigValue::Object(vec![("replicas".into(), ConfigValue::Array(quorums))]);
+        let ensembles =
+            ensembles.into_iter().map(|addrs| ConfigValue::Text(addrs.into())).collect();
+        let cell = ConfigValue::Object(vec![("replicas".into(), ConfigValue::Array(ensembles))]);
         self.cells.push((name.into(), cell));
         self
     }
@@ -157,7 +158,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Lets all cells but replicated ones [read from servers in read-only mode](crate::SessionOptions::allow_read_only).
+    /// Lets all cells but replicated ones [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
     pub fn allow_read_only(mut self) -> Self {
         self.allow_read_only = true;
         self

@@ -27,18 +27,20 @@ impl Embedded {
     /// # Errors
     ///
     /// The errors of `make`.
-    pub(crate) fn quorum<Q: Clone + Send + Sync + 'static>(
+    pub(crate) fn ensemble<Q: Clone + Send + Sync + 'static>(
         &self,
         key: Key,
         make: impl FnOnce() -> Result<Q, Error>,
     ) -> Result<Q, Error> {
-        let mut quorums = self.0.lock();
-        if let Some(quorum) = quorums.get(&key).and_then(|quorum| quorum.downcast_ref::<Q>()) {
-            return Ok(quorum.clone());
+        let mut ensembles = self.0.lock();
+        if let Some(ensemble) =
+            ensembles.get(&key).and_then(|ensemble| ensemble.downcast_ref::<Q>())
+        {
+            return Ok(ensemble.clone());
         }
-        let quorum = make()?;
-        quorums.insert(key, Arc::new(quorum.clone()));
-        Ok(quorum)
+        let ensemble = make()?;
+        ensembles.insert(key, Arc::new(ensemble.clone()));
+        Ok(ensemble)
     }
 }
 

@@ -36,7 +36,7 @@
 //!   file for [`Tls::from_properties`], which the other keys override.
 //! * `auth` lists credentials. `{"scheme": "kerberos"}` has no secret, but may have a `server_principal`: see
 //!   [`Auth::kerberos_for`]. The scheme `jaas` reads a JAAS file: see [`Auth::from_jaas`].
-//! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::allow_read_only).
+//! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -146,7 +146,7 @@ pub struct CellConfig {
     pub max_request: Option<usize>,
     /// Whether sessions distinguish [null data](crate::model::null) from empty data.
     pub null_data: bool,
-    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::allow_read_only).
+    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
     pub allow_read_only: bool,
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,
@@ -458,7 +458,8 @@ impl Cells {
 }
 
 /// The log target of warnings about the configuration.
-pub const LOG_TARGET: &str = "zkcells::cells";
+#[cfg_attr(feature = "unstable", visibility::make(pub))]
+pub(crate) const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
 fn warn_once(warning: &'static str) {

@@ -34,7 +34,7 @@ pub enum Reads {
 #[non_exhaustive]
 pub struct Replicas {
     /// The addresses of the ensembles, the primary first.
-    pub quorums: Vec<Address>,
+    pub ensembles: Vec<Address>,
     /// How many replicas must confirm a write.
     pub require: Require,
     /// Which ensembles serve reads.
@@ -47,26 +47,26 @@ const EXPECTED: &str = "expected the ensembles, the primary first: \
 impl Replicas {
     /// Parses the list of ensembles. The error is the reason.
     pub(super) fn parse(items: Vec<ConfigValue>, directory: &Path) -> Result<Replicas, String> {
-        let mut quorums = Vec::with_capacity(items.len());
+        let mut ensembles = Vec::with_capacity(items.len());
         for (index, item) in items.into_iter().enumerate() {
             let number = index + 1;
             let address = Address::read(item, directory);
             let address = address.map_err(|why| format!("ensemble {number}: {why}"))?;
             // Each `memory:` address is a separate ensemble, so it may be repeated.
-            if !matches!(address, Address::Memory(_)) && quorums.contains(&address) {
+            if !matches!(address, Address::Memory(_)) && ensembles.contains(&address) {
                 return Err(format!("ensemble {number}: {address} is listed twice; {EXPECTED}"));
             }
-            quorums.push(address);
+            ensembles.push(address);
         }
-        if quorums.is_empty() {
+        if ensembles.is_empty() {
             return Err(format!("the list is empty; {EXPECTED}"));
         }
-        Ok(Replicas { quorums, require: Require::All, reads: Reads::Primary })
+        Ok(Replicas { ensembles, require: Require::All, reads: Reads::Primary })
     }
 
     /// Whether all ensembles are in memory.
     pub fn is_memory(&self) -> bool {
-        self.quorums.iter().all(|address| matches!(address, Address::Memory(_)))
+        self.ensembles.iter().all(|address| matches!(address, Address::Memory(_)))
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn parse_reads(value: ConfigValue) -> Result<Reads, String> {
 /// Prints the ensembles, the primary first: `a1:2181,a2:2181 | b1:2181`.
 impl fmt::Display for Replicas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown: Vec<String> = self.quorums.iter().map(ToString::to_string).collect();
+        let shown: Vec<String> = self.ensembles.iter().map(ToString::to_string).collect();
         f.write_str(&shown.join(" | "))
     }
 }

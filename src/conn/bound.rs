@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Conn, Pending};
-use crate::model::{Ack, Deadline, Reply, Request, Session};
+use crate::model::{Ack, Moment, Reply, Request, Session};
 
 /// Sends its requests in one session only. When that session has ended, they fail with
 /// `SessionExpired`.
@@ -12,15 +12,15 @@ use crate::model::{Ack, Deadline, Reply, Request, Session};
 /// node: in a later session, a node of the same name may belong to another client.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::conn::plumbing::BoundConn;
-/// use zkcells::{ConnExt, ErrorKind, MemoryQuorum};
-/// let quorum = MemoryQuorum::new();
-/// let conn = Arc::new(quorum.connect());
+/// use zkcells::{ConnExt, ErrorKind, MemoryEnsemble};
+/// let ensemble = MemoryEnsemble::new();
+/// let conn = Arc::new(ensemble.connect());
 /// let session = conn.session("/").await?;
 /// let bound = BoundConn::new(conn.clone(), &session);
-/// quorum.expire(session.id());
+/// ensemble.expire(session.id());
 /// assert!(conn.exists("/").await?.is_some());
 /// let err = bound.exists("/").await.unwrap_err();
 /// assert_eq!(err.kind(), ErrorKind::SessionExpired);
@@ -30,7 +30,7 @@ use crate::model::{Ack, Deadline, Reply, Request, Session};
 pub struct BoundConn<C> {
     inner: C,
     session: i64,
-    deadline: Option<Deadline>,
+    deadline: Option<Moment>,
     ack: Option<Ack>,
 }
 
@@ -42,7 +42,7 @@ impl<C: Conn> BoundConn<C> {
 
     /// Sets the latest deadline of every request. A request keeps its own deadline if that is earlier.
     #[must_use]
-    pub fn with_deadline(mut self, deadline: Option<Deadline>) -> Self {
+    pub fn with_deadline(mut self, deadline: Option<Moment>) -> Self {
         self.deadline = deadline;
         self
     }

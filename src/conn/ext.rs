@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{Conn, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, Deadline, Error, ErrorKind, Identity, IntoPath, Lease, LeaseFrom,
-    LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request, Session,
-    Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
+    Acl, Children, CreateOptions, Error, ErrorKind, Identity, IntoPath, Lease, LeaseFrom,
+    LeaveWatch, Moment, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
+    Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -28,7 +28,7 @@ macro_rules! expect {
 /// the connection in [`WithTimeout`](crate::WithTimeout) to change that.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, Version};
 /// let conn = MemoryConn::new();
 /// let created = conn.create("/motd", "hello", Mode::Persistent).await?;
@@ -227,10 +227,10 @@ pub trait ConnExt: Conn {
     /// `path` selects the cell; the node need not exist. An anonymous session has only its `ip` identity.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{Auth, ConnExt, Identity, MemoryQuorum, SessionOptions};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{Auth, ConnExt, Identity, MemoryEnsemble, SessionOptions};
     /// let options = SessionOptions::default().with_auth(Auth::digest("app", "secret"));
-    /// let conn = MemoryQuorum::new().connect_with(options);
+    /// let conn = MemoryEnsemble::new().connect_with(options);
     /// assert!(conn.who_am_i("/").await?.contains(&Identity::new("digest", "app")));
     /// # Ok(()) }
     /// ```
@@ -302,7 +302,7 @@ pub trait ConnExt: Conn {
     /// timeout than for later calls.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::time::Duration;
     /// use zkcells::{ConnExt, MemoryConn};
     /// let conn = MemoryConn::new();
@@ -319,7 +319,7 @@ pub trait ConnExt: Conn {
         path: impl IntoPath,
         wait: Duration,
     ) -> impl Future<Output = Result<(), Error>> + Send {
-        let (path, deadline) = (path.into_path(), Deadline::after(wait));
+        let (path, deadline) = (path.into_path(), Moment::after(wait));
         async move {
             let sync = Request::new(Op::Sync, path?).with_deadline(deadline);
             let mut pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));

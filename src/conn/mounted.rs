@@ -16,7 +16,7 @@ use crate::model::{
 /// A connection whose `/` is a node of another connection, so that code written for `/svc/…` runs on any cell.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::{Cells, ConnExt, MetaConn, Mode, MountedConn, tree};
 /// let all = Arc::new(MetaConn::new(Cells::builder().cell("nyc", "memory:").build()?));

@@ -15,62 +15,17 @@ use crate::model::{Acl, Auth, Tls};
 /// assert!(!format!("{options:?}").contains("hunter2"));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SessionOptions {
-    /// The requested session timeout; servers grant 2 to 20 times their `tickTime`.
-    ///
-    /// An in-memory ensemble grants it unchanged, and never expires an idle session.
-    ///
-    /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
-    /// of 1 MB needs 30 s. Replies may take any time, except with [`null_data`](Self::null_data).
-    pub session_timeout: Duration,
-    /// The credentials. All of them apply, except that a session has one SASL identity: the last entry with the
-    /// scheme `sasl` or `kerberos`. Calls fail with `AuthFailed` if a server leaves that session anonymous.
-    pub auth: Vec<Auth>,
-    /// The ACL of nodes that are created without an ACL; by default open to all clients.
-    ///
-    /// Recipes and missing parents use it, too.
-    pub acl: Vec<Acl>,
-    /// The `jute.maxbuffer` of the servers in bytes, which limits requests and so the size of
-    /// nodes.
-    ///
-    /// It also limits the total length of the paths of the session's ephemeral nodes, because servers delete
-    /// them in one transaction. Further creates fail with `TooLarge`.
-    ///
-    /// `None` means the servers' default, 1 MiB − 1.
-    pub max_request: Option<usize>,
-    /// How long to retry an ensemble that has never been reached, before calls fail with `NotSent`.
-    ///
-    /// It applies while connections are refused, or names have no address. `None` retries until the
-    /// deadline of each call, because the servers may be starting.
-    pub give_up_after: Option<Duration>,
-    /// How to encrypt the connections; `None` sends plain text.
-    ///
-    /// Needs the feature `tls`. Has no effect in memory.
-    pub tls: Option<Tls>,
-    /// The name of the cell in events, metrics and fencing [tokens](crate::recipes::Token).
-    ///
-    /// With `None`, events and metrics name the servers, and tokens name no cell.
-    pub label: Option<String>,
-    /// The `tickTime` of the servers.
-    ///
-    /// A short known tick lets leases outlast longer outages
-    /// ([`Session::valid_until`](crate::Session::valid_until)). `None` assumes half of the session
-    /// timeout, the longest that servers allow.
-    pub tick: Option<Duration>,
-    /// Whether [null data](crate::model::null) is kept apart from empty data. Default: no.
-    ///
-    /// All requests then pass through a port of this process, which costs some microseconds each.
-    pub null_data: bool,
-    /// Whether to read from a server in read-only mode while no quorum is reachable. Default: no.
-    ///
-    /// Such a server may have stale data, even older than earlier reads of this connection. Writes, `sync` and
-    /// leases fail there with `ReadOnly`. The [read-only session](crate::Session::is_read_only) expires when a
-    /// writable server is reachable again, and the next call opens an ordinary session.
-    ///
-    /// An ordinary session cannot move to a read-only server. It is given up after it has been disconnected for its
-    /// whole timeout. Has no effect in memory.
-    pub allow_read_only: bool,
+    pub(crate) session_timeout: Duration,
+    pub(crate) auth: Vec<Auth>,
+    pub(crate) acl: Vec<Acl>,
+    pub(crate) max_request: Option<usize>,
+    pub(crate) give_up_after: Option<Duration>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) label: Option<String>,
+    pub(crate) tick: Option<Duration>,
+    pub(crate) null_data: bool,
+    pub(crate) allow_read_only: bool,
 }
 
 impl Default for SessionOptions {
@@ -100,7 +55,12 @@ impl SessionOptions {
         SessionOptions { max_request, label, acl, ..self.clone() } == *other
     }
 
-    /// Sets the session timeout.
+    /// Sets the requested session timeout; servers grant 2 to 20 times their `tickTime`.
+    ///
+    /// An in-memory ensemble grants it unchanged, and never expires an idle session.
+    ///
+    /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
+    /// of 1 MB needs 30 s. Replies may take any time, except with [`with_null_data`](Self::with_null_data).
     #[must_use]
     #[doc(alias = "DEFAULT_BASE_TIMEOUT")]
     pub fn with_session_timeout(mut self, timeout: Duration) -> Self {
@@ -108,17 +68,20 @@ impl SessionOptions {
         self
     }
 
-    /// Adds credentials.
+    /// Adds credentials. All of them apply, except that a session has one SASL identity: the last entry with the
+    /// scheme `sasl` or `kerberos`. Calls fail with `AuthFailed` if a server leaves that session anonymous.
     #[must_use]
     pub fn with_auth(mut self, auth: Auth) -> Self {
         self.auth.push(auth);
         self
     }
 
-    /// Encrypts the connections.
+    /// Sets how to encrypt the connections; the default sends plain text.
+    ///
+    /// Needs the feature `tls`. Has no effect in memory.
     ///
     /// ```no_run
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{SessionOptions, Tls, ZkConn};
     /// let options = SessionOptions::default().with_tls(Tls::default().with_ca("ca.pem"));
     /// let conn = ZkConn::connect("zk.example:2281", options).await?;
@@ -131,21 +94,27 @@ impl SessionOptions {
     }
 
     /// Sets the `tickTime` of the servers.
+    ///
+    /// A short known tick lets leases outlast longer outages
+    /// ([`Session::valid_until`](crate::Session::valid_until)). The default assumes half of the session
+    /// timeout, the longest that servers allow.
     #[must_use]
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = Some(tick);
         self
     }
 
-    /// Sets the ACL of nodes that are created without an ACL.
+    /// Sets the ACL of nodes that are created without an ACL; by default open to all clients.
+    ///
+    /// Recipes and missing parents use it, too.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{Acl, Auth, ConnExt, MemoryQuorum, Mode, Perms, SessionOptions};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{Acl, Auth, ConnExt, MemoryEnsemble, Mode, Perms, SessionOptions};
     /// let options = SessionOptions::default()
     ///     .with_auth(Auth::digest("app", "secret"))
     ///     .with_acl([Acl::creator(Perms::ALL)]);
-    /// let conn = MemoryQuorum::new().connect_with(options);
+    /// let conn = MemoryEnsemble::new().connect_with(options);
     /// conn.create("/conf", "", Mode::Persistent).await?;
     /// assert_eq!(conn.acl("/conf").await?.0[0].scheme, "digest");
     /// # Ok(()) }
@@ -156,14 +125,23 @@ impl SessionOptions {
         self
     }
 
-    /// Sets the `jute.maxbuffer` of the servers, in bytes.
+    /// Sets the `jute.maxbuffer` of the servers in bytes, which limits requests and so the size of
+    /// nodes.
+    ///
+    /// It also limits the total length of the paths of the session's ephemeral nodes, because servers delete
+    /// them in one transaction. Further creates fail with `TooLarge`.
+    ///
+    /// The default is the servers' own, 1 MiB − 1.
     #[must_use]
     pub fn with_max_request(mut self, maxbuffer: usize) -> Self {
         self.max_request = Some(maxbuffer);
         self
     }
 
-    /// Makes calls fail after `wait` if no server runs, for interactive commands.
+    /// Sets how long to retry an ensemble that has never been reached, before calls fail with `NotSent`.
+    ///
+    /// It applies while connections are refused, or names have no address. The default retries until the
+    /// deadline of each call, because the servers may be starting.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -180,14 +158,23 @@ impl SessionOptions {
         self
     }
 
-    /// Sets the name in events, metrics and fencing tokens.
+    /// Sets the name of the cell in events, metrics and fencing [tokens](crate::recipes::Token).
+    ///
+    /// By default, events and metrics name the servers, and tokens name no cell.
     #[must_use]
     pub fn with_label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
         self
     }
 
-    /// Sets [`allow_read_only`](Self::allow_read_only).
+    /// Allows reads from a server in read-only mode while no quorum is reachable.
+    ///
+    /// Such a server may have stale data, even older than earlier reads of this connection. Writes, `sync` and
+    /// leases fail there with `ReadOnly`. The [read-only session](crate::Session::is_read_only) expires when a
+    /// writable server is reachable again, and the next call opens an ordinary session.
+    ///
+    /// An ordinary session cannot move to a read-only server. It is given up after it has been disconnected for its
+    /// whole timeout. Has no effect in memory.
     #[must_use]
     #[doc(alias = "canBeReadOnly")]
     pub fn with_read_only_allowed(mut self) -> Self {
@@ -195,7 +182,9 @@ impl SessionOptions {
         self
     }
 
-    /// Sets [`null_data`](Self::null_data), which exact copies need.
+    /// Keeps [null data](crate::null) apart from empty data, as exact copies must.
+    ///
+    /// All requests then pass through a port of this process, which costs some microseconds each.
     #[must_use]
     pub fn with_null_data(mut self) -> Self {
         self.null_data = true;

@@ -10,7 +10,7 @@ use crate::runtime::background::sleep;
 /// A connection whose requests time out after `wait`.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::time::Duration;
 /// use zkcells::{ConnExt, MemoryConn, WithTimeout};
 /// let conn = WithTimeout::new(MemoryConn::new(), Duration::from_secs(2));

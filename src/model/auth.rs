@@ -80,6 +80,7 @@ impl fmt::Display for Secret {
 
 /// Credentials for a session: an authentication scheme of ZooKeeper and its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Auth {
     /// The scheme, for example `digest`.
     pub scheme: String,

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::deadline::Deadline;
+use super::moment::Moment;
 
 /// How much later than every half tick a leader may ping its followers.
 const MAX_PING_DELAY: Duration = Duration::from_secs(1);
@@ -23,8 +23,8 @@ const MAX_RECENT: u32 = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct Commit {
-    sent: Deadline,
-    replied: Deadline,
+    sent: Moment,
+    replied: Moment,
 }
 
 /// The committed writes of a session, and what they prove.
@@ -35,16 +35,16 @@ pub(crate) struct Commits {
     /// The servers' tick: half of the timeout unless configured.
     tick: Duration,
     /// When the latest write was sent.
-    pub(crate) last_sent: Deadline,
+    pub(crate) last_sent: Moment,
     /// The time until which servers keep the session.
-    pub(crate) until: Deadline,
+    pub(crate) until: Moment,
     /// The writes over the current connection, oldest first.
     recent: VecDeque<Commit>,
 }
 
 impl Commits {
     /// Commits of a session that was opened by a request sent at `opened`.
-    pub(crate) fn new(timeout: Duration, opened: Deadline) -> Self {
+    pub(crate) fn new(timeout: Duration, opened: Moment) -> Self {
         let (tick, until) = (timeout / 2, opened.plus(timeout / 2));
         Commits { timeout, tick, last_sent: opened, until, recent: VecDeque::new() }
     }
@@ -55,14 +55,14 @@ impl Commits {
 
     /// Lowers the timeout. Servers count it from the request that resumed the session, sent at `sent`, so
     /// earlier proofs no longer hold.
-    pub(crate) fn shorten_timeout(&mut self, timeout: Duration, sent: Deadline) {
+    pub(crate) fn shorten_timeout(&mut self, timeout: Duration, sent: Moment) {
         self.timeout = self.timeout.min(timeout);
         self.set_tick(self.tick);
         self.until = self.until.min(sent.plus(self.timeout / 2));
     }
 
     /// Adds a write that was sent at `sent` and confirmed at `replied`.
-    pub(crate) fn add(&mut self, sent: Deadline, replied: Deadline) {
+    pub(crate) fn add(&mut self, sent: Moment, replied: Moment) {
         self.last_sent = self.last_sent.max(sent);
         self.until = self.until.max(sent.plus(self.timeout / 2));
         let gap = self.timeout / MAX_RECENT;
@@ -105,7 +105,7 @@ mod tests {
     ///
     /// `commits` are the seconds at which writes are sent. Each reply takes 100 ms.
     fn bound(tick: Option<u64>, commits: &[f64]) -> f64 {
-        let start = Deadline::now();
+        let start = Moment::now();
         let at = |seconds: f64| start.plus(Duration::from_secs_f64(seconds));
         let mut proof = Commits::new(Duration::from_secs(30), start);
         if let Some(tick) = tick {
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn the_third_commit_must_be_sent_after_the_reply_to_the_second() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let at = |seconds: u64| start.plus(Duration::from_secs(seconds));
         let mut proof = Commits::new(Duration::from_secs(30), start);
         proof.set_tick(Duration::from_secs(2));
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn commits_of_another_connection_prove_nothing_together() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let at = |seconds: u64| start.plus(Duration::from_secs(seconds));
         let mut proof = Commits::new(Duration::from_secs(30), start);
         proof.set_tick(Duration::from_secs(2));

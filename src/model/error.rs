@@ -4,6 +4,16 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
+/// The result of an operation of this crate.
+///
+/// ```
+/// fn config_path(service: &str) -> zkcells::Result<zkcells::ZkPath> {
+///     zkcells::ZkPath::new("/config")?.join(service)
+/// }
+/// assert!(config_path("..").is_err());
+/// ```
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// The kind of an error, for code to branch on.
 ///
 /// ```
@@ -120,7 +130,7 @@ pub enum ErrorKind {
     /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Nothing was
     /// written there.
     #[error("wrong ensemble")]
-    WrongQuorum,
+    WrongEnsemble,
     /// The primary of a replicated cell has the write, but too few replicas confirmed it.
     #[error("written, but not on enough replicas")]
     NotReplicated,
@@ -483,7 +493,7 @@ mod tests {
         for err in [OutcomeUnknown, NotReplicated].map(Error::from) {
             assert!(err.may_have_applied() && !err.is_safe_to_retry(), "{err}");
         }
-        for err in [AuthFailed, Closed, BadVersion, WrongQuorum].map(Error::from) {
+        for err in [AuthFailed, Closed, BadVersion, WrongEnsemble].map(Error::from) {
             assert!(!err.may_have_applied() && !err.is_safe_to_retry(), "{err}");
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::deadline::Deadline;
+use super::moment::Moment;
 use super::path::ZkPath;
 use super::session::Session;
 
@@ -37,7 +37,7 @@ pub enum Loss {
 /// Clones share one lease. Dropping the last clone stops the renewals; the node stays.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, Loss, MemoryConn, Mode, Version};
 /// let conn = MemoryConn::new();
 /// conn.create("/lock", "", Mode::Ephemeral).await?;
@@ -67,7 +67,7 @@ struct LeaseState {
 #[derive(Clone, Copy, Debug)]
 enum Validity {
     /// Committed renewals, until this deadline.
-    Until(Deadline),
+    Until(Moment),
     /// The ensemble, which is in this process and connected.
     Local,
     /// Nothing: the lease is never renewed.
@@ -89,11 +89,7 @@ impl Lease {
     /// A lease and the sender that renews it, for implementations of [`Conn`](crate::Conn).
     ///
     /// `until` is the first deadline; `None` if the ensemble is in this process.
-    pub fn channel(
-        path: ZkPath,
-        session: Session,
-        until: Option<Deadline>,
-    ) -> (LeaseSender, Lease) {
+    pub fn channel(path: ZkPath, session: Session, until: Option<Moment>) -> (LeaseSender, Lease) {
         Self::with_validity(path, session, until.map_or(Validity::Local, Validity::Until))
     }
 
@@ -124,15 +120,15 @@ impl Lease {
     ///
     /// It moves earlier if a server shortens the [session timeout](Session::timeout). For a lost lease, this
     /// time is never in the future.
-    pub fn valid_until(&self) -> Deadline {
+    pub fn valid_until(&self) -> Moment {
         let until = self.renewed_until();
-        if self.is_valid() { until } else { until.min(Deadline::now()) }
+        if self.is_valid() { until } else { until.min(Moment::now()) }
     }
 
-    fn renewed_until(&self) -> Deadline {
+    fn renewed_until(&self) -> Moment {
         match *self.state.validity.lock() {
             Validity::Until(until) => until,
-            Validity::Local => Deadline::after(self.session.timeout() / 2),
+            Validity::Local => Moment::after(self.session.timeout() / 2),
             Validity::Unrenewed => self.session.valid_until(),
         }
     }
@@ -201,7 +197,7 @@ pub struct LeaseSender {
 
 impl LeaseSender {
     /// Extends the lease to `until`. Does nothing if the lease is lost or past its deadline.
-    pub fn renew(&self, until: Deadline) {
+    pub fn renew(&self, until: Moment) {
         let mut validity = self.state.validity.lock();
         if let Validity::Until(old) = *validity
             && !old.is_past()
@@ -212,7 +208,7 @@ impl LeaseSender {
     }
 
     /// Moves the deadline back to `until`, if it is later.
-    pub(crate) fn shorten(&self, until: Deadline) {
+    pub(crate) fn shorten(&self, until: Moment) {
         if let Validity::Until(old) = &mut *self.state.validity.lock() {
             *old = until.min(*old);
         }
@@ -224,7 +220,7 @@ impl LeaseSender {
     }
 
     /// Gives the lease the deadline `until`. Called when the connection to an in-memory ensemble breaks.
-    pub(crate) fn disconnected(&self, until: Deadline) {
+    pub(crate) fn disconnected(&self, until: Moment) {
         let mut validity = self.state.validity.lock();
         if let Validity::Local = *validity {
             *validity = Validity::Until(until);
@@ -251,7 +247,7 @@ impl LeaseSender {
     }
 
     /// When the lease will be lost without a renewal; `None` if it needs none.
-    pub fn valid_until(&self) -> Option<Deadline> {
+    pub fn valid_until(&self) -> Option<Moment> {
         match *self.state.validity.lock() {
             Validity::Until(until) => Some(until),
             Validity::Local | Validity::Unrenewed => None,
@@ -280,16 +276,16 @@ impl fmt::Debug for LeaseSender {
 mod tests {
     use super::*;
 
-    fn lease(timeout: Duration, until: Deadline) -> (LeaseSender, Lease) {
-        let (_, session) = Session::channel("nyc", 7, timeout, 1, Deadline::now());
+    fn lease(timeout: Duration, until: Moment) -> (LeaseSender, Lease) {
+        let (_, session) = Session::channel("nyc", 7, timeout, 1, Moment::now());
         Lease::channel(ZkPath::root(), session, Some(until))
     }
 
     #[tokio::test]
     async fn a_late_renewal_does_not_revive_a_lease() {
-        let (sender, lease) = lease(Duration::ZERO, Deadline::now());
+        let (sender, lease) = lease(Duration::ZERO, Moment::now());
         assert!(!lease.is_valid());
-        sender.renew(Deadline::after(Duration::from_secs(10)));
+        sender.renew(Moment::after(Duration::from_secs(10)));
         assert!(!lease.is_valid());
         sender.lose(Loss::Unproven);
         sender.lose(Loss::Deleted);
@@ -299,7 +295,7 @@ mod tests {
     #[tokio::test]
     async fn a_lease_ends_with_its_sender() {
         let (sender, lease) =
-            lease(Duration::from_secs(40), Deadline::after(Duration::from_secs(20)));
+            lease(Duration::from_secs(40), Moment::after(Duration::from_secs(20)));
         drop(sender);
         assert_eq!(lease.lost().await, Loss::SessionEnded);
         assert!(!lease.is_valid());
@@ -308,7 +304,7 @@ mod tests {
     #[tokio::test]
     async fn a_release_ends_the_lease_for_all_clones() {
         let (sender, lease) =
-            lease(Duration::from_secs(40), Deadline::after(Duration::from_secs(20)));
+            lease(Duration::from_secs(40), Moment::after(Duration::from_secs(20)));
         let other = lease.clone();
         assert!(!sender.is_released());
         lease.release();

@@ -4,12 +4,12 @@
 
 mod auth;
 mod commits;
-mod deadline;
 mod error;
 pub mod fault;
 mod hosts;
 mod lease;
 pub(crate) mod limits;
+mod moment;
 mod multi;
 mod node;
 pub mod null;
@@ -22,10 +22,10 @@ mod tls;
 mod watch;
 
 pub use auth::*;
-pub use deadline::*;
 pub use error::*;
 pub use hosts::*;
 pub use lease::*;
+pub use moment::*;
 pub use node::*;
 pub use path::*;
 pub use request::*;

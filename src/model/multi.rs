@@ -101,7 +101,7 @@ pub enum MultiReply {
 /// An invalid path is reported when the transaction is sent.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, ErrorKind, MemoryConn, Mode, Multi, Version};
 /// let conn = MemoryConn::new();
 /// let both = Multi::new()

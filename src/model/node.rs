@@ -344,7 +344,7 @@ impl Mode {
 /// Options for creating a node: [`Mode`] and ACL.
 ///
 /// A [`Mode`] converts to options with the default ACL of the connection
-/// ([`SessionOptions::acl`](crate::SessionOptions::acl)).
+/// ([`SessionOptions::with_acl`](crate::SessionOptions::with_acl)).
 ///
 /// ```
 /// use zkcells::{Acl, CreateOptions, Mode, Perms};

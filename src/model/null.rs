@@ -4,11 +4,11 @@
 //! programs need not care: here, null is empty [`Bytes`] that [`is_null`] recognizes. So exact copies
 //! keep it, and all other code sees empty data.
 //!
-//! Sessions with servers keep null only if [`SessionOptions::null_data`](crate::SessionOptions::null_data)
+//! Sessions with servers keep null only if [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data)
 //! is set. Otherwise they read and write empty data.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{ConnExt, MemoryConn, Mode, null};
 //! let conn = MemoryConn::new();
 //! conn.create("/brokers", null::data(), Mode::Persistent).await?;

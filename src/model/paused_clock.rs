@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 use tokio::time::Instant;
 
-use super::deadline::{Deadline, system_time};
+use super::moment::{Moment, system_time};
 
 thread_local! {
     /// The runtime that this thread made a choice for, and the origin if it follows Tokio's clock.
@@ -27,7 +27,7 @@ thread_local! {
 #[derive(Clone, Copy)]
 struct Origin {
     tokio: Instant,
-    deadline: Deadline,
+    deadline: Moment,
     wall: Duration,
 }
 
@@ -37,8 +37,7 @@ pub(crate) fn follow() {
         && let Some(id) = runtime_id()
         && CHOICE.get().is_none_or(|(chosen, _)| chosen != id)
     {
-        let origin =
-            Origin { tokio: Instant::now(), deadline: Deadline::now(), wall: system_time() };
+        let origin = Origin { tokio: Instant::now(), deadline: Moment::now(), wall: system_time() };
         CHOICE.set(Some((id, Some(origin))));
     }
 }
@@ -51,10 +50,10 @@ pub(crate) fn never_follow() {
 }
 
 /// Returns `deadline` on the system's clock, and calls [`never_follow`].
-pub(crate) fn to_real_time(deadline: Deadline) -> Deadline {
+pub(crate) fn to_real_time(deadline: Moment) -> Moment {
     let remaining = is_followed().then(|| deadline.remaining());
     never_follow();
-    remaining.map_or(deadline, Deadline::after)
+    remaining.map_or(deadline, Moment::after)
 }
 
 /// Whether the current runtime follows Tokio's clock. Its timers and background tasks must then run on it.
@@ -63,7 +62,7 @@ pub(crate) fn is_followed() -> bool {
 }
 
 /// The current time, if the runtime follows Tokio's clock.
-pub(super) fn now() -> Option<Deadline> {
+pub(super) fn now() -> Option<Moment> {
     origin().map(|origin| origin.deadline.plus(origin.tokio.elapsed()))
 }
 

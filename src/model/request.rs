@@ -12,9 +12,9 @@ pub(crate) use super::limits::largest_request;
 pub use super::multi::{Multi, MultiOp, MultiReply};
 
 use super::auth::Identity;
-use super::deadline::Deadline;
 use super::error::{Error, ErrorKind};
 use super::lease::Lease;
+use super::moment::{DEFAULT_TIMEOUT, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::path::{IntoPath, Rebase, ZkPath};
 use super::session::Session;
@@ -51,11 +51,11 @@ pub struct Request {
 /// The parts of a request's deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    deadline: Deadline,
+    deadline: Moment,
     /// Whether no caller or wrapper has chosen `deadline`.
     is_default: bool,
     /// The end of the work that the request is part of.
-    limit: Option<Deadline>,
+    limit: Option<Moment>,
 }
 
 /// Which ensembles of a replicated cell must have a write before it is acknowledged.
@@ -371,7 +371,7 @@ impl Reply {
 impl Request {
     /// A request for `op` on `path`, with the default deadline of 10 s from now.
     pub fn new(op: Op, path: ZkPath) -> Self {
-        let deadline = Deadline::after(Deadline::DEFAULT);
+        let deadline = Moment::after(DEFAULT_TIMEOUT);
         Request {
             op,
             path,
@@ -427,14 +427,14 @@ impl Request {
     }
 
     /// The time by which a reply is needed.
-    pub fn deadline(&self) -> Deadline {
+    pub fn deadline(&self) -> Moment {
         let Timing { deadline, limit, .. } = self.timing;
         limit.map_or(deadline, |limit| limit.min(deadline))
     }
 
     /// Sets the deadline. [`WithTimeout`](crate::WithTimeout) does not change it afterwards.
     #[must_use]
-    pub fn with_deadline(mut self, deadline: Deadline) -> Self {
+    pub fn with_deadline(mut self, deadline: Moment) -> Self {
         self.timing = Timing { deadline, is_default: false, limit: None };
         self
     }
@@ -442,20 +442,20 @@ impl Request {
     /// [Sets the deadline](Self::with_deadline) to `wait` from now.
     #[must_use]
     pub fn with_timeout(self, wait: Duration) -> Self {
-        self.with_deadline(Deadline::after(wait))
+        self.with_deadline(Moment::after(wait))
     }
 
     /// Replaces the default timeout by `wait`. A deadline that was chosen before stays.
     pub(crate) fn with_default_timeout(mut self, wait: Duration) -> Self {
         if self.timing.is_default {
-            self.timing.deadline = Deadline::after(wait);
+            self.timing.deadline = Moment::after(wait);
             self.timing.is_default = false;
         }
         self
     }
 
     /// Keeps the deadline at or before `limit`, whatever the default timeout becomes.
-    pub(crate) fn no_later_than(mut self, limit: Option<Deadline>) -> Self {
+    pub(crate) fn no_later_than(mut self, limit: Option<Moment>) -> Self {
         self.timing.limit = self.timing.limit.into_iter().chain(limit).min();
         self
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::commits::Commits;
-use super::deadline::Deadline;
+use super::moment::Moment;
 use super::node::Stat;
 
 /// The state of a session.
@@ -72,7 +72,7 @@ impl Session {
         id: i64,
         timeout: Duration,
         generation: u64,
-        since: Deadline,
+        since: Moment,
     ) -> (SessionSender, Session) {
         let (sender, state) = watch::channel(SessionState::Connected);
         let session = Session(Arc::new(SessionData {
@@ -154,7 +154,7 @@ impl Session {
 
     /// Whether the session is with a server in read-only mode, whose data may be stale.
     ///
-    /// See [`SessionOptions::allow_read_only`](crate::SessionOptions::allow_read_only).
+    /// See [`SessionOptions::with_read_only_allowed`](crate::SessionOptions::with_read_only_allowed).
     pub fn is_read_only(&self) -> bool {
         self.0.is_read_only.load(Ordering::Relaxed)
     }
@@ -181,13 +181,13 @@ impl Session {
     /// leader may expire the session.
     ///
     /// No quorum knows a [read-only](Self::is_read_only) session, so its time is always in the past.
-    pub fn valid_until(&self) -> Deadline {
+    pub fn valid_until(&self) -> Moment {
         let commits = self.0.commits.lock();
         if self.is_read_only() { commits.last_sent } else { commits.until }
     }
 
     /// When the last committed write was sent, or else the request that opened the session.
-    pub(crate) fn last_commit(&self) -> Deadline {
+    pub(crate) fn last_commit(&self) -> Moment {
         self.0.commits.lock().last_sent
     }
 
@@ -284,12 +284,12 @@ impl SessionSender {
     }
 
     /// Adds a committed write that was sent at `sent`. Call it when the reply arrives.
-    pub fn committed(&self, sent: Deadline) {
-        self.session.0.commits.lock().add(sent, Deadline::now());
+    pub fn committed(&self, sent: Moment) {
+        self.session.0.commits.lock().add(sent, Moment::now());
     }
 
     /// Lowers the timeout to `timeout`, which a server has granted to a request that was sent at `sent`.
-    pub(crate) fn shorten_timeout(&self, timeout: Duration, sent: Deadline) {
+    pub(crate) fn shorten_timeout(&self, timeout: Duration, sent: Moment) {
         self.session.0.commits.lock().shorten_timeout(timeout, sent);
     }
 
@@ -318,7 +318,7 @@ mod tests {
     #[tokio::test]
     async fn the_end_of_a_session_is_final() {
         let (sender, session) =
-            Session::channel("nyc", 7, Duration::from_secs(4), 1, Deadline::now());
+            Session::channel("nyc", 7, Duration::from_secs(4), 1, Moment::now());
         sender.set(SessionState::Disconnected);
         assert_eq!(session.state(), SessionState::Disconnected);
         sender.set(SessionState::Expired);
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_commit_counts_from_the_time_it_was_sent() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let (sender, session) = Session::channel("nyc", 7, Duration::from_secs(4), 1, start);
         assert_eq!(session.valid_until(), start.plus(Duration::from_secs(2)));
         sender.committed(start.plus(Duration::from_secs(1)));
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn only_ephemeral_nodes_are_owned() {
         let (_sender, session) =
-            Session::channel("nyc", 0, Duration::from_secs(4), 1, Deadline::now());
+            Session::channel("nyc", 0, Duration::from_secs(4), 1, Moment::now());
         assert!(!session.owns(&Stat::default()));
     }
 }

@@ -78,7 +78,7 @@ impl Event {
 /// that the caller reads again. Dropping it removes the watch.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, EventKind, MemoryConn, Mode};
 /// let conn = MemoryConn::new();
 /// let (absent, watch) = conn.exists_watch("/motd").await?;
@@ -181,7 +181,7 @@ pub enum TreeEvent {
 /// removes the watch.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, EventKind, MemoryConn, Mode, TreeEvent};
 /// let conn = MemoryConn::new();
 /// conn.create("/app", "", Mode::Persistent).await?;

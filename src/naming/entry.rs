@@ -1,4 +1,4 @@
-//! `Service` and `Entry`: the hosts, addresses and ports of a service name, and their JSON encoding.
+//! `Service` and `ServiceEntry`: the hosts, addresses and ports of a service name, and their JSON encoding.
 //!
 //! The parser accepts Vitess's `zkns` format, Vitess tablets and Curator service instances. The writer
 //! produces `zkns`.
@@ -21,14 +21,14 @@ const MAX_TXT_LEN: usize = 255;
 #[doc(alias = "ZknsAddrs")]
 pub struct Service {
     /// Its entries. Their order has no meaning.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ServiceEntry>,
 }
 
 /// One host or address of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "ZknsAddr")]
-pub struct Entry {
+pub struct ServiceEntry {
     /// The name of the host, without a trailing dot. Empty if there are only addresses.
     pub host: String,
     /// The IPv4 address of the host.
@@ -48,31 +48,31 @@ pub struct Entry {
     pub txt: Vec<String>,
 }
 
-impl<const N: usize> From<[Entry; N]> for Service {
-    fn from(entries: [Entry; N]) -> Self {
+impl<const N: usize> From<[ServiceEntry; N]> for Service {
+    fn from(entries: [ServiceEntry; N]) -> Self {
         Service { entries: entries.into() }
     }
 }
 
-impl From<Vec<Entry>> for Service {
-    fn from(entries: Vec<Entry>) -> Self {
+impl From<Vec<ServiceEntry>> for Service {
+    fn from(entries: Vec<ServiceEntry>) -> Self {
         Service { entries }
     }
 }
 
-impl Entry {
+impl ServiceEntry {
     /// An entry with the name of a host.
-    pub fn host(name: impl Into<String>) -> Entry {
-        Entry { host: name.into(), weight: 1, ..Entry::default() }
+    pub fn host(name: impl Into<String>) -> ServiceEntry {
+        ServiceEntry { host: name.into(), weight: 1, ..ServiceEntry::default() }
     }
 
     /// An entry with an address.
-    pub fn address(ip: IpAddr) -> Entry {
+    pub fn address(ip: IpAddr) -> ServiceEntry {
         let (ipv4, ipv6) = match ip {
             IpAddr::V4(ip) => (Some(ip), None),
             IpAddr::V6(ip) => (None, Some(ip)),
         };
-        Entry { ipv4, ipv6, weight: 1, ..Entry::default() }
+        ServiceEntry { ipv4, ipv6, weight: 1, ..ServiceEntry::default() }
     }
 
     /// Adds a port, by a name such as `_http`.
@@ -114,7 +114,7 @@ impl Service {
             Ok(_) => return (service, vec!["expected a JSON object".into()]),
             Err(err) => return (service, vec![format!("expected JSON: {err}")]),
         };
-        let found: Vec<Result<Option<Entry>, String>> = match field(&value, "entries") {
+        let found: Vec<Result<Option<ServiceEntry>, String>> = match field(&value, "entries") {
             Some(Value::Array(entries)) => {
                 entries.iter().map(|one| parse_zkns_entry(one).map(Some)).collect()
             }
@@ -243,9 +243,9 @@ fn ports(value: Option<&Value>, prefix: &str) -> Result<BTreeMap<String, u16>, S
 }
 
 /// Parses one entry in the `zkns` format.
-fn parse_zkns_entry(value: &Value) -> Result<Entry, String> {
+fn parse_zkns_entry(value: &Value) -> Result<ServiceEntry, String> {
     let object = value.as_object().ok_or("expected an object")?;
-    let mut entry = Entry {
+    let mut entry = ServiceEntry {
         host: host(object, "host")?,
         ipv4: ip(object, "ipv4")?,
         ipv6: ip(object, "ipv6")?,
@@ -299,13 +299,13 @@ fn is_in_service(object: &Map<String, Value>) -> bool {
 }
 
 /// Parses an instance of Curator's service discovery. Returns `None` if the instance is out of service.
-fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<Entry>, String> {
+fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<ServiceEntry>, String> {
     if !is_in_service(object) {
         return Ok(None);
     }
     let mut entry = match text(object, "address")?.parse() {
-        Ok(ip) => Entry::address(ip),
-        Err(_) => Entry::host(host(object, "address")?),
+        Ok(ip) => ServiceEntry::address(ip),
+        Err(_) => ServiceEntry::host(host(object, "address")?),
     };
     for (key, name) in [("port", ""), ("sslPort", "_https")] {
         if let Some(port) = u16_field(object, key)?.filter(|port| *port > 0) {
@@ -319,13 +319,13 @@ fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<Entry>, 
 }
 
 /// Parses a Vitess tablet record.
-fn parse_tablet(object: &Map<String, Value>) -> Result<Entry, String> {
-    let entry = Entry {
+fn parse_tablet(object: &Map<String, Value>) -> Result<ServiceEntry, String> {
+    let entry = ServiceEntry {
         host: host(object, "hostname")?,
         ipv4: ip(object, "ipaddr")?.or(ip(object, "ip")?),
         ports: ports(field(object, "portmap").or(field(object, "port_map")), "_")?,
         weight: 1,
-        ..Entry::default()
+        ..ServiceEntry::default()
     };
     if entry.host.is_empty() && entry.ipv4.is_none() {
         Err("hostname: it is missing".into())
@@ -338,7 +338,7 @@ fn parse_tablet(object: &Map<String, Value>) -> Result<Entry, String> {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> (Vec<Entry>, Vec<String>) {
+    fn parse(text: &str) -> (Vec<ServiceEntry>, Vec<String>) {
         let (service, bad) = Service::parse(text.as_bytes());
         (service.entries, bad)
     }
@@ -346,7 +346,10 @@ mod tests {
     #[test]
     fn entries_of_vitess_are_read_in_any_case() {
         let text = r#"{"Entries":[{"host":"h.example.","port":0,"named_port_map":{"_HTTP":8080},"ipv4":""}]}"#;
-        assert_eq!(parse(text), (vec![Entry::host("h.example").with_port("_http", 8080)], vec![]));
+        assert_eq!(
+            parse(text),
+            (vec![ServiceEntry::host("h.example").with_port("_http", 8080)], vec![])
+        );
         assert_eq!(parse(r#"{"entries": null}"#), (vec![], vec![]));
         assert_eq!(parse(""), (vec![], vec![]));
         let old = parse(r#"{"entries":[{"host":"h","port":80}]}"#).0;
@@ -355,10 +358,10 @@ mod tests {
 
     #[test]
     fn what_is_written_can_be_read() {
-        let mut all = Entry::address("10.0.0.1".parse().unwrap()).with_port("_vt", 1);
+        let mut all = ServiceEntry::address("10.0.0.1".parse().unwrap()).with_port("_vt", 1);
         (all.ipv6, all.priority, all.weight) = ("::1".parse().ok(), 3, 0);
         (all.ttl, all.txt) = (Some(0), vec!["a \"b\"".into()]);
-        let service = Service::from([all, Entry::host("h")]);
+        let service = Service::from([all, ServiceEntry::host("h")]);
         assert_eq!(Service::parse(service.to_json().as_bytes()), (service, vec![]));
     }
 
@@ -366,7 +369,7 @@ mod tests {
     fn instances_of_curator_and_tablets_of_vitess_are_entries() {
         let curator = r#"{"name":"api","id":"7a","address":"10.0.0.1","port":8080,"sslPort":null,"payload":null,
             "registrationTimeUTC":1,"serviceType":"DYNAMIC","uriSpec":null,"enabled":true}"#;
-        let entry = Entry::address("10.0.0.1".parse().unwrap()).with_port("", 8080);
+        let entry = ServiceEntry::address("10.0.0.1".parse().unwrap()).with_port("", 8080);
         assert_eq!(parse(curator), (vec![entry], vec![]));
         assert_eq!(parse(&curator.replace("true", "false")), (vec![], vec![]));
         let tablet = r#"{"Cell":"nyc","Uid":1,"Hostname":"db1","IPAddr":"10.0.0.2","Portmap":{"vt":1,"mysql":3306}}"#;
@@ -390,7 +393,7 @@ mod tests {
             "7",
         ] {
             let (entries, why) = parse(&format!(r#"{{"entries":[{bad},{{"host":"h"}}]}}"#));
-            assert_eq!((entries, why.len()), (vec![Entry::host("h")], 1), "{bad}: {why:?}");
+            assert_eq!((entries, why.len()), (vec![ServiceEntry::host("h")], 1), "{bad}: {why:?}");
             assert!(!why[0].contains(char::is_control), "{why:?}");
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use super::entry::{Entry, Service, is_label, is_label_char};
+use super::entry::{Service, ServiceEntry, is_label, is_label_char};
 use super::lookup::is_member;
 use crate::model::{Node, ZkPath};
 
@@ -25,7 +25,7 @@ pub(super) struct NameSource {
     depth: usize,
     /// The labels that lead from this name to the node, if the node is a member of the name.
     pub(super) member: Option<Box<str>>,
-    pub(super) entries: Box<[Entry]>,
+    pub(super) entries: Box<[ServiceEntry]>,
 }
 
 impl Index {
@@ -55,7 +55,7 @@ impl Index {
         let (labels, mut names) = (labels_of(path.name()), names_of(root, path));
         let is_member = is_member(node);
         let depth = path.components().count() - root.components().count();
-        let mut add = |name: &str, depth: usize, member: Option<&str>, entries: &[Entry]| {
+        let mut add = |name: &str, depth: usize, member: Option<&str>, entries: &[ServiceEntry]| {
             if name.len() > MAX_NAME {
                 return;
             }

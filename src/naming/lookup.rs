@@ -1,6 +1,6 @@
 //! The client operations of service discovery: `read`, `write`, `lookup` and `register`.
 
-use super::entry::{Entry, Service, is_label};
+use super::entry::{Service, ServiceEntry, is_label};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Stat, Version, ZkPath, if_exists,
@@ -11,7 +11,7 @@ use crate::tree;
 /// Where a service can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Target {
+pub struct ServiceTarget {
     /// The name or the address of the host.
     pub host: String,
     /// The port; 0 if none was asked for.
@@ -94,7 +94,7 @@ pub(super) fn is_member(node: &Node) -> bool {
 ///
 /// `NoNode` if there is no such node, or no good entry with this port. Otherwise the errors of `get`.
 #[doc(alias = "LookupName")]
-pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
+pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>, Error> {
     let (path, port) = match path.rsplit_once(':') {
         Some((path, port)) if !port.contains('/') => (path, Some(port.to_ascii_lowercase())),
         _ => (path, None),
@@ -125,9 +125,9 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
         let host = ip.filter(|_| entry.host.is_empty()).map(|ip| ip.to_string());
         let host = host.unwrap_or_else(|| entry.host.clone());
         let (priority, weight) = (entry.priority, entry.weight);
-        (!host.is_empty()).then_some(Target { host, port, priority, weight })
+        (!host.is_empty()).then_some(ServiceTarget { host, port, priority, weight })
     });
-    let targets: Vec<Target> = targets.collect();
+    let targets: Vec<ServiceTarget> = targets.collect();
     if targets.is_empty() {
         let error = Error::new("name", &path, ErrorKind::NoNode);
         return Err(error.with_detail(match port {
@@ -139,7 +139,7 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<Target>, Error> {
 }
 
 /// Puts targets into the order in which a client tries them.
-fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
+fn order_targets(mut remaining: Vec<ServiceTarget>) -> Vec<ServiceTarget> {
     // Targets with weight 0 come first, so that they are chosen only by the number 0.
     remaining.sort_by_key(|target| (target.priority, target.weight));
     let mut chosen = Vec::with_capacity(remaining.len());
@@ -176,7 +176,7 @@ fn order_targets(mut remaining: Vec<Target>) -> Vec<Target> {
 pub async fn register(
     conn: impl Conn,
     path: impl IntoPath,
-    entry: Entry,
+    entry: ServiceEntry,
 ) -> Result<PidGuard, Error> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
     let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
@@ -203,8 +203,12 @@ mod tests {
 
     #[test]
     fn weights_decide_how_often_a_target_is_first() {
-        let target =
-            |host: &str, priority, weight| Target { host: host.into(), port: 1, priority, weight };
+        let target = |host: &str, priority, weight| ServiceTarget {
+            host: host.into(),
+            port: 1,
+            priority,
+            weight,
+        };
         let targets = || vec![target("b", 1, 3), target("c", 1, 1), target("a", 0, 0)];
         let mut first = 0;
         for _ in 0..4000 {

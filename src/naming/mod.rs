@@ -4,11 +4,11 @@
 //! right to left: `/zk/nyc/zkns/web/api` is `api.web` in the zone of `/zk/nyc/zkns`.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-//! use zkcells::naming::{self, Entry, Service};
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+//! use zkcells::naming::{self, ServiceEntry, Service};
 //! use zkcells::{MemoryConn, Version};
 //! let conn = MemoryConn::new();
-//! let api = Service::from([Entry::host("web-7").with_port("_http", 8080)]);
+//! let api = Service::from([ServiceEntry::host("web-7").with_port("_http", 8080)]);
 //! naming::write(&conn, "/zkns/api", &api, Version::Any).await?;
 //! let targets = naming::lookup(&conn, "/zkns/api:_http").await?;
 //! assert_eq!((targets[0].host.as_str(), targets[0].port), ("web-7", 8080));
@@ -30,6 +30,6 @@ mod index;
 mod lookup;
 mod zone;
 
-pub use entry::{Entry, Service};
-pub use lookup::{Target, lookup, read, register, write};
+pub use entry::{Service, ServiceEntry};
+pub use lookup::{ServiceTarget, lookup, read, register, write};
 pub use zone::{Answer, Kind, Record, RecordData, Zone, ZoneOptions};

@@ -10,11 +10,11 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::task::AbortHandle;
 
-use super::entry::{Entry, is_label};
+use super::entry::{ServiceEntry, is_label};
 use super::index::Index;
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::model::{Deadline, Error, ErrorKind, ZkPath, wall_clock};
+use crate::model::{Error, ErrorKind, Moment, ZkPath, wall_clock};
 use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
@@ -27,13 +27,13 @@ use crate::view::{Change, State, TreeView, ViewOptions};
 /// names. SRV answers have all entries.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
-/// use zkcells::naming::{self, Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions};
+/// use zkcells::naming::{self, Answer, ServiceEntry, Kind, RecordData, Service, Zone, ZoneOptions};
 /// use zkcells::{Cells, MetaConn, Version};
 /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
 /// let conn = Arc::new(MetaConn::new(cells.clone()));
-/// let web = Service::from([Entry::address("10.0.0.1".parse().unwrap())]);
+/// let web = Service::from([ServiceEntry::address("10.0.0.1".parse().unwrap())]);
 /// naming::write(&conn, "/zk/nyc/zkns/web", &web, Version::Any).await?;
 /// let zone = Zone::new(conn, &cells, "zk.example", "/zk/*/zkns", ZoneOptions::default())?;
 /// zone.ready().await;
@@ -62,14 +62,10 @@ struct ZoneData {
 
 /// Options of a [`Zone`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ZoneOptions {
-    /// The TTL of records whose entry has none; 5 s by default.
-    pub ttl: Duration,
-    /// How long the last entries of an unreachable cell are used; by default one day.
-    pub max_stale: Duration,
-    /// The name of the server in SOA and NS records; this machine's host name by default.
-    pub server: String,
+    pub(crate) ttl: Duration,
+    pub(crate) max_stale: Duration,
+    pub(crate) server: String,
 }
 
 impl Default for ZoneOptions {
@@ -87,21 +83,21 @@ impl Default for ZoneOptions {
 }
 
 impl ZoneOptions {
-    /// Sets [`ttl`](Self::ttl).
+    /// Sets the TTL of records whose entry has none; 5 s by default.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// Sets [`max_stale`](Self::max_stale).
+    /// Sets how long the last entries of an unreachable cell are used; by default one day.
     #[must_use]
     pub fn with_max_stale(mut self, max_stale: Duration) -> Self {
         self.max_stale = max_stale;
         self
     }
 
-    /// Sets [`server`](Self::server).
+    /// Sets the name of the server in SOA and NS records; this machine's host name by default.
     #[must_use]
     pub fn with_server(mut self, server: impl Into<String>) -> Self {
         self.server = server.into();
@@ -112,6 +108,7 @@ impl ZoneOptions {
 /// The record type that a DNS query asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the types of DNS")]
+#[non_exhaustive]
 pub enum Kind {
     A,
     Aaaa,
@@ -127,6 +124,7 @@ pub enum Kind {
 
 /// The answer to a DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Answer {
     /// These records, at least one.
     Records(Vec<Record>),
@@ -153,6 +151,7 @@ pub struct Record {
 /// The value of a record. Names have no trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the types of DNS")]
+#[non_exhaustive]
 pub enum RecordData {
     A(Ipv4Addr),
     Aaaa(Ipv6Addr),
@@ -176,7 +175,7 @@ struct ZoneNames {
 #[derive(Default)]
 struct ZoneCell {
     /// When the cell's view last became live or stopped being live; `None` before the first full read.
-    seen: Option<Deadline>,
+    seen: Option<Moment>,
     is_live: bool,
     /// A generation number, increased by each reset. Older entries are served until the new read completes.
     generation: u32,
@@ -284,12 +283,12 @@ impl ZoneData {
             Change::State(_, State::Live) => {
                 names.index.keep_generation(cell, names.cells[cell].generation);
                 let cell = &mut names.cells[cell];
-                (cell.seen, cell.is_live) = (Some(Deadline::now()), true);
+                (cell.seen, cell.is_live) = (Some(Moment::now()), true);
             }
             Change::State(_, state) => {
                 let known = &mut names.cells[cell];
                 if std::mem::replace(&mut known.is_live, false) {
-                    known.seen = Some(Deadline::now());
+                    known.seen = Some(Moment::now());
                 }
                 if let Some(err) = state.failure() {
                     tracing::warn!(root = root.as_str(), reason = %err, "names not followed");
@@ -339,10 +338,10 @@ impl ZoneData {
         if !is_apex && sources.clone().next().is_none() {
             return not_found;
         }
-        let entries: Vec<(Option<&str>, &Entry)> = sources
+        let entries: Vec<(Option<&str>, &ServiceEntry)> = sources
             .flat_map(|source| source.entries.iter().map(|entry| (source.member.as_deref(), entry)))
             .collect();
-        let ttl = |entry: &Entry| entry.ttl.unwrap_or_else(|| self.ttl());
+        let ttl = |entry: &ServiceEntry| entry.ttl.unwrap_or_else(|| self.ttl());
         let mut records = Vec::new();
         match service_labels[..] {
             [] => {
@@ -415,7 +414,9 @@ impl ZoneData {
 /// Returns the target of a CNAME, if all `entries` have only a host name: a random one of the lowest priority.
 ///
 /// DNS allows only one CNAME for a name.
-fn choose_alias<'a>(entries: impl Iterator<Item = &'a Entry> + Clone) -> Option<&'a Entry> {
+fn choose_alias<'a>(
+    entries: impl Iterator<Item = &'a ServiceEntry> + Clone,
+) -> Option<&'a ServiceEntry> {
     if !entries.clone().all(|entry| entry.is_only_host() && entry.txt.is_empty()) {
         return None;
     }

@@ -32,7 +32,7 @@ use crate::tree;
 /// A barrier at a path. It is closed while the node exists.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Barrier;
@@ -110,12 +110,12 @@ impl Barrier {
     /// ends. With [`Mode::Ttl`] it opens when the node expires.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::sync::Arc;
     /// use zkcells::recipes::Barrier;
-    /// use zkcells::{MemoryQuorum, Mode};
-    /// let quorum = MemoryQuorum::new();
-    /// let (owner, other) = (Arc::new(quorum.connect()), quorum.connect());
+    /// use zkcells::{MemoryEnsemble, Mode};
+    /// let ensemble = MemoryEnsemble::new();
+    /// let (owner, other) = (Arc::new(ensemble.connect()), ensemble.connect());
     /// Barrier::new(owner.clone(), "/app/migration").with_mode(Mode::Ephemeral).set().await?;
     /// owner.expire();
     /// Barrier::new(other, "/app/migration").wait().await?;

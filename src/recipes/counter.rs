@@ -13,8 +13,8 @@ use bytes::Bytes;
 use super::common::receipt::{Receipt, sweep, write_once};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Deadline, Error, ErrorKind, IntoPath, Mode, MultiOp, Node, Version, ZkPath,
-    if_exists,
+    Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, MultiOp, Node,
+    Version, ZkPath, if_exists,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -63,7 +63,7 @@ impl CounterEncoding {
 /// A shared integer. Each [`add`](Self::add) counts exactly once, even after a lost reply or a session expiry.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Counter;
 /// let orders = Counter::new(MemoryConn::new(), "/app/orders");
@@ -181,9 +181,9 @@ impl Counter {
         let _turn = tokio::select! {
             biased;
             turn = self.turn.lock() => Some(turn),
-            () = sleep(Deadline::DEFAULT) => None,
+            () = sleep(DEFAULT_TIMEOUT) => None,
         };
-        let deadline = Deadline::after(Deadline::DEFAULT);
+        let deadline = Moment::after(DEFAULT_TIMEOUT);
         for conflicts in 0.. {
             backoff::after_conflicts(conflicts, deadline.remaining()).await;
             if deadline.is_past() {
@@ -278,7 +278,7 @@ mod tests {
             (CounterEncoding::Int64, &[0, 0, 0, 0, 0, 0, 1, 2]),
         ] {
             let path = format!("/app/{encoding:?}");
-            let counter = Counter::new(conn.quorum().connect(), &path).with_encoding(encoding);
+            let counter = Counter::new(conn.ensemble().connect(), &path).with_encoding(encoding);
             assert_eq!(counter.get().await.unwrap(), 0);
             assert_eq!(counter.add(-2).await.unwrap(), -2);
             assert_eq!(counter.reserve(260).await.unwrap(), -1..=258);
@@ -291,7 +291,7 @@ mod tests {
         let conn = MemoryConn::new();
         conn.create("/n", 258i64.to_be_bytes(), Mode::Persistent).await.unwrap();
         let counter =
-            |encoding| Counter::new(conn.quorum().connect(), "/n").with_encoding(encoding);
+            |encoding| Counter::new(conn.ensemble().connect(), "/n").with_encoding(encoding);
         for encoding in [CounterEncoding::Text, CounterEncoding::Int32] {
             assert_eq!(counter(encoding).add(1).await.unwrap_err().kind(), ErrorKind::BadData);
         }

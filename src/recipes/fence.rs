@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::common::{Json, LockMode, Token, directory, random_id};
-use crate::change::{Change, retry_change};
+use crate::change::{Outcome, retry_change};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath, if_exists,
@@ -29,7 +29,7 @@ const MAX_WRITE_ATTEMPTS: u32 = 4;
 /// The register need not be in the lock's cell, but all tokens must come from one cell.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::{FencedRegister, Lock};
 /// use zkcells::{ErrorKind, MemoryConn};
@@ -141,10 +141,12 @@ impl FencedRegister {
                 })
                 .await;
             match changed {
-                Ok(Change::Created(node) | Change::Set(node) | Change::Unchanged(Some(node))) => {
+                Ok(
+                    Outcome::Created(node) | Outcome::Set(node) | Outcome::Unchanged(Some(node)),
+                ) => {
                     return Ok(node.stat);
                 }
-                Ok(Change::Unchanged(None)) => {}
+                Ok(Outcome::Unchanged(None)) => {}
                 Err(err)
                     if err.kind() == ErrorKind::OutcomeUnknown && unknown_outcome.is_none() =>
                 {
@@ -209,7 +211,7 @@ impl FencedRegister {
         path: &ZkPath,
         id: &str,
         mut compute: impl FnMut(Option<&Node>) -> Result<Option<Bytes>, Error>,
-    ) -> Result<Change, Error> {
+    ) -> Result<Outcome, Error> {
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone()).with_id(id);
         let changed = retry_change(&self.conn, path, &options, &mut compute).await;
         match (changed, path.parent()) {
@@ -278,7 +280,7 @@ fn encode(fence: &Fence, data: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::MemoryQuorum;
+    use crate::conn::MemoryEnsemble;
     use crate::model::Version;
     use crate::model::fault::OpKind;
     use crate::tree;
@@ -287,13 +289,13 @@ mod tests {
         Token::new("nyc", 0, mode, zxid)
     }
 
-    fn register(quorum: &MemoryQuorum) -> FencedRegister {
+    fn register(quorum: &MemoryEnsemble) -> FencedRegister {
         FencedRegister::new(quorum.connect(), "/app/state")
     }
 
     #[tokio::test]
     async fn an_older_token_is_rejected_and_an_equal_token_accepted() {
-        let register = register(&MemoryQuorum::new());
+        let register = register(&MemoryEnsemble::new());
         let (old, new) = (token(LockMode::Exclusive, 5), token(LockMode::Exclusive, 7));
         register.write(&new, "a").await.unwrap();
         let err = register.write(&old, "b").await.unwrap_err();
@@ -307,7 +309,7 @@ mod tests {
 
     #[tokio::test]
     async fn readers_are_refused_by_newer_writers_only() {
-        let register = register(&MemoryQuorum::new());
+        let register = register(&MemoryEnsemble::new());
         register.write(&token(LockMode::Exclusive, 5), "").await.unwrap();
         register.write(&token(LockMode::Shared, 9), "").await.unwrap();
         register.write(&token(LockMode::Shared, 8), "").await.unwrap();
@@ -322,7 +324,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_of_another_cell_is_refused_until_a_reset() {
-        let register = register(&MemoryQuorum::new());
+        let register = register(&MemoryEnsemble::new());
         register.write(&token(LockMode::Exclusive, 5), "kept").await.unwrap();
         let other = Token::new("sjc", 0, LockMode::Exclusive, 3);
         let err = register.write(&other, "").await.unwrap_err();
@@ -335,7 +337,7 @@ mod tests {
 
     #[tokio::test]
     async fn foreign_data_is_kept_until_a_reset() {
-        let quorum = MemoryQuorum::new();
+        let quorum = MemoryEnsemble::new();
         let (conn, register) = (quorum.connect(), register(&quorum));
         tree::create_all(&conn, "/app/state", "theirs", Mode::Persistent).await.unwrap();
         let err = register.write(&token(LockMode::Exclusive, 1), "").await.unwrap_err();
@@ -347,7 +349,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_with_a_lost_reply_is_recognized() {
-        let quorum = MemoryQuorum::new();
+        let quorum = MemoryEnsemble::new();
         let conn = Arc::new(quorum.connect());
         let register = FencedRegister::new(conn.clone(), "/state");
         let token = token(LockMode::Exclusive, 5);
@@ -360,7 +362,7 @@ mod tests {
     }
 
     /// A register whose first set loses its reply. Another client writes `theirs` right after it.
-    fn overtaken(quorum: &MemoryQuorum, theirs: Bytes) -> FencedRegister {
+    fn overtaken(quorum: &MemoryEnsemble, theirs: Bytes) -> FencedRegister {
         let mut done = false;
         let spy = crate::spy::Spy::meddling(quorum.connect(), move |request, conn| {
             let is_set = matches!(request.op, crate::model::Op::Set { .. });
@@ -378,7 +380,7 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_outcome_before_another_write_stays_unknown() {
         for newest in [9, 5] {
-            let quorum = MemoryQuorum::new();
+            let quorum = MemoryEnsemble::new();
             let other = register(&quorum);
             let mine = token(LockMode::Exclusive, 5);
             other.write(&mine, "a").await.unwrap();

@@ -166,7 +166,7 @@ impl Members {
 /// A group of processes, in one directory or in all that match a pattern.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::Group;
 /// use zkcells::{Cells, MetaConn};
@@ -257,7 +257,7 @@ impl Group {
     /// Like [`join`](Self::join), with `value` as JSON.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let group = zkcells::recipes::Group::new(zkcells::MemoryConn::new(), "/svc/web");
     /// let me = group.join_json("web-7", &[80]).await?;
     /// assert_eq!(group.members().await?[0].json::<Vec<u16>>()?, [80]);
@@ -487,7 +487,7 @@ impl Membership {
 /// The changing list of the members of a [`Group`]. It follows the servers until its last clone is dropped.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// let group = zkcells::recipes::Group::new(zkcells::MemoryConn::new(), "/svc/web");
 /// let mut lists = group.follow()?;
 /// assert!(lists.next().await.unwrap().complete()?.is_empty());

@@ -21,7 +21,7 @@ use crate::model::{Acl, Error, IntoPath};
 /// A lock at a path. At most one [`Guard`] of it is valid at a time.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Lock;
@@ -135,13 +135,13 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
+    use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
     use crate::model::{ErrorKind, Loss, Mode, Multi, Request, Version};
     use crate::recipes::common::Released;
     use crate::spy::Spy;
 
-    fn lock(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Lock) {
-        let conn = Arc::new(quorum.connect());
+    fn lock(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, Lock) {
+        let conn = Arc::new(ensemble.connect());
         (conn.clone(), Lock::new(conn, "/app/lock"))
     }
 
@@ -175,9 +175,9 @@ mod tests {
 
     #[tokio::test]
     async fn turns_are_in_order_and_tokens_grow() {
-        let quorum = MemoryQuorum::new();
-        let (_a, first) = lock(&quorum);
-        let (_b, second) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (_a, first) = lock(&ensemble);
+        let (_b, second) = lock(&ensemble);
         let held = first.acquire().await.unwrap();
         let mut next = Box::pin(second.acquire());
         assert!(next.as_mut().now_or_never().is_none());
@@ -193,7 +193,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_guarded_multi_reports_the_indexes_of_the_caller() {
-        let (conn, lock) = lock(&MemoryQuorum::new());
+        let (conn, lock) = lock(&MemoryEnsemble::new());
         let guard = lock.acquire().await.unwrap();
         let err =
             guard.multi(Multi::new().check("/app", Version::Any).check("/none", Version::Any));
@@ -210,14 +210,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_session_does_not_resume_the_old_one() {
-        let quorum = MemoryQuorum::new();
-        let (conn, first) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, first) = lock(&ensemble);
         let guard = first.acquire().await.unwrap();
-        quorum.expire(guard.session().id());
+        ensemble.expire(guard.session().id());
         // The directory is created again, so numbers start again, and the names are the same.
-        let other = quorum.connect();
+        let other = ensemble.connect();
         other.delete("/app/lock", Version::Any).await.unwrap();
-        let (_other, second) = lock(&quorum);
+        let (_other, second) = lock(&ensemble);
         let theirs = second.acquire().await.unwrap();
         assert_eq!(theirs.path(), guard.path());
         // A request of the old guard before it reports the loss.
@@ -235,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_recreated_node_does_not_belong_to_the_guard() {
-        let (conn, lock) = lock(&MemoryQuorum::new());
+        let (conn, lock) = lock(&MemoryEnsemble::new());
         let guard = lock.acquire().await.unwrap();
         let path = guard.path().clone();
         conn.multi(Multi::new().delete(&path, Version::Any).create(&path, "", Mode::Ephemeral))
@@ -248,10 +248,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_or_late_acquire_leaves_no_node() {
-        let quorum = MemoryQuorum::new();
-        let (conn, first) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, first) = lock(&ensemble);
         let _held = first.acquire().await.unwrap();
-        let (_other, second) = lock(&quorum);
+        let (_other, second) = lock(&ensemble);
         assert!(second.try_acquire().await.unwrap().is_none());
         assert_eq!(conn.children("/app/lock").await.unwrap().names.len(), 1);
         let err = second.acquire().within(Duration::from_secs(1)).await.unwrap_err();
@@ -268,8 +268,8 @@ mod tests {
 
     #[tokio::test]
     async fn foreign_children_are_ignored_and_other_systems_respected() {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = lock(&ensemble);
         for name in ["!first", "lock-abc", "read-1"] {
             crate::tree::create_all(&conn, format!("/app/lock/{name}"), "", Mode::Persistent)
                 .await
@@ -293,10 +293,10 @@ mod tests {
 
     #[tokio::test]
     async fn names_continue_after_the_last_number() {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = lock(&ensemble);
         lock.acquire().await.unwrap().release().await;
-        quorum.set_sequence("/app/lock", i32::MAX - 1).unwrap();
+        ensemble.set_sequence("/app/lock", i32::MAX - 1).unwrap();
         let held = lock.acquire().await.unwrap();
         assert!(lock.try_acquire().await.unwrap().is_none());
         // The next number after the overflow, as servers print it.
@@ -314,16 +314,16 @@ mod tests {
     #[tokio::test]
     async fn a_delay_applies_only_after_a_dead_holder() {
         const DELAY: Duration = Duration::from_millis(300);
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let of = |conn: &Arc<MemoryConn>| Lock::new(conn.clone(), "/app/lock").with_delay(DELAY);
-        let conns: Vec<Arc<MemoryConn>> = (0..4).map(|_| Arc::new(quorum.connect())).collect();
+        let conns: Vec<Arc<MemoryConn>> = (0..4).map(|_| Arc::new(ensemble.connect())).collect();
         let [a, b, c, d] = &conns[..] else { panic!() };
         // After a release there is no delay.
         of(a).acquire().await.unwrap().release().await;
         let guard = of(b).try_acquire().await.unwrap().unwrap();
         // After the death of a holder, the next one waits for the delay.
         let start = std::time::Instant::now();
-        quorum.expire(guard.session().id());
+        ensemble.expire(guard.session().id());
         let guard = of(c).acquire().await.unwrap();
         assert!(start.elapsed() >= DELAY, "{:?}", start.elapsed());
         assert!(guard.is_valid());
@@ -356,19 +356,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_dropped_after_a_break_is_read_before_its_deletion() {
-        let quorum = MemoryQuorum::new();
-        let (conn, mine) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, mine) = lock(&ensemble);
         let guard = mine.acquire().await.unwrap();
         conn.lose_connection();
         // The directory is deleted and created again: numbers start again.
-        let operator = quorum.connect();
+        let operator = ensemble.connect();
         operator.delete(guard.path(), Version::Any).await.unwrap();
         operator.delete("/app/lock", Version::Any).await.unwrap();
-        let (_other, theirs) = lock(&quorum);
+        let (_other, theirs) = lock(&ensemble);
         let theirs = theirs.acquire().await.unwrap();
         assert_eq!(theirs.path(), guard.path());
         drop(guard);
-        conn.join();
+        conn.accept();
         // After all requests of the background thread.
         for _ in 0..100 {
             conn.sync("/").await.unwrap();
@@ -384,13 +384,13 @@ mod tests {
     #[tokio::test]
     async fn a_delay_outlives_an_empty_directory() {
         let delay = Duration::from_secs(300);
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let of = |conn: MemoryConn| Lock::new(conn, "/app/lock").with_delay(delay);
-        let guard = of(quorum.connect()).acquire().await.unwrap();
-        quorum.expire(guard.session().id());
+        let guard = of(ensemble.connect()).acquire().await.unwrap();
+        ensemble.expire(guard.session().id());
         // Servers look for empty containers once a minute.
-        quorum.advance(Duration::from_secs(130));
-        let next = of(quorum.connect());
+        ensemble.advance(Duration::from_secs(130));
+        let next = of(ensemble.connect());
         assert!(next.try_acquire().await.unwrap().is_none(), "the delay has not passed");
         let err = next.acquire().within(Duration::from_millis(50)).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Timeout);
@@ -399,28 +399,28 @@ mod tests {
     #[tokio::test]
     async fn a_lost_guard_does_not_record_a_release() {
         let delay = Duration::from_secs(300);
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         let guard = Lock::new(conn.clone(), "/app/lock").with_delay(delay).acquire().await.unwrap();
         let path = guard.path().clone();
         conn.lose_connection();
-        quorum.advance(guard.session().timeout() / 2 + Duration::from_millis(1));
+        ensemble.advance(guard.session().timeout() / 2 + Duration::from_millis(1));
         assert_eq!(guard.lost().await, Loss::Unproven);
         assert_eq!(guard.release().await, Released::WasLost);
-        conn.join();
-        let (there, gone) = quorum.connect().exists_watch(&path).await.unwrap();
+        conn.accept();
+        let (there, gone) = ensemble.connect().exists_watch(&path).await.unwrap();
         if there.is_some() {
             gone.await;
         }
-        let next = Lock::new(quorum.connect(), "/app/lock").with_delay(delay);
+        let next = Lock::new(ensemble.connect(), "/app/lock").with_delay(delay);
         assert!(next.try_acquire().await.unwrap().is_none());
     }
 
     #[tokio::test]
     async fn an_own_node_on_too_few_replicas_is_deleted() {
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let mut done = false;
-        let spy = Spy::meddling(quorum.connect(), move |request, other| {
+        let spy = Spy::meddling(ensemble.connect(), move |request, other| {
             let creates = request.op.name() == "create" && request.path == "/lock/lock-";
             (creates && !std::mem::replace(&mut done, true)).then(|| {
                 let applied = other.call(Request { session: None, ..request.clone() });
@@ -443,9 +443,9 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_goes_on_in_a_new_session() {
-        let quorum = MemoryQuorum::new();
-        let (_a, first) = lock(&quorum);
-        let (conn, second) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (_a, first) = lock(&ensemble);
+        let (conn, second) = lock(&ensemble);
         let held = first.acquire().await.unwrap();
         let mut endless = Box::pin(second.acquire());
         let mut bounded = Box::pin(second.acquire().within(Duration::from_secs(30)));
@@ -453,7 +453,7 @@ mod tests {
             endless.as_mut().now_or_never().is_none() && bounded.as_mut().now_or_never().is_none()
         );
         let old = conn.session("/").await.unwrap();
-        quorum.expire(old.id());
+        ensemble.expire(old.id());
         let waits = futures::future::select(endless, bounded);
         let mut waits = Box::pin(waits);
         while first.contenders().await.unwrap().len() < 3 {
@@ -467,10 +467,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_try_writes_nothing() {
-        let quorum = MemoryQuorum::new();
-        let (_a, first) = lock(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (_a, first) = lock(&ensemble);
         let _held = first.acquire().await.unwrap();
-        let spy = Arc::new(Spy::new(quorum.connect()));
+        let spy = Arc::new(Spy::new(ensemble.connect()));
         assert!(Lock::new(spy.clone(), "/app/lock").try_acquire().await.unwrap().is_none());
         assert_eq!(spy.take(), ["children /app/lock"]);
     }

@@ -3,7 +3,7 @@
 //! Acquire a [`Lock`], get its [`Guard`], do the work:
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //! use zkcells::MemoryConn;
@@ -87,7 +87,7 @@
 //! - A lock or leadership does not outlive its session. Each call documents whether its wait continues in the
 //!   next session.
 //! - A session has room for about 15,000 guards with paths of 65 bytes. More need a larger
-//!   [`max_request`](crate::SessionOptions::max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
+//!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
 //! - Foreign children of a directory are ignored, except that semaphores refuse the paths of locks, and locks
 //!   those of native semaphores. If another client deletes this client's node, the guard reports it.

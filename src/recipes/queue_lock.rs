@@ -37,7 +37,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 /// A lock for which an existing node queues among its siblings. The node's "turn" is its time as the holder.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::QueueLock;
 /// use zkcells::{ConnExt, MemoryConn, Mode};
@@ -312,13 +312,13 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-    use crate::conn::{MemoryConn, MemoryQuorum};
+    use crate::conn::{MemoryConn, MemoryEnsemble};
     use crate::model::{Mode, Op, Version};
     use crate::recipes::common::Released;
     use crate::spy::Spy;
 
-    async fn queue(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
-        let conn = Arc::new(quorum.connect());
+    async fn queue(ensemble: &MemoryEnsemble) -> Arc<MemoryConn> {
+        let conn = Arc::new(ensemble.connect());
         match conn.create("/queue", "", Mode::Persistent).await {
             Ok(_) => {}
             Err(err) => assert_eq!(err.kind(), ErrorKind::NodeExists),
@@ -334,8 +334,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_sorts_first_still_waits_for_the_holder() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         let held = node(&conn, "m").await.wait().await.unwrap();
         let earlier = node(&conn, "a").await;
         let mut waits = Box::pin(earlier.wait());
@@ -348,8 +348,8 @@ mod tests {
 
     #[tokio::test]
     async fn tokens_are_ordered_by_grant_and_not_by_creation() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         let (late, early) = (node(&conn, "z").await, node(&conn, "b").await);
         let first = early.wait().await.unwrap();
         let old = first.token().clone();
@@ -359,8 +359,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_record_without_a_holder_delays_no_contender() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         let held = node(&conn, "m").await.wait().await.unwrap();
         held.release().await;
         // The same name, and another node.
@@ -371,8 +371,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_try_keeps_the_node_and_a_failure_removes_it() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         let held = node(&conn, "a").await.wait().await.unwrap();
         let other = node(&conn, "b").await;
         assert!(other.try_take().await.unwrap().is_none());
@@ -391,8 +391,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_of_another_session_gives_a_turn_and_no_guard() {
-        let quorum = MemoryQuorum::new();
-        let (conn, other) = (queue(&quorum).await, queue(&quorum).await);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, other) = (queue(&ensemble).await, queue(&ensemble).await);
         conn.create("/queue/a", "", Mode::Ephemeral).await.unwrap();
         let theirs = QueueLock::new(other.clone(), "/queue/a");
         let err = theirs.wait().await.unwrap_err();
@@ -404,25 +404,25 @@ mod tests {
 
     #[tokio::test]
     async fn missing_and_deleted_nodes_are_reported() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         let err = QueueLock::new(conn.clone(), "/queue/none").wait().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NoNode);
         let held = node(&conn, "a").await.wait().await.unwrap();
         let other = node(&conn, "b").await;
         let mut waits = Box::pin(other.wait());
         assert!(waits.as_mut().now_or_never().is_none());
-        quorum.connect().delete("/queue/b", Version::Any).await.unwrap();
+        ensemble.connect().delete("/queue/b", Version::Any).await.unwrap();
         assert_eq!(waits.await.unwrap_err().kind(), ErrorKind::Revoked);
         // A holder notices it as well.
-        quorum.connect().delete("/queue/a", Version::Any).await.unwrap();
+        ensemble.connect().delete("/queue/a", Version::Any).await.unwrap();
         assert_eq!(held.lost().await, crate::model::Loss::Deleted);
     }
 
     #[tokio::test]
     async fn a_persistent_node_holds_as_well() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         conn.create("/queue/a", "", Mode::Persistent).await.unwrap();
         let guard = QueueLock::new(conn.clone(), "/queue/a").wait().await.unwrap();
         assert!(guard.is_valid());
@@ -432,17 +432,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_wait_that_fails_before_it_finds_its_node_still_deletes_it() {
-        let quorum = MemoryQuorum::new();
-        queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        queue(&ensemble).await;
         let mut first = true;
-        let spy = Arc::new(crate::spy::Spy::meddling(quorum.connect(), move |request, _| {
+        let spy = Arc::new(crate::spy::Spy::meddling(ensemble.connect(), move |request, _| {
             let is_look = matches!(request.op, crate::model::Op::Exists(_));
             (is_look && std::mem::take(&mut first)).then(|| request.error(ErrorKind::NotSent))
         }));
         let (node, _) = spy.create("/queue/a-", "", Mode::EphemeralSequential).await.unwrap();
         let err = QueueLock::new(spy.clone(), &node).wait().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NotSent);
-        let (there, gone) = quorum.connect().exists_watch(&node).await.unwrap();
+        let (there, gone) = ensemble.connect().exists_watch(&node).await.unwrap();
         if there.is_some() {
             assert!(
                 tokio::time::timeout(Duration::from_secs(10), gone).await.is_ok(),
@@ -453,9 +453,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_wait_does_not_delete_a_later_node() {
-        let quorum = MemoryQuorum::new();
-        queue(&quorum).await;
-        let spy = Arc::new(crate::spy::Spy::new(quorum.connect()));
+        let ensemble = MemoryEnsemble::new();
+        queue(&ensemble).await;
+        let spy = Arc::new(crate::spy::Spy::new(ensemble.connect()));
         let err = QueueLock::new(spy.clone(), "/queue/a").wait().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NoNode);
         // The background thread runs its tasks in order, and this one needs no pause.
@@ -471,11 +471,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_wait_that_retries_its_first_read_keeps_its_node() {
-        let quorum = MemoryQuorum::new();
-        let conn = queue(&quorum).await;
+        let ensemble = MemoryEnsemble::new();
+        let conn = queue(&ensemble).await;
         conn.create("/queue/a", "", Mode::Persistent).await.unwrap();
         let mut is_first = true;
-        let spy = Spy::meddling(quorum.connect(), move |request, _| {
+        let spy = Spy::meddling(ensemble.connect(), move |request, _| {
             let fails = matches!(request.op, Op::Exists(_)) && std::mem::take(&mut is_first);
             fails.then(|| request.error(ErrorKind::NotSent))
         });

@@ -42,7 +42,7 @@ use crate::recipes::common::{Grant, grant_methods};
 /// A read-write lock at a path.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::RwLock;
@@ -99,7 +99,7 @@ impl RwLock {
     /// Waits for a shared lock, until no writer is ahead. Use [`Wait`] to set a timeout.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::sync::Arc;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::{LockMode, RwLock};
@@ -138,7 +138,7 @@ impl RwLock {
     /// Waits for the exclusive lock, until no contender is ahead. Use [`Wait`] to set a timeout.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::sync::Arc;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::{Released, RwLock};
@@ -191,7 +191,7 @@ impl RwLock {
 /// The guard of a writer of an [`RwLock`]. It can be downgraded to a read lock.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{RwLock, with};

@@ -34,7 +34,7 @@ use crate::model::{
 /// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Semaphore;
 /// let exports = Semaphore::new(MemoryConn::new(), "/app/exports", 3);

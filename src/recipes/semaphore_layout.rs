@@ -21,7 +21,7 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Node, Read, ReadReply, Stat, Version,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Stat, Version,
     ZkPath, if_exists,
 };
 use crate::runtime::backoff;
@@ -413,7 +413,7 @@ impl Semaphore {
             SemaphoreLayout::Curator => wait.path.child(CURATOR_LEASES),
             _ => wait.path.clone(),
         };
-        let (deadline, mut conflicts) = (Deadline::after(MUTEX_PATIENCE), 0);
+        let (deadline, mut conflicts) = (Moment::after(MUTEX_PATIENCE), 0);
         while !deadline.is_past() {
             // A failure that is recorded in `wait` would end it.
             let mut once = WaitLimit::none(wait.op, in_queue.path.clone());

@@ -28,7 +28,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// A node whose data is a `T` as JSON.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::TypedNode;
 /// use zkcells::{ConnExt, MemoryConn, Version};

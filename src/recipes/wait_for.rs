@@ -11,7 +11,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Node};
 /// sees only the last one.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::wait_for;
 /// use zkcells::{ConnExt, MemoryConn, Mode};

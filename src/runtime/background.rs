@@ -31,7 +31,7 @@ pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 pub(crate) static BACKGROUND: Background =
     Background::new("zkcells-keeper", || {}).or_paused_runtime();
 
-/// Sleeps on any runtime, by the same clock as `Deadline`.
+/// Sleeps on any runtime, by the same clock as `Moment`.
 pub async fn sleep(wait: Duration) {
     // Tokio's timers are bounded; deadlines are not.
     let wait = wait.min(Duration::from_secs(1 << 25));

@@ -33,7 +33,7 @@ pub struct Copied {
 /// that other clients make at the same time. For a state that the source really had, [`sync`] an `archive::Cut`.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/zk/nyc/app/motd", "hello", Mode::Persistent).await?;
@@ -121,11 +121,11 @@ mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Acl, Mode, Op, Perms, Read, Version};
-    use crate::spy::{Spy, aged_quorum};
+    use crate::spy::{Spy, aged_ensemble};
     use crate::tree::{create_all, walk};
 
     async fn source() -> MemoryConn {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for (path, data) in [("/from", "top"), ("/from/a", "1"), ("/from/a/b", "2")] {
             conn.create(path, data, Mode::Persistent).await.unwrap();
         }
@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_tree_is_copied_in_chunks() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let nodes = (0..2000).map(|n| (format!("/from/{}/{n}", n % 5), format!("{n}")));
         crate::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);

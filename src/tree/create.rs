@@ -22,7 +22,7 @@ use crate::runtime::backoff;
 /// It takes one request if the parent exists, and otherwise three.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// let (path, _) =
@@ -111,7 +111,7 @@ async fn create_with_ancestors(
 /// If `path` exists, this takes one read and changes nothing.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, tree};
 /// let conn = MemoryConn::new();
 /// tree::ensure_path(&conn, "/app/jobs").await?;
@@ -200,7 +200,7 @@ async fn last_created(
 /// `options`, and missing ancestors are created as with [`create_all`].
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::put(&conn, "/app/motd", "hello", Mode::Persistent).await?;
@@ -257,11 +257,11 @@ pub fn put(
 mod tests {
     use super::*;
     use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
-    use crate::spy::{Spy, aged_quorum, refuse};
+    use crate::spy::{Spy, aged_ensemble, refuse};
 
     #[tokio::test]
     async fn with_an_existing_parent_it_takes_one_request() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         create_all(&spy, "/a", "1", Mode::Persistent).await.unwrap();
         create_all(&spy, "/a/b", "2", Mode::Persistent).await.unwrap();
         assert_eq!(spy.take(), ["create /a", "create /a/b"]);
@@ -269,7 +269,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_missing_nodes_are_created_in_one_atomic_write() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let (path, stat) = create_all(&spy, "/a/b/c/d", "x", Mode::Persistent).await.unwrap();
@@ -291,7 +291,7 @@ mod tests {
             (Mode::Ttl(ttl), "/a/b/c"),
             (Mode::TtlSequential(ttl), "/a/b/c0000000000"),
         ] {
-            let conn = aged_quorum().connect();
+            let conn = aged_ensemble().connect();
             let (path, stat) = create_all(&conn, "/a/b/c", "", mode).await.unwrap();
             assert_eq!((path.as_str(), stat.is_ephemeral()), (expected, mode.is_ephemeral()));
             for ancestor in ["/a", "/a/b"] {
@@ -303,7 +303,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_sequential_name_may_be_only_a_number() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let (path, _) = create_all(&conn, "/a/q/", "", Mode::PersistentSequential).await.unwrap();
         assert_eq!(path, "/a/q/0000000000");
         let err = create_all(&conn, "/a/q/", "", Mode::Persistent).await.unwrap_err();
@@ -312,7 +312,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_allow_the_same_clients_with_directory_permissions() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let leaf = vec![
             Acl::world(Perms::READ),
             Acl::digest(Perms::FILE, "alice", "secret"),
@@ -331,7 +331,7 @@ mod tests {
 
     #[tokio::test]
     async fn protected_ancestors_are_not_touched() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let closed = CreateOptions::default().with_acl(vec![Acl::world(Perms::ADMIN)]);
         conn.create("/p", "", &closed).await.unwrap();
         conn.set_acl("/p", Acl::open(), Version::Any).await.unwrap();
@@ -345,7 +345,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_existing_node_is_an_error() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b", "1", Mode::Persistent).await.unwrap();
         let err = create_all(&conn, "/a/b", "2", Mode::Persistent).await.unwrap_err();
         assert_eq!(err.to_string(), "create_all /a/b: node exists");
@@ -354,7 +354,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_another_client_creates_meanwhile_is_an_error() {
-        let spy = Spy::meddling(aged_quorum().connect(), |request, other| {
+        let spy = Spy::meddling(aged_ensemble().connect(), |request, other| {
             if matches!(request.op, Op::Multi(_)) {
                 drop(other.create("/a", "", Mode::Persistent));
                 drop(other.create("/a/b", "", Mode::Persistent));
@@ -367,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_that_other_clients_create_or_delete_are_read_again() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let mut turn = 0;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -388,7 +388,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_that_are_deleted_on_every_try_are_contended() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let spy = Spy::meddling(conn, |request, other| {
             match request.op {
                 Op::ReadMany(_) => drop(other.create("/a", "", Mode::Persistent)),
@@ -403,7 +403,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_outcome_is_not_tried_again() {
-        let spy = Spy::meddling(aged_quorum().connect(), |request, _| match request.op {
+        let spy = Spy::meddling(aged_ensemble().connect(), |request, _| match request.op {
             Op::Multi(_) => refuse(request, ErrorKind::OutcomeUnknown),
             _ => None,
         });
@@ -414,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_that_is_too_long_for_one_batch_is_created() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let deep = format!("/{}", vec!["component"; 600].join("/"));
         create_all(&conn, &deep, "x", Mode::Persistent).await.unwrap();
         assert_eq!(conn.get(&deep).await.unwrap().data, "x");
@@ -426,7 +426,7 @@ mod tests {
 
     #[tokio::test]
     async fn put_takes_one_request_for_an_existing_node() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         conn.create("/a", "1", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let stat = put(&spy, "/a", "2", Mode::Persistent).await.unwrap();
@@ -436,7 +436,7 @@ mod tests {
     /// Vitess ignored both.
     #[tokio::test]
     async fn put_creates_a_node_with_the_given_mode_and_acl() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
         let stat = put(&conn, "/a/b", "1", &options).await.unwrap();
         assert!(stat.is_ephemeral());
@@ -448,7 +448,7 @@ mod tests {
     #[tokio::test]
     async fn put_writes_to_a_node_that_another_client_creates_meanwhile() {
         let mut first = true;
-        let spy = Spy::meddling(aged_quorum().connect(), move |request, other| {
+        let spy = Spy::meddling(aged_ensemble().connect(), move |request, other| {
             if matches!(request.op, Op::Create { .. }) && std::mem::take(&mut first) {
                 drop(other.create("/a", "theirs", Mode::Persistent));
             }
@@ -460,8 +460,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_chroot_is_not_retried() {
-        let spy =
-            Spy::meddling(aged_quorum().connect(), |request, _| refuse(request, ErrorKind::NoNode));
+        let spy = Spy::meddling(aged_ensemble().connect(), |request, _| {
+            refuse(request, ErrorKind::NoNode)
+        });
         let err = create_all(&spy, "/a", "", Mode::Persistent).await.unwrap_err();
         assert_eq!((err.kind(), spy.take().len()), (ErrorKind::NoNode, 1));
     }
@@ -478,7 +479,7 @@ mod tests {
 
     #[tokio::test]
     async fn ensure_path_takes_one_read_for_an_existing_path_without_write_access() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         ensure_path(&conn, "/a/b").await.unwrap();
         conn.set_acl("/a", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
         let spy = Spy::new(conn);

@@ -28,7 +28,7 @@ pub struct Created {
 /// It takes one request for every 500 nodes or 1 MiB, and up to eight are sent at the same time.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/jobs/1", "", Mode::Persistent).await?;
@@ -133,7 +133,7 @@ async fn missing_ancestors(
 /// If a path is given twice, the last entry counts.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::put(&conn, "/app/1", "old", Mode::Persistent).await?;
@@ -193,12 +193,12 @@ mod tests {
     use super::*;
     use crate::conn::ConnExt;
     use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
-    use crate::spy::{Spy, aged_quorum, refuse};
+    use crate::spy::{Spy, aged_ensemble, refuse};
     use crate::tree::walk;
 
     #[tokio::test]
     async fn a_small_tree_takes_one_read_and_one_write() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         let nodes = [("/a/b/c/d", "4"), ("/a/b", "2"), ("/a/b/c", "3"), ("/a/x", "5")];
         let done = create_many(&spy, nodes, Mode::Persistent).await.unwrap();
         assert_eq!((done.created, done.existed.len()), (4, 0));
@@ -210,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn ten_thousand_nodes_take_about_twenty_writes() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         let nodes = (0..10_000).map(|n| (format!("/top/{}/{n}", n % 10), format!("{n}")));
         let done = create_many(&spy, nodes, Mode::Persistent).await.unwrap();
         assert_eq!(done.created, 10_000);
@@ -222,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_fits_into_one_request() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         let nodes = (0..50).map(|n| (format!("/big/{n}"), vec![b'x'; 100_000]));
         let done = create_many(&spy, nodes, Mode::Persistent).await.unwrap();
         assert_eq!(done.created, 50);
@@ -236,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn existing_nodes_are_listed_and_not_changed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for n in (0..1200).step_by(3) {
             crate::tree::create_all(&conn, format!("/d/{n}"), "theirs", Mode::Persistent)
                 .await
@@ -254,7 +254,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_given_twice_counts_once() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let done = create_many(&conn, [("/a", "1"), ("/a", "2")], Mode::Persistent).await.unwrap();
         assert_eq!((done.created, done.existed), (1, vec![ZkPath::new("/a").unwrap()]));
         assert_eq!(conn.get("/a").await.unwrap().data, "1");
@@ -264,7 +264,7 @@ mod tests {
     #[tokio::test]
     async fn the_cost_is_linear_if_every_node_is_contended() {
         let mut next = 0;
-        let spy = Spy::meddling(aged_quorum().connect(), move |request, other| {
+        let spy = Spy::meddling(aged_ensemble().connect(), move |request, other| {
             if matches!(request.op, Op::Multi(_)) {
                 drop(other.create("/d", "", Mode::Persistent));
                 for _ in 0..10 {
@@ -282,7 +282,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_has_nodes_of_one_cell() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_many(&conn, [("/zk/a", ""), ("/zk/b", "")], Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let nodes = [("/zk/a/1", ""), ("/zk/b/1", ""), ("/zk/a/2", "")];
@@ -292,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn ancestors_have_directory_permissions() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
         create_many(&conn, [("/a/b/1", ""), ("/a/b/2", "")], &options).await.unwrap();
         assert_eq!(conn.acl("/a/b").await.unwrap().0, Acl::open());
@@ -302,7 +302,7 @@ mod tests {
 
     #[tokio::test]
     async fn errors_name_the_node() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let closed = CreateOptions::default().with_acl(vec![Acl::world(Perms::READ)]);
         conn.create("/closed", "", closed).await.unwrap();
         let nodes = [("/a", ""), ("/closed/b", "")];
@@ -320,7 +320,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_outcome_is_not_tried_again() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let mut writes = 0;
         let spy = Spy::meddling(conn, move |request, _| {
@@ -334,7 +334,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_empty_list_sends_nothing() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         let none: [(&str, &str); 0] = [];
         assert_eq!(create_many(&spy, none, Mode::Persistent).await.unwrap(), Created::default());
         assert_eq!(spy.take(), [""; 0]);
@@ -342,7 +342,7 @@ mod tests {
 
     #[tokio::test]
     async fn up_to_eight_batches_are_sent_at_the_same_time() {
-        let spy = Spy::slow(aged_quorum().connect());
+        let spy = Spy::slow(aged_ensemble().connect());
         let nodes = (0..10_000).map(|n| (format!("/d/{n}"), ""));
         create_many(&spy, nodes, Mode::Persistent).await.unwrap();
         assert_eq!(spy.most_in_flight(), 8);
@@ -352,7 +352,7 @@ mod tests {
 
     #[tokio::test]
     async fn thousands_of_existing_nodes_take_a_few_requests() {
-        let spy = Spy::new(aged_quorum().connect());
+        let spy = Spy::new(aged_ensemble().connect());
         let nodes = |text| (0..2000).map(move |n| (format!("/zk/a/d/{n:04}"), text));
         put_many(&spy, nodes("old"), Mode::Persistent).await.unwrap();
         spy.take();
@@ -365,7 +365,7 @@ mod tests {
 
     #[tokio::test]
     async fn put_many_keeps_the_last_data_of_a_repeated_path() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for last in ["in a new node", "in an existing node"] {
             put_many(&conn, [("/a", "first"), ("/a", last)], Mode::Persistent).await.unwrap();
             assert_eq!(conn.get("/a").await.unwrap().data, last);
@@ -374,7 +374,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_is_deleted_before_its_set_is_created_again() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         crate::tree::create_all(&conn, "/d/a", "old", Mode::Persistent).await.unwrap();
         let spy = Spy::meddling(conn, |request, other| {
             let is_set = matches!(&request.op, Op::Multi(steps) if steps[0].name() == "set");

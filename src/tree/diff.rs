@@ -104,6 +104,7 @@ pub trait Source: Send + Sync {
 
 /// Whether a [`Source`] is a state that its ensemble really had.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Consistency {
     /// Nothing is known, as for a live tree or a backup of format 1.
     Unknown,
@@ -151,6 +152,7 @@ impl Source for Subtree<'_> {
 ///
 /// Default: ACLs, sequence counters, and the versions that are known counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Aspects {
     /// ACLs.
     pub acl: bool,
@@ -177,6 +179,7 @@ impl Default for Aspects {
 
 /// The same node in two trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Pair {
     /// The path in the target.
     pub path: ZkPath,
@@ -245,10 +248,10 @@ impl Pair {
 /// Ephemeral nodes, zxids and times are not compared. It needs as much memory as two [scans](super::scan).
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use futures::TryStreamExt;
 /// use zkcells::tree::{self, Aspects, Subtree};
-/// let conn = zkcells::MemoryQuorum::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
 /// let (a, b) = (Subtree::at(&conn, "/a")?, Subtree::at(&conn, "/b")?);
 /// let found: Vec<_> = tree::diff(&a, &b, Aspects::default()).try_collect().await?;
 /// assert!(found.len() == 1 && found[0].path == "/b/motd" && found[0].data_differs());

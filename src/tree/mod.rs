@@ -7,7 +7,7 @@
 //! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) says whether anything can be.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{MemoryConn, Mode, tree};
 //! let conn = MemoryConn::new();
 //! tree::create_all(&conn, "/app/jobs/next", "7", Mode::Persistent).await?;
@@ -103,7 +103,7 @@ mod tests {
                 create_many(&conn, nodes("/a"), Mode::Persistent).await.unwrap();
                 let before = entries(&conn).await;
                 let mut writes = 0;
-                let spy = Spy::meddling(conn.quorum().connect(), move |request, _| {
+                let spy = Spy::meddling(conn.ensemble().connect(), move |request, _| {
                     if writes == allowed {
                         return Some(request.error(ErrorKind::NotSent));
                     }

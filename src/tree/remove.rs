@@ -14,7 +14,7 @@ use crate::runtime::backoff;
 /// tries again a few times. A node that this client may not list is deleted if it has no children.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/app/jobs/next", "7", Mode::Persistent).await?;
@@ -107,11 +107,11 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::{Acl, CreateOptions, Mode, Op, Perms, ZkPath};
-    use crate::spy::{Spy, aged_quorum, refuse};
+    use crate::spy::{Spy, aged_ensemble, refuse};
     use crate::tree::{create_all, create_many};
 
     async fn wide(nodes: usize) -> MemoryConn {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let nodes = (0..nodes).map(|n| (format!("/top/{}/{n}", n % 7), ""));
         create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         conn
@@ -119,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_without_children_takes_one_request() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         assert_eq!(remove_all(&spy, "/a").await.unwrap(), 1);
@@ -142,7 +142,7 @@ mod tests {
     /// Vitess changed the ACL of the top, and did not restore it after an error.
     #[tokio::test]
     async fn acls_are_not_changed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
         for _ in 0..3 {
             conn.set("/a", "other version", Version::Any).await.unwrap();
@@ -160,7 +160,7 @@ mod tests {
     #[tokio::test]
     async fn nodes_that_another_client_deletes_are_not_an_error() {
         for victim in ["/a/b/c", "/a/b", "/a"] {
-            let conn = aged_quorum().connect();
+            let conn = aged_ensemble().connect();
             create_all(&conn, "/a/b/c", "", Mode::Persistent).await.unwrap();
             let victim = ZkPath::new(victim).unwrap();
             let spy = Spy::meddling(conn, move |request, other| {
@@ -176,7 +176,7 @@ mod tests {
             remove_all(&spy, "/a").await.unwrap();
             assert_eq!(spy.exists("/a").await.unwrap(), None);
         }
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let spy = Spy::meddling(conn, |request, other| {
             if matches!(request.op, Op::Children(_)) {
@@ -210,14 +210,14 @@ mod tests {
     #[tokio::test]
     async fn two_concurrent_calls_succeed_and_share_the_work() {
         let conn = wide(1500).await;
-        let other = conn.quorum().connect();
+        let other = conn.ensemble().connect();
         let (one, two) = tokio::join!(remove_all(&conn, "/top"), remove_all(&other, "/top"));
         assert_eq!(one.unwrap() + two.unwrap_or(0), 1508);
     }
 
     #[tokio::test]
     async fn nodes_that_are_created_on_every_try_are_contended() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let mut turn = 0;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -234,7 +234,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_is_created_once_is_deleted_too() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let mut first = true;
         let spy = Spy::meddling(conn, move |request, other| {
@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_failures_keep_their_kind() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let options = CreateOptions::default();
         create_all(&conn, "/a/b", "", options).await.unwrap();
         let spy = Spy::meddling(conn, |request, _| match request.op {
@@ -268,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_leaf_that_may_not_be_listed_is_deleted() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/b/hidden", "", Mode::Persistent).await.unwrap();
         hide(&conn, "/a/b/hidden").await;
         assert_eq!(remove_all(&conn, "/a").await.unwrap(), 3);
@@ -277,7 +277,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_names_a_node_whose_children_may_not_be_listed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/a/hidden/x", "", Mode::Persistent).await.unwrap();
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         hide(&conn, "/a/hidden").await;

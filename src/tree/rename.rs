@@ -88,9 +88,9 @@ pub struct Renamed {
 /// time, a new ACL, a raised counter, or a node that is replaced by one of the same version goes unnoticed.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::{self, RenameOptions, Subtree};
-/// let conn = zkcells::MemoryQuorum::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
 /// let (old, new) = (Subtree::at(&conn, "/old")?, Subtree::at(&conn, "/new")?);
 /// assert!(tree::rename(&old, &new, &RenameOptions::default(), |_| {}).await?.is_atomic);
 /// assert_eq!(tree::walk(&conn, "/new").await?, ["/new/motd"]);

@@ -27,6 +27,7 @@ const OPERATION: &str = "scan";
 
 /// A node with its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Entry {
     /// The absolute path.
     pub path: ZkPath,
@@ -41,9 +42,25 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the entry of a node whose ACL and mode are unknown.
-    pub fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
+    /// Returns an entry whose ACL and mode are unknown, for an implementation of [`Source`](super::Source).
+    pub fn new(path: ZkPath, data: Bytes, stat: Stat) -> Self {
         Entry { path, data, stat, acl: Vec::new(), mode: None }
+    }
+
+    /// Replaces the ACL.
+    #[must_use]
+    pub fn with_acl(self, acl: Vec<Acl>) -> Self {
+        Entry { acl, ..self }
+    }
+
+    /// Replaces the mode.
+    #[must_use]
+    pub fn with_mode(self, mode: Option<Mode>) -> Self {
+        Entry { mode, ..self }
+    }
+
+    pub(crate) fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
+        Entry::new(path, data, stat)
     }
 }
 
@@ -124,7 +141,7 @@ impl ScanOptions {
 /// the sizes of earlier nodes.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use futures::TryStreamExt;
 /// use zkcells::{MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();

@@ -14,7 +14,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
 /// Nodes that other clients create or delete at the same time may be missing.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/app/jobs/next", "", Mode::Persistent).await?;
@@ -107,12 +107,12 @@ pub fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
 mod tests {
     use super::*;
     use crate::model::{Acl, Mode, Op, Perms, Version};
-    use crate::spy::{Spy, aged_quorum};
+    use crate::spy::{Spy, aged_ensemble};
     use crate::tree::{create_all, create_many};
 
     #[tokio::test]
     async fn subtrees_stay_together_and_siblings_are_sorted() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for path in ["/t/a/x", "/t/a-b", "/t/a/é", "/t/B", "/t/a.c/y"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -126,14 +126,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_top_must_exist() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let err = walk(&conn, "/none").await.unwrap_err();
         assert_eq!(err.to_string(), "walk /none: no such node");
     }
 
     #[tokio::test]
     async fn nodes_that_are_deleted_meanwhile_are_skipped() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for path in ["/t/a/x", "/t/b"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -148,7 +148,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_names_the_node_that_cannot_be_listed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         create_all(&conn, "/t/a/x", "", Mode::Persistent).await.unwrap();
         conn.set_acl("/t/a", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
         let err = walk(&conn, "/t").await.unwrap_err();
@@ -157,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_partial_walk_continues_after_a_node_that_cannot_be_listed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         for path in ["/t/a/x", "/t/b/y/z"] {
             create_all(&conn, path, "", Mode::Persistent).await.unwrap();
         }
@@ -170,7 +170,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hundred_thousand_nodes_are_listed() {
-        let conn = aged_quorum().connect();
+        let conn = aged_ensemble().connect();
         let nodes = (0..100_000).map(|n| (format!("/t/{}/{}/{n}", n % 10, n % 1000), ""));
         create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);

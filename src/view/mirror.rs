@@ -18,9 +18,7 @@ use super::options::ViewOptions;
 use super::read::{FetchedNodes, check_size, read_all, read_some};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    Deadline, Error, ErrorKind, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
-};
+use crate::model::{Error, ErrorKind, Moment, Session, SessionState, TreeEvent, TreeWatch, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 use crate::tree::{self, Rewatch, WatchConsumer};
@@ -43,7 +41,7 @@ pub(super) struct Mirror {
     pub(super) changes: broadcast::Sender<Arc<[Change]>>,
     pub(super) state: watch::Sender<State>,
     /// When the view was last up to date.
-    last_live: Mutex<Deadline>,
+    last_live: Mutex<Moment>,
 }
 
 /// The watch events that the background task has not processed yet.
@@ -96,7 +94,7 @@ impl Mirror {
             nodes: RwLock::default(),
             changes: broadcast::Sender::new(MAX_QUEUED_BATCHES),
             state: watch::Sender::new(State::Reading),
-            last_live: Mutex::new(Deadline::now()),
+            last_live: Mutex::new(Moment::now()),
         }
     }
 
@@ -158,11 +156,11 @@ impl Mirror {
     }
 
     /// Reads and stores the whole subtree. Returns when that is due again.
-    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Deadline>, Error> {
+    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Moment>, Error> {
         let mut found = read_all(conn, &self.filter, &self.options).await?;
         self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
         self.update(found, true)?;
-        Ok(self.options.reread_every.map(Deadline::after))
+        Ok(self.options.reread_every.map(Moment::after))
     }
 
     /// Awaits `read`, and sets the state to `Away` as soon as `session` is disconnected.
@@ -203,7 +201,7 @@ impl Mirror {
             return;
         }
         if let State::Live = self.state.send_replace(state.clone()) {
-            *self.last_live.lock() = Deadline::now();
+            *self.last_live.lock() = Moment::now();
         }
         self.send([Change::State(self.filter.root.clone(), state)].into());
     }
@@ -213,7 +211,7 @@ impl Mirror {
         let _ = self.changes.send(changes);
     }
 
-    pub(super) fn last_live(&self) -> Deadline {
+    pub(super) fn last_live(&self) -> Moment {
         *self.last_live.lock()
     }
 }

@@ -8,7 +8,7 @@
 //! difference. A cell that cannot be reached keeps its nodes: they are not reported as deleted.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use std::collections::BTreeMap;
 //! use zkcells::view::{self, Change, State, ViewOptions};
 //! use zkcells::{Cells, ConnExt, MetaConn, Mode, tree};
@@ -41,7 +41,7 @@
 //! are reported.
 //!
 //! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not
-//! read. [`ViewOptions::reread_every`] finds these changes, too.
+//! read. [`ViewOptions::with_reread_every`] finds these changes, too.
 //!
 //! A view is not a consistent snapshot. It lags behind the servers, even behind the writes of its own
 //! connection, and can show part of a `multi`.

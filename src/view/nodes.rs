@@ -140,7 +140,7 @@ impl NodeStore {
     }
 }
 
-/// The bytes that count for [`ViewOptions::max_bytes`](super::ViewOptions::max_bytes).
+/// The bytes that count for [`ViewOptions::with_max_bytes`](super::ViewOptions::with_max_bytes).
 pub(super) fn size(path: &ZkPath, node: &Node) -> usize {
     path.as_str().len() + node.data.len()
 }

@@ -15,20 +15,12 @@ use crate::wildcard::Pattern;
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ViewOptions {
-    /// How many levels below its path a view has; 0 is only the node itself. `None` has no limit.
-    pub depth: Option<usize>,
-    /// Only nodes that match this pattern. It starts at the root, like a path.
-    pub pattern: Option<Pattern>,
-    /// The view ends with `TooLarge` if it has more nodes than this; by default 1,000,000.
-    pub max_nodes: usize,
-    /// The view ends with `TooLarge` if its paths and data have more bytes than this; by default
-    /// 512 MiB.
-    pub max_bytes: usize,
-    /// How often to read all nodes again, to find changes that ZooKeeper does not report. By default
-    /// never.
-    pub reread_every: Option<Duration>,
+    pub(crate) depth: Option<usize>,
+    pub(crate) pattern: Option<Pattern>,
+    pub(crate) max_nodes: usize,
+    pub(crate) max_bytes: usize,
+    pub(crate) reread_every: Option<Duration>,
 }
 
 impl Default for ViewOptions {
@@ -44,35 +36,37 @@ impl Default for ViewOptions {
 }
 
 impl ViewOptions {
-    /// Sets [`depth`](Self::depth).
+    /// Sets how many levels below its path a view has; 0 is only the node itself. The default has no limit.
     #[must_use]
     pub fn with_depth(mut self, depth: usize) -> Self {
         self.depth = Some(depth);
         self
     }
 
-    /// Sets [`pattern`](Self::pattern).
+    /// Keeps only nodes that match this pattern. It starts at the root, like a path.
     #[must_use]
     pub fn with_pattern(mut self, pattern: Pattern) -> Self {
         self.pattern = Some(pattern);
         self
     }
 
-    /// Sets [`max_nodes`](Self::max_nodes).
+    /// Ends the view with `TooLarge` if it has more nodes than this; by default 1,000,000.
     #[must_use]
     pub fn with_max_nodes(mut self, nodes: usize) -> Self {
         self.max_nodes = nodes;
         self
     }
 
-    /// Sets [`max_bytes`](Self::max_bytes).
+    /// Ends the view with `TooLarge` if its paths and data have more bytes than this; by default
+    /// 512 MiB.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: usize) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// Sets [`reread_every`](Self::reread_every).
+    /// Sets how often to read all nodes again, to find changes that ZooKeeper does not report. By default
+    /// never.
     #[must_use]
     pub fn with_reread_every(mut self, interval: Duration) -> Self {
         self.reread_every = Some(interval);

@@ -21,7 +21,7 @@ use crate::model::{Error, IntoPath, Node, ZkPath};
 /// A subtree in memory. It follows the servers until its last clone and all its [`Changes`] are dropped.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::view::{TreeView, ViewOptions};
 /// use zkcells::{MemoryConn, Mode, tree};
@@ -230,7 +230,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum, Pending};
+    use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble, Pending};
     use crate::model::{Acl, ErrorKind, Mode, Op, Perms, Version};
     use crate::tree;
     use crate::view::mirror::MAX_QUEUED_BATCHES;
@@ -309,8 +309,8 @@ mod tests {
 
     #[tokio::test]
     async fn unreadable_nodes_are_listed_and_found_when_they_can_be_read() {
-        let quorum = MemoryQuorum::new();
-        let (owner, conn) = (quorum.connect(), Arc::new(quorum.connect()));
+        let ensemble = MemoryEnsemble::new();
+        let (owner, conn) = (ensemble.connect(), Arc::new(ensemble.connect()));
         make(&owner, &["/a/secret/b", "/a/x"]).await;
         let set = async |perms| {
             owner.set_acl("/a/secret", vec![Acl::world(perms)], Version::Any).await.unwrap();
@@ -372,13 +372,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_busy_view_rereads_and_finds_a_node_that_it_may_not_read() {
-        let quorum = MemoryQuorum::from_json(r#"{"/a/busy": ""}"#).unwrap();
+        let ensemble = MemoryEnsemble::from_json(r#"{"/a/busy": ""}"#).unwrap();
         let options = ViewOptions::default().with_reread_every(Duration::from_millis(5));
-        let view = TreeView::new(busy(quorum.connect()), "/a", options).unwrap();
+        let view = TreeView::new(busy(ensemble.connect()), "/a", options).unwrap();
         let mut changes = view.changes();
         while !matches!(changes.next().await, Some(Change::Updated(..))) {}
         let hidden = crate::CreateOptions::default().with_acl(vec![Acl::world(Perms::ADMIN)]);
-        quorum.connect().create("/a/secret", "", hidden).await.unwrap();
+        ensemble.connect().create("/a/secret", "", hidden).await.unwrap();
         soon(async {
             while view.unreadable().is_empty() {
                 changes.next().await;
@@ -389,8 +389,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_view_reports_an_outage_that_begins_during_a_read() {
-        let quorum = MemoryQuorum::from_json(r#"{"/a": ""}"#).unwrap();
-        let conn = Intercept::new(Arc::new(quorum.connect()));
+        let ensemble = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap();
+        let conn = Intercept::new(Arc::new(ensemble.connect()));
         let view = TreeView::new(conn.clone(), "/a", ViewOptions::default()).unwrap();
         view.ready().await.unwrap();
         let (mut changes, inner) = (view.changes(), conn.inner());
@@ -398,7 +398,7 @@ mod tests {
             inner.lose_connection();
             Some(Pending::new(std::future::pending()))
         });
-        quorum.connect().set("/a", "", Version::Any).await.unwrap();
+        ensemble.connect().set("/a", "", Version::Any).await.unwrap();
         soon(async {
             while !matches!(changes.next().await, Some(Change::State(_, State::Away(_)))) {}
         })
@@ -408,13 +408,13 @@ mod tests {
     #[cfg(feature = "cache")]
     #[tokio::test]
     async fn a_view_reads_from_the_servers_and_not_from_a_cache() {
-        let quorum = MemoryQuorum::from_json(r#"{"/a": ""}"#).unwrap();
+        let ensemble = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap();
         let options = crate::CacheOptions::default().with_acl_bound(Duration::from_secs(3600));
-        let conn = crate::CachedConn::new(quorum.connect(), options);
+        let conn = crate::CachedConn::new(ensemble.connect(), options);
         conn.watched("/a").await;
         conn.get("/a").await.unwrap();
         let hidden = crate::CreateOptions::default().with_acl(vec![Acl::world(Perms::ADMIN)]);
-        quorum.connect().create("/a/secret", "", hidden).await.unwrap();
+        ensemble.connect().create("/a/secret", "", hidden).await.unwrap();
         let view = TreeView::new(conn, "/a", ViewOptions::default()).unwrap();
         view.ready().await.unwrap();
         assert_eq!(view.unreadable(), ["/a/secret"]);

@@ -15,7 +15,7 @@
 //! stands for all known cells. [`escape`] returns the pattern that matches only a given path.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{MemoryConn, Mode, tree, wildcard};
 //! let conn = MemoryConn::new();
 //! for name in ["/vt/nyc-2", "/vt/nyc-1", "/vt/lax-1"] {

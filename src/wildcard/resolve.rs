@@ -68,7 +68,7 @@ const CELL_LEVEL: usize = 2;
 /// Each component with a wildcard costs one round trip per cell.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{MemoryConn, Mode, tree, wildcard};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/zk/nyc/motd", "hello", Mode::Persistent).await?;

@@ -42,7 +42,7 @@ async fn sessions_and_watches_survive_reconnects_to_a_server_that_requires_sasl(
     assert_eq!(err.kind(), ErrorKind::AuthFailed);
     assert!(err.to_string().contains("requires authentication"), "{err}");
 
-    let proxy = FaultProxy::to(server.addr(1)).await.unwrap();
+    let proxy = FaultProxy::start(server.addr(1)).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), alice("right")).await.unwrap();
     let other = ZkConn::connect(server.addr(1), alice("right")).await.unwrap();
     let session = conn.session("/").await.unwrap();
@@ -52,7 +52,7 @@ async fn sessions_and_watches_survive_reconnects_to_a_server_that_requires_sasl(
     for round in 0..5 {
         let (_, watch) = conn.get_watch("/own").await.unwrap();
         disconnect(&proxy, &conn).await;
-        proxy.join();
+        proxy.accept();
         conn.sync("/").await.unwrap();
         other.set("/own", "new", Version::Any).await.unwrap();
         assert_eq!(soon("the watch", watch).await.kind, EventKind::DataChanged);

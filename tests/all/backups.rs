@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use zkcells::tree::{Aspects, ScanOptions, Source, Step, Subtree, SyncOptions};
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryQuorum, Mode,
+    Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
 };
 use zkcells_data::archive;
@@ -27,7 +27,7 @@ fn session() -> SessionOptions {
 }
 
 fn memory() -> MemoryConn {
-    MemoryQuorum::new().connect_with(session())
+    MemoryEnsemble::new().connect_with(session())
 }
 
 fn real(servers: &str) -> ZkConn {
@@ -207,7 +207,7 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     options.containers.push(tree::PathFilter::new(|path| path.name().starts_with("lo")));
     tree::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop).await.unwrap();
     assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
-    conn.quorum().advance(std::time::Duration::from_secs(200));
+    conn.ensemble().advance(std::time::Duration::from_secs(200));
     assert_eq!(conn.children("/a").await.unwrap().names, ["plain"]);
 }
 
@@ -237,7 +237,7 @@ async fn a_scan_has_the_order_of_a_walk() {
 #[tokio::test]
 async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
     let (servers, dir, mut random) = (addrs("nyc"), Workdir::new("{}"), random("signals"));
-    let (conn, proxy) = (real(&servers), FaultProxy::to(&servers).await.unwrap());
+    let (conn, proxy) = (real(&servers), FaultProxy::start(&servers).await.unwrap());
     let zk = |servers: &str, args: &[&str]| dir.zk(&[&["--server", servers], args].concat());
     let source = &*format!("/{}", fresh_root());
     tree::create_many(
@@ -274,7 +274,7 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
             code == Some(0) || (code == Some(130) && errors.contains("zk: stopped: ")),
             "{subcommand:?}: {code:?}: {errors}"
         );
-        proxy.join();
+        proxy.accept();
 
         // Writes of the interrupted subcommand may still arrive, which is a conflict.
         until("the end", || async { zk(&servers, &args).output().unwrap().status.success() }).await;
@@ -289,7 +289,7 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
 async fn overlapping_trees_are_refused_on_different_connections() {
     let one = memory();
     tree::ensure_path(&one, "/a/b").await.unwrap();
-    let other = one.quorum().connect();
+    let other = one.ensemble().connect();
     for (from, to) in [("/a/b", "/a"), ("/a", "/a/b/c"), ("/a", "/")] {
         assert_eq!(
             sync(&at(&one, from), &at(&other, to)).await.unwrap_err().kind(),
@@ -335,7 +335,7 @@ mod real_time {
     #[tokio::test]
     async fn cuts_and_restarts_cause_no_wrong_delete() {
         let (server, mut random) = (Ensemble::start(1).await.unwrap(), random("cuts"));
-        let proxy = FaultProxy::to(server.addr(1)).await.unwrap();
+        let proxy = FaultProxy::start(server.addr(1)).await.unwrap();
         let (direct, faulty) = (real(server.addr(1)), real(&proxy.addr()));
         fill(&direct, "/a", 600).await;
         for round in 0..rounds(4, 100) {

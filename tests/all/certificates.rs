@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::naming::{Answer, Entry, Kind, Service, Zone, ZoneOptions};
+use zkcells::naming::{Answer, Kind, Service, ServiceEntry, Zone, ZoneOptions};
 use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, Version, ZkConn, ZkPath,
@@ -73,8 +73,8 @@ impl Site {
 #[tokio::test]
 async fn a_view_and_a_zone_that_start_without_the_certificate_file_recover() {
     let site = Site::start().await;
-    let web = Service::from([Entry::address("10.0.0.1".parse().unwrap())]);
-    naming::write(&site.server.quorum().connect(), "/ns/web", &web, Version::Any).await.unwrap();
+    let web = Service::from([ServiceEntry::address("10.0.0.1".parse().unwrap())]);
+    naming::write(&site.server.ensemble().connect(), "/ns/web", &web, Version::Any).await.unwrap();
     site.rename("ca.pem", "away.pem");
     let view = TreeView::new(site.conn.clone(), "/ns", ViewOptions::default()).unwrap();
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
@@ -106,7 +106,7 @@ async fn calls_wait_for_a_certificate_file_that_was_there_before() {
         err.to_string().contains("ca.pem cannot be read")
     })
     .await;
-    site.server.quorum().connect().create("/a", "", Mode::Persistent).await.unwrap();
+    site.server.ensemble().connect().create("/a", "", Mode::Persistent).await.unwrap();
     site.rename("away.pem", "ca.pem");
     until("the node", || async { view.get("/a").is_some() }).await;
 }

@@ -293,7 +293,7 @@ fn several_dead_cells_cost_one_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_are_closed_however_the_command_exits() {
     let ((_held, dead), root) = (silent(), fresh_root());
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let zk = Cells::new(|_, _| format!(r#"{{"nyc": "{}", "dead": "{dead}"}}"#, proxy.addr()));
     let limited = |limit: &str, args: &[&str]| zk.zk(&[&["--timeout", limit], args].concat());
     let command = |args: &[&str]| limited("20s", args);

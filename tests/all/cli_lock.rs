@@ -291,7 +291,7 @@ fn deleting_the_node_kills_the_whole_group() {
 #[test]
 fn an_unconfirmed_release_keeps_the_exit_code_of_the_command() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let proxy = runtime.block_on(FaultProxy::to(&crate::support::servers::nyc())).unwrap();
+    let proxy = runtime.block_on(FaultProxy::start(&crate::support::servers::nyc())).unwrap();
     // The release waits for the end of the lease, which is half of this.
     let zk = Site::at(&proxy.addr(), "30s");
     let running = zk.start(&[], "echo up $PPID; while [ ! -e done ]; do sleep 0.1; done; exit 7");
@@ -693,7 +693,7 @@ mod real_time {
     fn after_a_partition_the_command_exits_before_the_lock_is_free() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        let proxy = runtime.block_on(FaultProxy::to(&nyc)).unwrap();
+        let proxy = runtime.block_on(FaultProxy::start(&nyc)).unwrap();
         let zk = Site::at(&proxy.addr(), "5s");
         let running = zk.start(&[], STUBBORN);
         let group = running.up();
@@ -712,14 +712,14 @@ mod real_time {
     fn a_command_outlives_an_outage_of_eight_seconds() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        let proxy = runtime.block_on(FaultProxy::to(&nyc)).unwrap();
+        let proxy = runtime.block_on(FaultProxy::start(&nyc)).unwrap();
         let zk = Site::at(&proxy.addr(), "30s");
         let running =
             zk.start(&[], "echo up $PPID; while [ ! -e done ]; do sleep 0.1; done; exit 7");
         running.up();
         proxy.down();
         std::thread::sleep(Duration::from_secs(8));
-        proxy.join();
+        proxy.accept();
         let counts = runtime.block_on(proxy.until(|counts| counts.refused > 0));
         assert_eq!(counts.cut, 1);
         while proxy.sessions().is_empty() {

@@ -26,7 +26,7 @@ async fn connect(addrs: &str) -> ZkConn {
 
 /// Returns a connection through a proxy, and the path of a new node.
 async fn relayed() -> (FaultProxy, ZkConn, String) {
-    let relay = FaultProxy::to(&addrs("nyc")).await.unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     let conn = connect(&relay.addr()).await;
     let root = format!("/{}", fresh_root());
     conn.create(&root, "", Mode::Persistent).await.unwrap();
@@ -38,7 +38,7 @@ async fn outage<F: Future<Output = ()>>(relay: &FaultProxy, conn: &ZkConn, meanw
     disconnect(relay, conn).await;
     meanwhile.await;
     relay.heal();
-    relay.join();
+    relay.accept();
 }
 
 async fn gap(tree: &mut TreeWatch) {
@@ -116,7 +116,7 @@ async fn a_client_can_start_before_its_servers() {
 
 #[tokio::test]
 async fn a_server_that_hangs_up_is_tried_again_and_reported() {
-    let relay = FaultProxy::to(&addrs("nyc")).await.unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     relay.refuse();
     // The first dial may reach a short deadline, but not with this call.
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
@@ -125,7 +125,7 @@ async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     let err = error_with(&conn, "hung up at once").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
     assert!(err.to_string().contains("maxClientCnxns or maxCnxns"), "{err}");
-    relay.join();
+    relay.accept();
     soon("service", patient).await.unwrap();
 }
 
@@ -302,7 +302,7 @@ const SHORT: Duration = Duration::from_secs(2);
 
 /// Returns a connection with a short session that is being closed. The proxy delivers nothing to the server.
 async fn closed_in_a_hole() -> (FaultProxy, zkcells::Pending<()>, i64) {
-    let relay = FaultProxy::to(&addrs("nyc")).await.unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     let hasty = SessionOptions::default().with_session_timeout(SHORT);
     let conn = ZkConn::connect(&relay.addr(), hasty).await.unwrap();
     let id = conn.session("/").await.unwrap().id();
@@ -313,7 +313,7 @@ async fn closed_in_a_hole() -> (FaultProxy, zkcells::Pending<()>, i64) {
 
 #[tokio::test]
 async fn a_sent_write_has_an_unknown_outcome_after_close() {
-    let relay = FaultProxy::to(&addrs("nyc")).await.unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     // So long that the client does not reconnect before the close ends.
     let patient = SessionOptions::default().with_session_timeout(Duration::from_secs(60));
     let conn = ZkConn::connect(&relay.addr(), patient).await.unwrap();
@@ -350,7 +350,7 @@ async fn deadlines_apply_to_a_silent_server() {
     assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     let more = soon("writes", futures::future::join_all(more)).await;
-    let not_sent = |answer: &&Result<_, zkcells::Error>| {
+    let not_sent = |answer: &&zkcells::Result<_>| {
         answer.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
     };
     assert_eq!(more.iter().filter(not_sent).count(), 300 - 254, "256 are sent at once");
@@ -393,7 +393,7 @@ async fn repeated_reads_come_before_later_writes() {
     relay.down();
     assert_eq!(relay.fault_counts().cut, 1, "no connection was cut");
     relay.heal();
-    relay.join();
+    relay.accept();
     for read in reads {
         assert_eq!(soon("a read", read).await.unwrap().data, "");
     }
@@ -651,7 +651,7 @@ async fn the_ephemeral_nodes_of_a_session_fit_into_one_request() {
 async fn holding(timeout: Duration) -> (FaultProxy, ZkConn, String, ZkConn) {
     // It comes first, so that the short session does not wait for it.
     let witness = connect(&addrs("nyc")).await;
-    let relay = FaultProxy::to(&addrs("nyc")).await.unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(timeout);
     let conn = ZkConn::connect(&relay.addr(), options).await.unwrap();
     let root = format!("/{}", fresh_root());
@@ -791,7 +791,7 @@ mod real_time {
         assert!(witness.exists(&root).await.unwrap().is_some(), "the session had already ended");
         assert_eq!(soon("the end", gone).await.kind, EventKind::Deleted);
         // The session ends, and a new one replaces it.
-        relay.join();
+        relay.accept();
         let before = lease.session().clone();
         assert_eq!(soon("the event", before.lost()).await, SessionState::Expired);
         let session = conn.session("/").await.unwrap();

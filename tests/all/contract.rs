@@ -9,11 +9,11 @@ use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
 use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Conn, ConnExt, Error, ErrorKind,
-    GlobalConn, GlobalOptions, MemoryQuorum, MetaConn, Mode, MountedConn, Pending, SessionOptions,
-    ZkConn, ZkPath,
+    GlobalConn, GlobalOptions, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending,
+    SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_server::{Gateway, Server};
-use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
+use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_ensemble, fresh_root, next_age};
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;
 
@@ -38,11 +38,11 @@ async fn share(conn: &dyn Conn, path: &str) -> Result<(), Error> {
 }
 
 /// An in-memory ensemble.
-struct Memory(MemoryQuorum);
+struct Memory(MemoryEnsemble);
 
 impl Memory {
     fn new() -> Self {
-        Memory(aged_quorum())
+        Memory(aged_ensemble())
     }
 }
 
@@ -121,7 +121,7 @@ impl Subject for Served {
     }
 
     fn advance(&self, by: Duration) {
-        self.0.get().expect("a server").quorum().advance(by);
+        self.0.get().expect("a server").ensemble().advance(by);
     }
 }
 
@@ -136,7 +136,7 @@ impl Subject for ThroughGateway {
             let config = format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("sjc"));
             let cells = Cells::builder().config_json(config).local_cell("nyc").build()?;
             // The version of the real servers, because permissions differ.
-            let start = || Gateway::to(cells).with_version([3, 8, 0]).bind("127.0.0.1:0");
+            let start = || Gateway::builder(cells).with_version([3, 8, 0]).bind("127.0.0.1:0");
             let servers = gateway.get_or_try_init(start).await?.address().to_string();
             Zk { servers, chroot: "/zk/nyc" }.connect(auth).await
         })
@@ -155,7 +155,7 @@ impl Subject for ThroughGateway {
 /// connections see the same tree.
 #[derive(Debug)]
 struct Dials {
-    memory: MemoryQuorum,
+    memory: MemoryEnsemble,
     auth: Vec<Auth>,
 }
 
@@ -175,7 +175,7 @@ impl Dialer for Dials {
 /// One cell of the tree over all cells.
 struct Meta {
     cells: Cells,
-    memory: MemoryQuorum,
+    memory: MemoryEnsemble,
     top: &'static str,
 }
 
@@ -184,7 +184,7 @@ impl Meta {
     fn new(address: &str, top: &'static str) -> Self {
         let text = format!("{{\"nyc\": {address}}}");
         let cells = Cells::builder().config_json(text).local_cell("nyc").build();
-        Meta { cells: cells.expect("a configuration"), memory: aged_quorum(), top }
+        Meta { cells: cells.expect("a configuration"), memory: aged_ensemble(), top }
     }
 }
 
@@ -219,7 +219,7 @@ impl Subject for Meta {
 /// A new replicated cell on three ensembles, with a replicator that has all permissions.
 #[derive(Clone)]
 struct Global {
-    memory: [MemoryQuorum; 3],
+    memory: [MemoryEnsemble; 3],
     /// Real ensembles instead, each with a chroot.
     servers: Option<[String; 3]>,
     /// Whether it is the cell `nyc` of the tree over all cells.
@@ -230,7 +230,7 @@ struct Global {
 impl Global {
     fn memory() -> Self {
         // With an odd seed, a replica would need 2³¹ writes to catch up with the counter of its root.
-        let memory = [(); 3].map(|()| MemoryQuorum::new().with_age(next_age().wrapping_mul(2)));
+        let memory = [(); 3].map(|()| MemoryEnsemble::new().with_age(next_age().wrapping_mul(2)));
         Global { memory, servers: None, is_listed: false, replicator: Arc::default() }
     }
 
@@ -263,8 +263,8 @@ impl Global {
     }
 
     async fn set_up(&self) -> Result<GlobalConn, Error> {
-        for quorum in self.servers.iter().flatten() {
-            let (servers, chroot) = quorum.split_at(quorum.find('/').unwrap());
+        for ensemble in self.servers.iter().flatten() {
+            let (servers, chroot) = ensemble.split_at(ensemble.find('/').unwrap());
             share(&ZkConn::new(servers, SessionOptions::default())?, chroot).await?;
         }
         let replicator = self.client(&[Auth::digest("replicator", "local")], Replicate::Preferred);
@@ -295,7 +295,7 @@ impl Subject for Global {
     }
 
     fn advance(&self, by: Duration) {
-        self.memory.iter().for_each(|quorum| quorum.advance(by));
+        self.memory.iter().for_each(|ensemble| ensemble.advance(by));
     }
 }
 
@@ -381,7 +381,7 @@ contract_suite!(cached_zk, Cached(Zk::of("sjc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));
 contract_suite!(listed_memory, Global::memory().listed());
 contract_suite!(memory, Memory::new());
-contract_suite!(memory_3_9, Memory(aged_quorum().with_version([3, 9, 5])));
+contract_suite!(memory_3_9, Memory(aged_ensemble().with_version([3, 9, 5])));
 contract_suite!(global_memory, Global::memory());
 contract_suite!(global_zk, Global::zk());
 contract_suite!(gateway, ThroughGateway::default());

@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use zkcells::tree::{Step, Subtree, SyncOptions};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryQuorum, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
+    MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
 };
 use zkcells_testkit::cells::fresh_root;
 
@@ -26,9 +26,9 @@ async fn sync(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Vec<Erro
 }
 
 /// Returns a connection on which another client adds a child to `/app` before each request.
-fn busy(quorum: &MemoryQuorum) -> Arc<Intercept<MemoryConn>> {
-    let other = quorum.connect();
-    Intercept::new(Arc::new(quorum.connect())).on(move |_| {
+fn busy(ensemble: &MemoryEnsemble) -> Arc<Intercept<MemoryConn>> {
+    let other = ensemble.connect();
+    Intercept::new(Arc::new(ensemble.connect())).on(move |_| {
         other.create("/app/job-", "", Mode::PersistentSequential).now_or_never().unwrap().unwrap();
         None
     })
@@ -39,8 +39,8 @@ async fn overlapping_trees_are_refused_while_another_client_writes() {
     for (from, to) in
         [("/app/new", "/app"), ("/app", "/app"), ("/app/new", "/"), ("/app", "/app/x")]
     {
-        let quorum = MemoryQuorum::from_json(r#"{"/app/new/a": "1"}"#).unwrap();
-        let (source, target) = (busy(&quorum), busy(&quorum));
+        let ensemble = MemoryEnsemble::from_json(r#"{"/app/new/a": "1"}"#).unwrap();
+        let (source, target) = (busy(&ensemble), busy(&ensemble));
         let synced = sync((&source, from), (&target, to)).await;
         assert_eq!(synced.unwrap_err().kind(), ErrorKind::BadArguments, "{from} to {to}");
         assert_eq!(source.get("/app/new/a").await.unwrap().data, "1");
@@ -98,16 +98,17 @@ async fn ensembles_with_equal_stats_are_not_taken_for_one() {
 
 #[tokio::test]
 async fn an_ephemeral_source_deletes_nothing() {
-    let conn = MemoryQuorum::from_json(r#"{"/app/a": "1"}"#).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/app/a": "1"}"#).unwrap().connect();
     conn.create("/me", "", Mode::Ephemeral).await.unwrap();
     let synced = sync((&conn, "/me"), (&conn, "/app")).await;
     assert_eq!(tree::walk(&conn, "/app").await.unwrap(), ["/app/a"]);
     assert_eq!(synced.unwrap_err().kind(), ErrorKind::BadArguments);
 }
 
-fn connect_as(quorum: &MemoryQuorum, user: Option<&str>) -> MemoryConn {
+fn connect_as(ensemble: &MemoryEnsemble, user: Option<&str>) -> MemoryConn {
     let auth = user.map(|user| Auth::digest(user, "password"));
-    quorum.connect_with(auth.into_iter().fold(SessionOptions::default(), SessionOptions::with_auth))
+    ensemble
+        .connect_with(auth.into_iter().fold(SessionOptions::default(), SessionOptions::with_auth))
 }
 
 fn only_ann() -> Vec<Acl> {
@@ -132,9 +133,13 @@ fn assert_secret(stranger: &MemoryConn) {
 }
 
 /// Returns a connection that checks the secrets before each request, and fails after `left` requests.
-fn spied(quorum: &MemoryQuorum, user: Option<&str>, mut left: i32) -> Arc<Intercept<MemoryConn>> {
-    let stranger = quorum.connect();
-    Intercept::new(Arc::new(connect_as(quorum, user))).on(move |request| {
+fn spied(
+    ensemble: &MemoryEnsemble,
+    user: Option<&str>,
+    mut left: i32,
+) -> Arc<Intercept<MemoryConn>> {
+    let stranger = ensemble.connect();
+    Intercept::new(Arc::new(connect_as(ensemble, user))).on(move |request| {
         assert_secret(&stranger);
         left -= 1;
         (left < 0).then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
@@ -143,26 +148,26 @@ fn spied(quorum: &MemoryQuorum, user: Option<&str>, mut left: i32) -> Arc<Interc
 
 #[tokio::test]
 async fn a_sync_shows_no_secret_at_any_moment_even_if_it_fails() {
-    let source = connect_as(&MemoryQuorum::new(), Some("ann"));
+    let source = connect_as(&MemoryEnsemble::new(), Some("ann"));
     create_vault(&source).await;
     for user in [None, Some("ann"), Some("operator")] {
         for tree in ["{}", r#"{"/copy": "open"}"#] {
             for requests in 0..30 {
-                let quorum = MemoryQuorum::from_json(tree).unwrap();
-                let failing = spied(&quorum, user, requests);
+                let ensemble = MemoryEnsemble::from_json(tree).unwrap();
+                let failing = spied(&ensemble, user, requests);
                 let first = sync((&source, "/vault"), (&failing, "/copy")).await;
-                assert_secret(&quorum.connect());
+                assert_secret(&ensemble.connect());
                 if first.is_ok_and(|skipped| skipped.is_empty()) {
                     assert_eq!(
-                        connect_as(&quorum, Some("ann")).acl("/copy").await.unwrap().0,
+                        connect_as(&ensemble, Some("ann")).acl("/copy").await.unwrap().0,
                         only_ann()
                     );
                     continue;
                 }
-                let target = spied(&quorum, user, i32::MAX);
+                let target = spied(&ensemble, user, i32::MAX);
                 let skipped = sync((&source, "/vault"), (&target, "/copy")).await.unwrap();
-                assert_secret(&quorum.connect());
-                let copied = connect_as(&quorum, Some("ann")).get("/copy/key").await;
+                assert_secret(&ensemble.connect());
+                let copied = connect_as(&ensemble, Some("ann")).get("/copy/key").await;
                 assert_eq!(
                     copied.is_ok(),
                     user.is_some(),
@@ -177,8 +182,8 @@ async fn a_sync_shows_no_secret_at_any_moment_even_if_it_fails() {
 #[tokio::test]
 async fn a_copy_of_protected_nodes_is_protected() {
     for tree in ["{}", r#"{"/copy/other": "open"}"#] {
-        let quorum = MemoryQuorum::from_json(tree).unwrap();
-        let ann = spied(&quorum, Some("ann"), i32::MAX);
+        let ensemble = MemoryEnsemble::from_json(tree).unwrap();
+        let ann = spied(&ensemble, Some("ann"), i32::MAX);
         create_vault(&ann.inner()).await;
         tree::copy(&ann, "/vault", "/copy", Mode::Persistent).await.unwrap();
         for path in ["/copy", "/copy/key"] {
@@ -190,9 +195,9 @@ async fn a_copy_of_protected_nodes_is_protected() {
 #[tokio::test]
 async fn a_node_that_gets_protected_during_a_sync_shows_no_secret() {
     for mut requests_left in 0..30 {
-        let quorum = MemoryQuorum::from_json(r#"{"/vault/old": ""}"#).unwrap();
-        let ann = connect_as(&quorum, Some("ann"));
-        let source = Intercept::new(Arc::new(connect_as(&quorum, Some("ann")))).on(move |_| {
+        let ensemble = MemoryEnsemble::from_json(r#"{"/vault/old": ""}"#).unwrap();
+        let ann = connect_as(&ensemble, Some("ann"));
+        let source = Intercept::new(Arc::new(connect_as(&ensemble, Some("ann")))).on(move |_| {
             if requests_left == 0 {
                 ann.set_acl("/vault", only_ann(), Version::Any).now_or_never().unwrap().unwrap();
                 ann.set("/vault", "secret", Version::Any).now_or_never().unwrap().unwrap();
@@ -202,7 +207,7 @@ async fn a_node_that_gets_protected_during_a_sync_shows_no_secret() {
             requests_left -= 1;
             None
         });
-        let copies = MemoryQuorum::new();
+        let copies = MemoryEnsemble::new();
         sync((&source, "/vault"), (&connect_as(&copies, Some("ann")), "/copy")).await.unwrap();
         assert_secret(&copies.connect());
     }
@@ -210,9 +215,9 @@ async fn a_node_that_gets_protected_during_a_sync_shows_no_secret() {
 
 #[tokio::test]
 async fn a_node_whose_acl_changes_during_every_read_is_not_synced() {
-    let quorum = MemoryQuorum::from_json(r#"{"/app": ""}"#).unwrap();
-    let other = quorum.connect();
-    let source = Intercept::new(Arc::new(quorum.connect())).on(move |_| {
+    let ensemble = MemoryEnsemble::from_json(r#"{"/app": ""}"#).unwrap();
+    let other = ensemble.connect();
+    let source = Intercept::new(Arc::new(ensemble.connect())).on(move |_| {
         other.set_acl("/app", Acl::open(), Version::Any).now_or_never().unwrap().unwrap();
         None
     });
@@ -229,7 +234,7 @@ async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
         (vec![read.clone()], [only_ann(), vec![read]].concat(), false),
         (vec![Acl::world(Perms::FILE)], only_ann(), true),
     ] {
-        let ann = connect_as(&MemoryQuorum::new(), Some("ann"));
+        let ann = connect_as(&MemoryEnsemble::new(), Some("ann"));
         for (path, acl) in [("/from", &source), ("/to", &target)] {
             ann.create(path, path, CreateOptions::default().with_acl(acl.clone())).await.unwrap();
         }

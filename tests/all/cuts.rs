@@ -13,7 +13,7 @@ use zkcells::tree::{
 };
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
-    MemoryQuorum, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
+    MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
     tree,
 };
 use zkcells_data::archive;
@@ -109,7 +109,7 @@ fn busy(
     conn: &MemoryConn,
     mut write: impl FnMut(&Op, &MemoryConn) + Send + 'static,
 ) -> Arc<Intercept<MemoryConn>> {
-    let (reader, writer) = (Arc::new(conn.quorum().connect()), conn.quorum().connect());
+    let (reader, writer) = (Arc::new(conn.ensemble().connect()), conn.ensemble().connect());
     Intercept::new(reader.clone()).on(move |request| {
         write(&request.op, &writer);
         let reply = reader.call(request.clone());
@@ -141,7 +141,7 @@ async fn compare_cuts_with_all_states(counter: Option<i32>) {
         let mut bank = Bank::open(&conn, "/bank", "a", 14, random.u64(..)).await;
         if let Some(counter) = counter {
             for branch in 0..BRANCHES {
-                conn.quorum().set_sequence(format!("/bank/b{branch}"), counter).unwrap();
+                conn.ensemble().set_sequence(format!("/bank/b{branch}"), counter).unwrap();
             }
         }
         let states = Arc::new(Mutex::new(BTreeMap::new()));
@@ -280,7 +280,7 @@ async fn a_ttl_node_becomes_persistent_and_is_reported_if_the_target_has_no_ttls
 
 #[tokio::test]
 async fn a_new_acl_is_in_the_cut_although_it_raises_no_event() {
-    let conn = MemoryQuorum::from_json(r#"{"/app/z/last": ""}"#).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/app/z/last": ""}"#).unwrap().connect();
     let closed = vec![Acl::world(Perms::READ)];
     let mut new_acl = Some(closed.clone());
     // The scan has left `/app` when it lists the children of `/app/z`.
@@ -321,7 +321,7 @@ async fn a_node_that_moves_behind_an_acl_is_not_lost_silently() {
 
 #[tokio::test]
 async fn a_tree_that_never_settles_is_marked_with_its_busy_paths() {
-    let conn = MemoryQuorum::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
     let mut count = 0;
     // Each change is to a node that no read has found yet, and that is gone before the next read.
     let reader = busy(&conn, move |op, writer| {
@@ -340,7 +340,7 @@ async fn a_tree_that_never_settles_is_marked_with_its_busy_paths() {
 
 #[tokio::test]
 async fn a_server_without_recursive_watches_gives_a_marked_backup_that_needs_consent() {
-    let conn = MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#).unwrap().connect();
     let old = Intercept::new(Arc::new(conn)).on(|request| {
         matches!(request.op, Op::WatchTree)
             .then(|| Pending::ready(Err(request.error(ErrorKind::Unsupported))))
@@ -375,7 +375,7 @@ async fn a_base_saves_the_requests_for_unchanged_acls_only() {
 
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = requests.clone();
-    let reader = Intercept::new(Arc::new(conn.quorum().connect())).on(move |request| {
+    let reader = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
         counted.fetch_add(matches!(request.op, Op::Acl).into(), Ordering::Relaxed);
         None
     });
@@ -395,19 +395,18 @@ async fn a_base_gives_no_acl_from_a_history_that_a_restore_has_ended() {
     old.set_acl("/app", Acl::open(), Version::Any).await.unwrap();
     let base = backup(&at(&old, "/app")).await;
 
-    let conn = restored.quorum().connect();
+    let conn = restored.ensemble().connect();
     conn.set_acl("/app", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
     let live = at(&conn, "/app");
-    let mut options = CutOptions::default();
-    options.base = Some(&base);
+    let options = CutOptions { base: Some(&base), ..CutOptions::default() };
     let cut = Cut::take(&live, options, || {}).await.unwrap();
     assert_eq!(nodes(&cut).await, nodes(&live).await);
 }
 
 #[tokio::test]
 async fn a_directory_with_a_full_counter_has_a_cut_while_it_grows() {
-    let conn = MemoryQuorum::from_json(r#"{"/log": ""}"#).unwrap().connect();
-    conn.quorum().set_sequence("/log", i32::MAX).unwrap();
+    let conn = MemoryEnsemble::from_json(r#"{"/log": ""}"#).unwrap().connect();
+    conn.ensemble().set_sequence("/log", i32::MAX).unwrap();
     let mut count = 0;
     let reader = busy(&conn, move |op, writer| {
         if matches!(op, Op::ReadMany(_)) {
@@ -431,7 +430,7 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         Busy,
         NeverSettles,
     }
-    let conn = MemoryQuorum::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
     let partition = |n: usize| format!("/app/topic-{}/{n}", n % 100);
     tree::create_many(&conn, (0..1500).map(|n| (partition(n), "")), Mode::Persistent)
         .await
@@ -526,7 +525,7 @@ async fn kafka_gives_no_broker_id_twice_after_a_restore() {
 #[tokio::test]
 async fn versions_of_read_only_and_large_nodes_are_raised_exactly() {
     let options = SessionOptions::default().with_auth(Auth::digest("ann", "secret"));
-    let conn = MemoryQuorum::new().connect_with(options);
+    let conn = MemoryEnsemble::new().connect_with(options);
     let clickhouse = b"metadata format version: 1\n".to_vec();
     for (name, data, version) in [("metadata", clickhouse, 1300), ("large", vec![7; 900_000], 3)] {
         let path = format!("/old/{name}");

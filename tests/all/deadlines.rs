@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
 use zkcells::{
-    Conn as _, ConnExt as _, Deadline, ErrorKind, Mode, SessionOptions, Version, ZkConn, ZkPath,
+    Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Mode, SessionOptions, Version, ZkConn,
+    ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, LogEntry, OpKind};
@@ -26,7 +27,7 @@ const SLACK: Duration = Duration::from_millis(2500);
 
 /// Returns a proxy, a connection through it, a direct one, and the path of a new node.
 async fn through(timeout: Duration) -> (FaultProxy, ZkConn, ZkConn, String) {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(timeout);
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let witness = ZkConn::connect(&nyc(), SessionOptions::default()).await.unwrap();
@@ -80,7 +81,7 @@ async fn late_and_cancelled_requests_are_never_sent() {
             assert_eq!(err.kind(), ErrorKind::NotSent);
         }
         assert_eq!(asked(&proxy), BTreeSet::new(), "requests were sent during the outage");
-        proxy.join();
+        proxy.accept();
         for call in wanted {
             soon("the answer", call).await.unwrap();
         }
@@ -110,7 +111,7 @@ async fn a_request_is_not_repeated_after_its_deadline() {
     disconnect(&proxy, &conn).await;
     proxy.heal();
     proxy.clear_log();
-    proxy.join();
+    proxy.accept();
     soon("service", conn.sync("/")).await.unwrap();
     let log = proxy.log();
     let late = |kind| log.iter().filter(|entry| entry.is_request(kind)).count();
@@ -251,7 +252,7 @@ mod real_time {
         let (proxy, conn, _, root) = through(Duration::from_secs(60)).await;
         // One connection has a silent server, and one has none.
         proxy.black_hole(Direction::ToClient);
-        let other = FaultProxy::to(&nyc()).await.unwrap();
+        let other = FaultProxy::start(&nyc()).await.unwrap();
         other.black_hole(Direction::Both);
         let away = ZkConn::new(&other.addr(), SessionOptions::default()).unwrap();
         let start = Instant::now();
@@ -271,7 +272,7 @@ mod real_time {
         assert_eq!([read.0, write.0], [ErrorKind::Timeout, ErrorKind::OutcomeUnknown]);
         assert_eq!([waiting.0, short.0], [ErrorKind::NotSent; 2]);
         for (_, took) in [read, write, waiting] {
-            assert!(took >= Deadline::DEFAULT && took < Deadline::DEFAULT + SLACK, "{took:?}");
+            assert!(took >= DEFAULT_TIMEOUT && took < DEFAULT_TIMEOUT + SLACK, "{took:?}");
         }
         assert!(short.1 >= brief && short.1 < brief + SLACK, "{short:?}");
         assert!(proxy.fault_counts().held > 0 && other.fault_counts().held > 0, "nothing was held");
@@ -328,7 +329,7 @@ mod real_time {
                 let (during, length) = (proxy.fault_counts(), start.elapsed());
                 let dials = during.refused - before.refused;
                 proxy.heal();
-                proxy.join();
+                proxy.accept();
                 let back = Instant::now();
                 soon("service", conn.sync("/")).await.unwrap();
                 let took = back.elapsed();
@@ -389,7 +390,7 @@ mod real_time {
 
     #[tokio::test]
     async fn clients_reconnect_at_different_times() {
-        let proxy = FaultProxy::to(&nyc()).await.unwrap();
+        let proxy = FaultProxy::start(&nyc()).await.unwrap();
         let addr = proxy.addr();
         let each = (0..8).map(|_| ZkConn::connect(&addr, SessionOptions::default()));
         let conns: Vec<_> = join_all(each).await.into_iter().map(Result::unwrap).collect();
@@ -407,7 +408,7 @@ mod real_time {
         assert!(times.len() as u64 <= 8 * most_dials(took), "{} in {took:?}", times.len());
         let steps: BTreeSet<u128> = times.iter().map(|at| at.as_millis() / 10).collect();
         assert!(steps.len() > 20, "clients reconnected together: {times:?}");
-        proxy.join();
+        proxy.accept();
         for conn in conns {
             soon("service", conn.sync("/")).await.unwrap();
         }

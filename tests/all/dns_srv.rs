@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use serde_json::json;
-use zkcells::naming::{Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions};
+use zkcells::naming::{Answer, Kind, RecordData, Service, ServiceEntry, Zone, ZoneOptions};
 use zkcells::{
     CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn, naming,
 };
@@ -32,7 +32,7 @@ impl Names {
             Zone::new(conn.clone(), &cells, "example", "/zk/nyc/zkns", ZoneOptions::default())
                 .unwrap();
         // Only this server knows the host.
-        let host = Service::from([Entry::address(Ipv4Addr::LOCALHOST.into())]);
+        let host = Service::from([ServiceEntry::address(Ipv4Addr::LOCALHOST.into())]);
         naming::write(&conn, "/zk/nyc/zkns/db", &host, Version::Any).await.unwrap();
         let server = Dns::bind("127.0.0.1:0", [zone.clone()]).await.unwrap();
         Names { conn, zone, server }
@@ -41,7 +41,7 @@ impl Names {
     /// Replaces the SRV records by one for `host` and the port of `address`, and one for a dead server.
     async fn publish(&self, host: &str, address: &str) {
         let wanted = address.parse::<SocketAddr>().unwrap().port();
-        let entries = [wanted, 1].map(|port| Entry::host(host).with_port("_client", port));
+        let entries = [wanted, 1].map(|port| ServiceEntry::host(host).with_port("_client", port));
         naming::write(&self.conn, "/zk/nyc/zkns/zk", &entries.into(), Version::Any).await.unwrap();
         let is_published = || async {
             let Answer::Records(all) = self.zone.answer(NAME, Kind::Srv) else { return false };
@@ -63,7 +63,7 @@ async fn server() -> Server {
 }
 
 async fn proxy_to(server: &Server) -> FaultProxy {
-    FaultProxy::to(&server.address().to_string()).await.unwrap()
+    FaultProxy::start(&server.address().to_string()).await.unwrap()
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn a_session_follows_the_records_and_outlives_the_dns_server() {
     drop(names);
     new.down();
     broken(&session).await;
-    new.join();
+    new.accept();
     until("a read without DNS", || async { conn.get("/motd").await.is_ok() }).await;
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
@@ -95,7 +95,7 @@ async fn a_gateway_follows_the_records() {
     names.publish("db.example", &old.addr()).await;
     let config = json!({ "nyc": { "addrs": names.address(), "root": "/app" } }).to_string();
     let cells = Cells::builder().config_json(config).build().unwrap();
-    let mut gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
     let can_read = || async {
         let conn = ZkConn::new(&port.to_string(), SessionOptions::default()).unwrap();

@@ -46,7 +46,7 @@ fn assert_names<T>(result: Result<T, Error>, why: &str) {
 }
 
 async fn top_level(server: &Server) -> Vec<String> {
-    server.quorum().connect().children("/").await.unwrap().names
+    server.ensemble().connect().children("/").await.unwrap().names
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn a_new_ensemble_and_one_with_other_cells_need_no_setup() {
 #[tokio::test]
 async fn misses_in_a_healthy_cell_need_no_second_round_trip() {
     let server = server_with(json!({ "/kafka": "", "/zk/prod/a": "" })).await;
-    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = MetaConn::new(cells(json!({ "prod": proxy.addr() })));
     let first = conn.exists("/zk/prod/b");
     let second = conn.exists("/zk/prod/c");
@@ -120,7 +120,7 @@ async fn an_unknown_local_cell_does_not_hide_the_global_cell() {
     let conn = MetaConn::new(cells.clone());
     let found = wildcard::resolve(&conn, ["/zk/*/a"]).await.unwrap();
     assert_names(found.complete(), "the local cell is prod");
-    let problems = Gateway::to(cells).check().await;
+    let problems = Gateway::builder(cells).check().await;
     assert!(format!("{problems:?}").contains("the local cell is prod"), "{problems:?}");
 }
 
@@ -130,11 +130,11 @@ async fn a_gateway_serves_a_cell_only_once_its_root_exists() {
         let server = in_use().await;
         let (entry, why) = &wrong_entries(&server)[number];
         let cells = cells(json!({ "prod": entry, "new": "memory:" }));
-        let options = Gateway::to(cells.clone());
+        let options = Gateway::builder(cells.clone());
         assert_names(options.check().await.pop().map_or(Ok(()), Err), why);
 
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
-        let http = gateway.http("127.0.0.1:0", String::new).await.unwrap().to_string();
+        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
         for target in ["/v1/zk/prod/kafka", "/v1/cells", "/v1/search?pattern=/zk/*"] {
             let request = format!("GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n");
             until(target, || async { ask(&http, &request).await.contains("root is missing") })
@@ -183,7 +183,8 @@ fn connect_strings_of_hbase_pulsar_and_bookkeeper_are_accepted() {
 
 #[tokio::test]
 async fn a_large_write_that_breaks_the_connection_names_the_limits() {
-    let limits = Limits { frame: 20_000, ..Limits::default() };
+    let mut limits = Limits::default();
+    limits.frame = 20_000;
     let server = Server::memory().with_limits(limits).bind("127.0.0.1:0").await.unwrap();
     let conn = ZkConn::connect(&server.connect_string(), SessionOptions::default()).await.unwrap();
     assert_names(
@@ -195,7 +196,7 @@ async fn a_large_write_that_breaks_the_connection_names_the_limits() {
 #[tokio::test]
 async fn a_gateway_accepts_the_largest_request_of_its_cells() {
     let cells = cells(json!({ "prod": { "addrs": "memory:", "max_request": 4 << 20 } }));
-    let gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let options = SessionOptions::default().with_max_request(4 << 20);
     let conn = ZkConn::connect(&gateway.address().to_string(), options).await.unwrap();
     conn.create("/zk/prod/a", vec![0; 2 << 20], Mode::Persistent).await.unwrap();
@@ -206,10 +207,10 @@ async fn an_empty_zk_beside_other_nodes_does_not_make_a_cell_new() {
     let server = server_with(json!({ "/kafka": "", "/zk": "" })).await;
     let cells = cells(json!({ "prod": server.connect_string() }));
     assert_names(MetaConn::new(cells.clone()).children("/zk/prod").await, "have /kafka, but");
-    let options = Gateway::to(cells);
+    let options = Gateway::builder(cells);
     assert_names(options.check().await.pop().map_or(Ok(()), Err), "not through a gateway");
     let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
-    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap().to_string();
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
     let request = "GET /v1/cells HTTP/1.0\r\nHost: localhost\r\n\r\n";
     until("the check", || async { ask(&http, request).await.contains("root is missing") }).await;
 }
@@ -235,7 +236,7 @@ fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
 #[tokio::test]
 async fn a_multi_read_asks_for_the_data_of_at_most_32_nodes() {
     let server = in_use().await;
-    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     for read in [Read::Get, Read::Exists] {
         conn.read_many(vec![read(ZkPath::new("/kafka").unwrap()); 1000]).await.unwrap();
@@ -247,7 +248,7 @@ async fn a_multi_read_asks_for_the_data_of_at_most_32_nodes() {
 async fn the_data_of_a_directory_of_files_is_not_read_for_its_stats() {
     let files = (0..40).map(|n| (format!("/app/files/{n}"), "x".repeat(5000)));
     let server = server_with(files.collect()).await;
-    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let work = Workdir::new("{}");
     // `who` lists the children of each node, and `backup` reads its data.
     for command in [&["who", "/app"][..], &["who", "/app/files"], &["backup", "/app", "-o", "f"]] {

@@ -27,7 +27,7 @@ async fn a_call_on_a_silent_connection_is_answered_by_another_server() {
     let server = server().await;
     let address = server.address().to_string();
     let (first, second) =
-        tokio::try_join!(FaultProxy::to(&address), FaultProxy::to(&address)).unwrap();
+        tokio::try_join!(FaultProxy::start(&address), FaultProxy::start(&address)).unwrap();
     let options = SessionOptions::default().with_session_timeout(LONG);
     let hosts = format!("{},{}", first.addr(), second.addr());
     let conn = WithTimeout::new(ZkConn::connect(&hosts, options).await.unwrap(), LIMIT);
@@ -78,7 +78,7 @@ async fn a_dead_connection_to_a_healthy_server_is_replaced_in_time_for_a_second_
 #[tokio::test]
 async fn the_connection_to_the_only_server_is_kept_while_that_server_is_frozen() {
     let server = server().await;
-    let proxy = FaultProxy::to(&server.address().to_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(LONG);
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let before = proxy.opened();
@@ -97,7 +97,7 @@ async fn a_slow_connection_that_delivers_bytes_is_kept() {
     let server = server().await;
     let patient = SessionOptions::default().with_session_timeout(LONG);
     let transfer = async |options: SessionOptions, is_upload: bool| {
-        let proxy = FaultProxy::to(&server.address().to_string()).await.unwrap();
+        let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
         let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
         let (path, data) = (format!("/{}", fresh_root()), vec![b'x'; 250_000]);
         conn.create(&path, &data, Mode::Persistent).await.unwrap();
@@ -123,7 +123,7 @@ async fn a_slow_connection_that_delivers_bytes_is_kept() {
 
 #[tokio::test]
 async fn leases_count_on_a_shorter_timeout_from_the_moment_it_is_granted() {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(60));
     let conn = Arc::new(ZkConn::connect(&proxy.addr(), options).await.unwrap());
     let path = format!("/{}", fresh_root());
@@ -197,7 +197,7 @@ mod real_time {
         let leader = ensemble.until_one_leads().await;
         let (frozen, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         // Jobs start while they cannot reach the healthy follower, so all use the other one.
-        let proxy = FaultProxy::to(ensemble.addr(healthy)).await.unwrap();
+        let proxy = FaultProxy::start(ensemble.addr(healthy)).await.unwrap();
         proxy.refuse();
         let workdir =
             Workdir::new(&format!(r#"{{"nyc": "{},{}"}}"#, ensemble.addr(frozen), proxy.addr()));
@@ -211,7 +211,7 @@ mod real_time {
         let are_up = || async { (0..50).all(|n| workdir.dir.join(format!("up-{n}")).exists()) };
         until("the jobs", are_up).await;
         assert!(ensemble.connected(frozen).await.len() >= 50);
-        proxy.join();
+        proxy.accept();
         ensemble.stop(frozen);
         // Longer than any lease that the frozen server has confirmed.
         tokio::time::sleep(SessionOptions::TIMEOUT).await;
@@ -222,7 +222,7 @@ mod real_time {
     #[tokio::test]
     async fn a_server_that_restarts_with_a_lower_limit_allows_no_second_holder() {
         let server = Ensemble::start(1).await.unwrap();
-        let proxy = FaultProxy::to(server.addr(1)).await.unwrap();
+        let proxy = FaultProxy::start(server.addr(1)).await.unwrap();
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(60));
         let conn = Arc::new(ZkConn::connect(&proxy.addr(), options).await.unwrap());
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
@@ -245,7 +245,7 @@ mod real_time {
         let server = Ensemble::start_with(1, &format!("-Xmx1g -Djute.maxbuffer={MAXBUFFER}"), "")
             .await
             .unwrap();
-        let proxy = FaultProxy::to(server.addr(1)).await.unwrap();
+        let proxy = FaultProxy::start(server.addr(1)).await.unwrap();
         let options = SessionOptions::default().with_max_request(MAXBUFFER);
         let conn = Arc::new(ZkConn::connect(&proxy.addr(), options).await.unwrap());
         conn.create("/locks", "", Mode::Persistent).await.unwrap();
@@ -267,7 +267,7 @@ mod real_time {
         let revoked = guards.swap_remove(54_321);
         witness.delete(revoked.path(), Version::Any).await.unwrap();
         let start = Instant::now();
-        proxy.join();
+        proxy.accept();
         WithTimeout::new(conn.clone(), LIMIT).sync("/").await.unwrap();
         println!(
             "{} guards: the first call was answered after {:?}",

@@ -35,7 +35,7 @@ async fn through() -> (FaultProxy, ZkConn, ZkConn, String) {
 }
 
 async fn through_with(session_timeout: Duration) -> (FaultProxy, ZkConn, ZkConn, String) {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let witness = connect(&nyc()).await;
     let conn = connect_with(&proxy.addr(), session_timeout).await;
     let root = format!("/{}", fresh_root());
@@ -79,7 +79,7 @@ async fn cut_breaks_connections_and_accepts_new_ones() {
 
 #[tokio::test]
 async fn reset_sends_a_tcp_reset() {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let stream = tokio::net::TcpStream::connect(proxy.addr()).await.unwrap();
     soon("the connection", async {
         while proxy.connections() < 1 {
@@ -105,7 +105,7 @@ async fn refused_clients_connect_after_join() {
     proxy.until(|counts| counts.cut == 1 && counts.refused > 0).await;
     let get = within(Op::Get(LeaveWatch::No), &root, Duration::from_millis(50));
     conn.call(get).await.unwrap_err();
-    proxy.join();
+    proxy.accept();
     conn.get(&root).await.unwrap();
 }
 
@@ -267,7 +267,7 @@ async fn a_dropped_request_is_not_applied() {
         let outcome = write(&conn, &root);
         proxy.until(|counts| counts.dropped == n as u64 + 1).await;
         assert!(!done(&witness, &root).await.unwrap(), "{kind:?} is not done");
-        proxy.join();
+        proxy.accept();
         soon("the outcome", outcome).await.ok();
         conn.get(&root).await.unwrap();
     }

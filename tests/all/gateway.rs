@@ -13,7 +13,7 @@ use zkcells::{
     Acl, Auth, CacheOptions, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
     EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, TreeEvent, Version, ZkConn,
 };
-use zkcells_server::{Gateway, GatewayOptions};
+use zkcells_server::{Gateway, GatewayBuilder};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_wire::ErrorCode;
@@ -22,12 +22,12 @@ use crate::support::servers::{addrs, nyc};
 use crate::support::{soon, until};
 
 /// The gateway to the cell `nyc` at `address`, with the whole tree of its servers, and to a cell in memory.
-fn options(address: &str, acl_bound: Duration) -> GatewayOptions {
+fn options(address: &str, acl_bound: Duration) -> GatewayBuilder {
     let config = json!({ "nyc": { "addrs": address, "root": "/" }, "sjc": "memory:" });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
     let cache =
         CacheOptions::default().with_max_stale(Duration::from_secs(600)).with_acl_bound(acl_bound);
-    Gateway::to(cells.build().unwrap()).with_cache(cache)
+    Gateway::builder(cells.build().unwrap()).with_cache(cache)
 }
 
 async fn client_with(gateway: &Gateway, options: SessionOptions) -> ZkConn {
@@ -45,7 +45,7 @@ async fn rig() -> (Gateway, FaultProxy, ZkConn, String) {
 }
 
 async fn rig_with(acl_bound: Duration) -> (Gateway, FaultProxy, ZkConn, String) {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let gateway = options(&proxy.addr(), acl_bound).bind("127.0.0.1:0").await.unwrap();
     let direct = ZkConn::connect(&nyc(), SessionOptions::default()).await.unwrap();
     let root = format!("/{}", fresh_root());
@@ -125,7 +125,7 @@ async fn readers_continue_while_a_cell_is_down() {
     // Other requests end in time, and a client that needs the newest state learns that it has none.
     assert!(soon("an error", conn.sync(&path)).await.is_err());
     let failed = soon("an error", conn.set(&path, "3", Version::Any)).await.unwrap_err();
-    proxy.join();
+    proxy.accept();
     // The event that was lost.
     assert_eq!(soon("the event", watch).await.kind, EventKind::DataChanged);
     // The write may still have been waiting in the gateway when its deadline passed.
@@ -136,7 +136,7 @@ async fn readers_continue_while_a_cell_is_down() {
 
 /// A client behind a proxy, whose requests for a cell that is down fail after two seconds.
 async fn impatient_client(gateway: &Gateway) -> (ZkConn, FaultProxy) {
-    let front = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
+    let front = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
     (connect_with_home(&front, options).await, front)
 }
@@ -192,7 +192,7 @@ async fn calls_continue_when_the_cell_of_an_unresolved_write_is_back() {
     let outage = async {
         // The write, and the read that checks its outcome.
         until("the failures", || async { failures(&front) >= 2 }).await;
-        proxy.join();
+        proxy.accept();
     };
     let _ = tokio::join!(conn.create(&path, "", Mode::Persistent), outage);
     until("a reply", || async { conn.exists(&path).await.is_ok() }).await;
@@ -201,7 +201,7 @@ async fn calls_continue_when_the_cell_of_an_unresolved_write_is_back() {
 #[tokio::test]
 async fn a_client_that_returns_gets_the_events_that_it_has_missed() {
     let (gateway, _proxy, direct, root) = rig().await;
-    let proxy = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
+    let proxy = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(20));
     let conn = connect_with_home(&proxy, options).await;
     let path = format!("/zk/nyc{root}");
@@ -218,7 +218,7 @@ async fn a_client_that_returns_gets_the_events_that_it_has_missed() {
     direct.set(&root, "2", Version::Any).await.unwrap();
     direct.delete(format!("{root}/a"), Version::Any).await.unwrap();
     direct.create(format!("{root}/c"), "", Mode::Persistent).await.unwrap();
-    proxy.join();
+    proxy.accept();
     assert_eq!(soon("the change", changed).await.kind, EventKind::DataChanged);
     assert_eq!(soon("the children", children).await.kind, EventKind::ChildrenChanged);
     assert_eq!(soon("the end", deleted).await.kind, EventKind::Deleted);
@@ -278,7 +278,7 @@ async fn rights(conn: &ZkConn, path: &str) -> String {
     let child = format!("{path}/{}", fresh_root());
     let denied = |kind| matches!(kind, ErrorKind::NoAuth);
     let mut allowed = String::new();
-    let mut note = |letter, result: Result<(), zkcells::Error>| match result {
+    let mut note = |letter, result: zkcells::Result<()>| match result {
         Ok(()) => allowed.push(letter),
         Err(err) => assert!(denied(err.kind()), "{err}"),
     };
@@ -349,7 +349,7 @@ async fn compare_rights(shape: Vec<Acl>) {
             }
         });
         join_all(reads).await;
-        proxy.join();
+        proxy.accept();
         let (_, through, _) = &clients[0];
         until("the cell", || async { through.sync("/zk/nyc").await.is_ok() }).await;
     }
@@ -384,7 +384,7 @@ async fn acls_for_the_address_of_the_gateway_are_found() {
     let below = format!("{}{root}", nyc());
     let config = json!({ "nyc": { "addrs": below, "root": "/" } });
     let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-    let gateway = Gateway::to(cells);
+    let gateway = Gateway::builder(cells);
     let of = |id: &str| CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", id)]);
     direct.create(format!("{root}/b"), "", of("10.0.0.0/8")).await.unwrap();
     assert_eq!(gateway.check().await.len(), 0);
@@ -394,15 +394,15 @@ async fn acls_for_the_address_of_the_gateway_are_found() {
     assert_eq!((found[0].kind(), found[0].path()), (ErrorKind::NoAuth, "/zk/nyc/a"));
     direct.delete(format!("{root}/a"), Version::Any).await.unwrap();
     let away = json!({ "lax": "127.0.0.1:1" }).to_string();
-    let away = Gateway::to(Cells::builder().config_json(away).build().unwrap()).check().await;
+    let away = Gateway::builder(Cells::builder().config_json(away).build().unwrap()).check().await;
     assert_eq!(away[0].kind(), ErrorKind::NotSent, "{away:?}");
 }
 
 #[tokio::test]
 async fn cells_are_read_through_their_read_server() {
     let (gateway, _proxy, direct, root) = rig().await;
-    let cell = FaultProxy::to(&nyc()).await.unwrap();
-    let server = FaultProxy::to(&gateway.address().to_string()).await.unwrap();
+    let cell = FaultProxy::start(&nyc()).await.unwrap();
+    let server = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let config = json!({
         "nyc": { "addrs": cell.addr(), "root": "/" },
         "nyc:_zkocc": server.addr(),
@@ -417,7 +417,7 @@ async fn cells_are_read_through_their_read_server() {
     server.down();
     direct.set(&root, "2", Version::Any).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
-    server.join();
+    server.accept();
     // From the first write on, reads must show it.
     conn.set(&path, "3", Version::Any).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "3");
@@ -446,7 +446,7 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
     let (_gateway, _proxy, _direct, root) = rig().await;
     // This read server has a tree of its own, so it never learns of the write.
     let other_tree = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let stale = Gateway::to(other_tree).bind("127.0.0.1:0").await.unwrap();
+    let stale = Gateway::builder(other_tree).bind("127.0.0.1:0").await.unwrap();
     let path = format!("/zk/nyc{root}");
     client(&stale).await.create(&path, "1", Mode::Persistent).await.unwrap();
 
@@ -465,7 +465,7 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
 async fn packets_sent_include_events() {
     use crate::support::raw::{RawClient, create, set};
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let address = gateway.address().to_string();
     let mut client = RawClient::connect(&address).await;
     let watch = zkcells_wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
@@ -478,7 +478,7 @@ async fn packets_sent_include_events() {
 #[tokio::test]
 async fn a_start_reads_no_acls_below_the_roots() {
     let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
-    let direct = server.quorum().connect();
+    let direct = server.ensemble().connect();
     let own = CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", "127.0.0.1")]);
     direct.create("/own", "", own).await.unwrap();
     // The last problem that the check finds.
@@ -527,7 +527,7 @@ async fn http(address: &str, request: &str, end: &str) -> (u16, String) {
 async fn nodes_can_be_read_by_http() {
     let (mut gateway, _proxy, direct, root) = rig().await;
     let address =
-        gateway.http("127.0.0.1:0", || "own_metric 1\n".into()).await.unwrap().to_string();
+        gateway.bind_http("127.0.0.1:0", || "own_metric 1\n".into()).await.unwrap().to_string();
     direct.create(format!("{root}/a b"), [0xff], Mode::Persistent).await.unwrap();
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     let (status, text) = http(&address, &get(&format!("/v1/zk/nyc{root}")), "}").await;
@@ -591,7 +591,7 @@ async fn the_binary_has_the_metrics_of_its_connections() {
 async fn a_changed_configuration_is_read_again() {
     let file = std::env::temp_dir().join(format!("{}.json", fresh_root()));
     std::fs::write(&file, r#"{"nyc": "memory:"}"#).unwrap();
-    let gateway = Gateway::to(Cells::load(&file).unwrap()).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(Cells::load(&file).unwrap()).bind("127.0.0.1:0").await.unwrap();
     let conn = client(&gateway).await;
     let (cells, changed) = conn.children_watch("/zk").await.unwrap();
     assert_eq!(cells.names, ["nyc"]);

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::{CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, Mode};
-use zkcells_server::{Gateway, GatewayOptions, Server};
+use zkcells_server::{Gateway, GatewayBuilder, Server};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
@@ -26,16 +26,16 @@ const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requ
 async fn cell() -> (Server, FaultProxy, MemoryConn) {
     let server = Server::memory().with_tree(r#"{"/a": "1"}"#).unwrap();
     let server = server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap();
-    let proxy = FaultProxy::to(&server.address().to_string()).await.unwrap();
-    let direct = server.quorum().connect();
+    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
+    let direct = server.ensemble().connect();
     (server, proxy, direct)
 }
 
 /// Returns the options of a gateway to the one cell `nyc`, which its main port shows as `/`.
-fn gateway_to(nyc: Value) -> GatewayOptions {
+fn gateway_to(nyc: Value) -> GatewayBuilder {
     let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).build().unwrap();
     let cache = CacheOptions::default().with_acl_bound(LIMIT * 10).with_max_stale(LIMIT * 10);
-    Gateway::to(cells).with_root(nyc_name()).with_cache(cache).with_tick(LIMIT / 10)
+    Gateway::builder(cells).with_root(nyc_name()).with_cache(cache).with_tick(LIMIT / 10)
 }
 
 fn nyc_name() -> CellName {
@@ -56,10 +56,10 @@ struct Running {
 
 impl Running {
     /// Starts a gateway, and waits until it has reached its cell.
-    async fn start(options: GatewayOptions) -> Running {
+    async fn start(options: GatewayBuilder) -> Running {
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
         let cell_port = gateway.bind_cell(&nyc_name(), "127.0.0.1:0").await.unwrap().to_string();
-        let http = gateway.http("127.0.0.1:0", String::new).await.unwrap().to_string();
+        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
         let running = Running { main: gateway.address().to_string(), gateway, cell_port, http };
         running.until_isro("rw").await;
         running
@@ -110,7 +110,7 @@ async fn a_gateway_without_its_cells_is_read_only_while_it_has_a_cache() {
     assert!(ready.contains(" 200 ") && ready.contains("read-only"), "{ready}");
     assert_eq!(ask(&running.cell_port, "isro").await, "null");
     RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
-    proxy.join();
+    proxy.accept();
     running.until_isro("rw").await;
 }
 
@@ -158,14 +158,14 @@ async fn a_changed_cell_disconnects_only_its_own_clients() {
     let write =
         |nyc: Value| std::fs::write(&file, json!({ "nyc": nyc, "sjc": "memory:" }).to_string());
     write(whole(&proxy.addr())).unwrap();
-    let options = Gateway::to(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
+    let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
     let running = Running::start(options).await;
     let (mut nyc, mut sjc) =
         (RawClient::connect(&running.main).await, RawClient::connect(&running.main).await);
     nyc.call(ephemeral("/zk/nyc/e")).await.unwrap();
     sjc.call(ephemeral("/zk/sjc/e")).await.unwrap();
     // The same server at another address.
-    let moved = FaultProxy::to(&proxy.addr()).await.unwrap();
+    let moved = FaultProxy::start(&proxy.addr()).await.unwrap();
     write(whole(&moved.addr())).unwrap();
     running.gateway.reload().unwrap();
     std::fs::remove_file(&file).unwrap();
@@ -248,7 +248,7 @@ async fn a_new_shared_link_restores_all_watches_in_few_requests() {
     running.until_isro("ro").await;
     direct.create("/7", "", Mode::Persistent).await.unwrap();
     proxy.clear_log();
-    proxy.join();
+    proxy.accept();
     running.until_isro("rw").await;
     client.call(crate::support::raw::sync("/")).await.unwrap();
     assert_eq!((client.events.len(), sent(&proxy, OpCode::Exists)), (1, 0));
@@ -312,7 +312,7 @@ mod real_time {
         let to = |sjc: &str| {
             let config = json!({ "nyc": whole(&nyc.address().to_string()), "sjc": whole(sjc) });
             let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-            Running::start(Gateway::to(cells).with_tick(Duration::from_secs(1)))
+            Running::start(Gateway::builder(cells).with_tick(Duration::from_secs(1)))
         };
         let (healthy, cut_off) = (to(&sjc.address().to_string()).await, to(&proxy.addr()).await);
         proxy.down();

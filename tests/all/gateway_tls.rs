@@ -15,7 +15,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use zkcells::{CellName, Cells, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
-use zkcells_server::{Gateway, GatewayOptions};
+use zkcells_server::{Gateway, GatewayBuilder};
 
 use crate::key_stores::{assert_verdict, refusal};
 use crate::support::command::zk;
@@ -24,12 +24,12 @@ use crate::support::pki::{Pki, STORE_PASSWORD};
 use crate::support::secured::Secured;
 use crate::support::{soon, until};
 
-fn in_memory() -> GatewayOptions {
-    Gateway::to(Cells::builder().cell("nyc", "memory:").build().unwrap())
+fn in_memory() -> GatewayBuilder {
+    Gateway::builder(Cells::builder().cell("nyc", "memory:").build().unwrap())
 }
 
 /// Starts a gateway with `/` as the root of `nyc`. Returns it with its main port and its cell port.
-async fn start(options: GatewayOptions, tls: Tls) -> (Gateway, [String; 2]) {
+async fn start(options: GatewayBuilder, tls: Tls) -> (Gateway, [String; 2]) {
     let nyc = CellName::new("nyc").unwrap();
     let options = options.with_root(nyc.clone()).with_tls(tls);
     let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
@@ -68,7 +68,7 @@ async fn ask(pki: &Pki, address: SocketAddr, request: &str) -> std::io::Result<S
 async fn all_ports_speak_tls_while_another_handshake_is_stalled() {
     let pki = Pki::new();
     let (mut gateway, ports) = start(in_memory(), open_to_all(&pki)).await;
-    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
     let [main, cell] = ports.map(|port| port.parse().unwrap());
     let get = "GET /v1/cells HTTP/1.0\r\nHost: localhost\r\n\r\n";
     for (port, request, reply) in [(main, "ruok", "imok"), (cell, "isro", "rw"), (http, get, "nyc")]
@@ -117,7 +117,7 @@ async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
 async fn a_stalled_handshake_is_closed() {
     let pki = Pki::new();
     let (mut gateway, _) = start(in_memory(), open_to_all(&pki)).await;
-    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
     let mut stalled = TcpStream::connect(http).await.unwrap();
     stalled.write_all(&[22, 3]).await.unwrap();
     // The idle timeout of HTTP is longer than this wait.
@@ -162,7 +162,7 @@ async fn client_certificates_are_demanded_on_all_ports_but_the_metrics_port() {
         assert_verdict("none", refusal(port, anonymous).await, Some("demands a client cert"));
     }
     let get = "GET /healthz HTTP/1.0\r\n\r\n";
-    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
     ask(&pki, http, get).await.unwrap_err();
     ask(&pki, gateway.address(), "ruok").await.unwrap_err();
     let metrics = gateway.bind_metrics("127.0.0.1:0", String::new).await.unwrap();
@@ -234,10 +234,10 @@ async fn the_command_reads_a_key_store_and_logs_refusals_and_bad_files() {
 }
 
 /// A gateway to `server`, with the certificate `client`.
-fn gateway_to(server: &Secured, pki: &Pki) -> GatewayOptions {
+fn gateway_to(server: &Secured, pki: &Pki) -> GatewayBuilder {
     let nyc = json!({ "nyc": { "addrs": server.address.to_string(), "root": "/" } });
     let cells = Cells::builder().config_json(nyc.to_string()).tls(pki.tls("client"));
-    Gateway::to(cells.build().unwrap())
+    Gateway::builder(cells.build().unwrap())
 }
 
 #[tokio::test]

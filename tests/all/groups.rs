@@ -12,7 +12,7 @@ use zkcells::recipes::{
     SemaphoreLayout,
 };
 use zkcells::{
-    Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryQuorum, MetaConn, Mode,
+    Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, MetaConn, Mode,
     Multi, Perms, Version, WithTimeout, tree,
 };
 use zkcells_testkit::cells::fresh_root;
@@ -90,7 +90,7 @@ async fn a_second_member_with_the_same_id_is_refused(backend: Backend) {
 #[tokio::test]
 async fn a_member_joins_again_with_its_latest_data() {
     let conn = Arc::new(MemoryConn::new());
-    let observer = Arc::new(conn.quorum().connect());
+    let observer = Arc::new(conn.ensemble().connect());
     let member = group(&conn).join("a", "0").await.unwrap();
     let faults: [fn(&MemoryConn); 3] =
         [|_| {}, |conn| conn.swallow_reply(OpKind::Set), |conn| conn.drop_request(OpKind::Set)];
@@ -126,13 +126,13 @@ async fn a_deleted_group_is_created_again_with_its_marker() {
 #[tokio::test]
 async fn a_member_whose_id_was_taken_while_it_was_away_gives_up() {
     let conn = Arc::new(MemoryConn::new());
-    let other = Arc::new(conn.quorum().connect());
+    let other = Arc::new(conn.ensemble().connect());
     let old = group(&conn).join("a", "old").await.unwrap();
     let session = conn.session("/").await.unwrap().id();
     conn.lose_connection();
-    conn.quorum().expire(session);
+    conn.ensemble().expire(session);
     let _new = group(&other).join("a", "new").await.unwrap();
-    conn.join();
+    conn.accept();
     assert!(matches!(soon("the loss", old.lost()).await, PidLoss::Taken(_)));
     assert_eq!(old.set_data("late").await.unwrap_err().kind(), ErrorKind::Revoked);
     assert_eq!(old.leave().await, Released::WasLost);
@@ -143,7 +143,7 @@ async fn a_member_whose_id_was_taken_while_it_was_away_gives_up() {
 async fn a_create_in_doubt_does_not_claim_the_node_of_a_twin() {
     for data in ["", "same"] {
         let conn = Arc::new(MemoryConn::new());
-        let other = Arc::new(conn.quorum().connect());
+        let other = Arc::new(conn.ensemble().connect());
         conn.create("/g", "", Mode::Persistent).await.unwrap();
         conn.refuse();
         conn.drop_request(OpKind::Create);
@@ -152,7 +152,7 @@ async fn a_create_in_doubt_does_not_claim_the_node_of_a_twin() {
         assert!(futures::poll!(&mut joining).is_pending());
         assert_eq!(conn.fault_counts().dropped, 1);
         let (_, twin) = other.create("/g/a", data, Mode::Ephemeral).await.unwrap();
-        conn.join();
+        conn.accept();
         assert_eq!(soon("the refusal", joining).await.unwrap_err().kind(), ErrorKind::NodeExists);
         assert_eq!(other.exists("/g/a").await.unwrap(), Some(twin));
     }
@@ -216,7 +216,7 @@ async fn what_a_layout_cannot_store_is_refused() {
 
 #[tokio::test]
 async fn an_unreadable_group_does_not_look_empty() {
-    let conn = Arc::new(MemoryQuorum::new().connect());
+    let conn = Arc::new(MemoryEnsemble::new().connect());
     let _member = group(&conn).join("a", "").await.unwrap();
     conn.set_acl("/g", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
     assert_eq!(group(&conn).members().await.unwrap_err().kind(), ErrorKind::NoAuth);
@@ -226,7 +226,7 @@ async fn an_unreadable_group_does_not_look_empty() {
 
 #[tokio::test]
 async fn an_unreachable_cell_does_not_look_empty() {
-    let (proxy, root) = (FaultProxy::to(&addrs("sjc")).await.unwrap(), fresh_root());
+    let (proxy, root) = (FaultProxy::start(&addrs("sjc")).await.unwrap(), fresh_root());
     let meta = |sjc: &str| {
         let cells = Cells::builder().cell("nyc", nyc()).cell("sjc", sjc).build().unwrap();
         Arc::new(MetaConn::new(cells))
@@ -259,7 +259,7 @@ async fn an_unreachable_cell_does_not_look_empty() {
     assert!(!until_list(&mut late, |list| !list.found.is_empty()).await.failed.is_empty());
 
     members.pop().unwrap().leave().await;
-    proxy.join();
+    proxy.accept();
     until_members(&mut live, &["web=nyc"]).await;
     conn.close().await.unwrap();
     while soon("the end", live.next()).await.is_some() {}
@@ -364,7 +364,7 @@ mod real_time {
 #[tokio::test]
 async fn a_shared_list_is_current_without_next_and_ends_with_its_last_clone() {
     let conn = Arc::new(MemoryConn::new());
-    let _me = Group::new(conn.quorum().connect(), "/g").join_json("a", "hunter2").await.unwrap();
+    let _me = Group::new(conn.ensemble().connect(), "/g").join_json("a", "hunter2").await.unwrap();
     let live = group(&conn).follow().unwrap().clone();
     assert_eq!(live.get().failed[0].error.kind(), ErrorKind::Timeout);
     until("the list is complete", async || live.get().failed.is_empty()).await;

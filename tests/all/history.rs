@@ -119,7 +119,7 @@ impl Nemesis {
         let ensemble = ensemble().await;
         let mut proxies = Vec::new();
         for n in 1..=3 {
-            proxies.push(FaultProxy::to(ensemble.addr(n)).await.unwrap());
+            proxies.push(FaultProxy::start(ensemble.addr(n)).await.unwrap());
         }
         let random = fastrand::Rng::with_seed(seed);
         let (deck, servers) = (Vec::new(), BTreeMap::new());
@@ -152,7 +152,7 @@ impl Nemesis {
         let raged = begun.elapsed();
         for proxy in &self.proxies {
             proxy.heal();
-            proxy.join();
+            proxy.accept();
             proxy.delay(Duration::ZERO);
         }
         self.ensemble.mend().await;
@@ -196,7 +196,7 @@ impl Nemesis {
                 self.proxies[n].refuse();
                 self.proxies[n].cut();
                 self.pause(100..800).await;
-                self.proxies[n].join();
+                self.proxies[n].accept();
             }
             Network::Delay => {
                 self.proxies[n].delay(Duration::from_millis(self.random.u64(5..150)));
@@ -384,7 +384,7 @@ const LOST: u64 = 12;
 /// Checks clients with a flaw that sometimes lose a reply.
 async fn with_flaw(flaw: Flaw) -> Report {
     let seed = seed();
-    let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+    let proxy = FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
     let connect = |number| {
         let addr = proxy.addr();
         async move {

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryQuorum, Mode, Perms, Version, tree,
+    Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryEnsemble, Mode, Perms, Version, tree,
 };
-use zkcells_server::{Gateway, GatewayOptions, Server};
+use zkcells_server::{Gateway, GatewayBuilder, Server};
 
 use crate::support::keeper::Keeper;
 use crate::support::{soon, until};
@@ -21,14 +21,14 @@ struct Site {
 }
 
 impl Site {
-    async fn new(options: impl FnOnce(GatewayOptions) -> GatewayOptions) -> Site {
-        let server = Server::of(MemoryQuorum::new()).with_version([3, 8, 0]);
+    async fn new(options: impl FnOnce(GatewayBuilder) -> GatewayBuilder) -> Site {
+        let server = Server::builder(MemoryEnsemble::new()).with_version([3, 8, 0]);
         let server = server.bind("127.0.0.1:0").await.unwrap();
         let config = json!({"nyc": {"addrs": server.address(), "root": "/"}});
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let mut gateway = options(Gateway::to(cells)).bind("127.0.0.1:0").await.unwrap();
-        let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
-        let admin = server.quorum().connect_as_superuser();
+        let mut gateway = options(Gateway::builder(cells)).bind("127.0.0.1:0").await.unwrap();
+        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
+        let admin = server.ensemble().connect_as_superuser();
         Site { http, admin, _servers: (server, gateway) }
     }
 
@@ -170,7 +170,7 @@ async fn an_allowed_host_name_can_read_and_write() {
 #[tokio::test]
 async fn the_control_port_refuses_web_pages() {
     let mut server = Server::memory().bind("127.0.0.1:0").await.unwrap();
-    let control = server.control("127.0.0.1:0").await.unwrap();
+    let control = server.bind_control("127.0.0.1:0").await.unwrap();
     for headers in ["Host: other.example", "Host: 127.0.0.1\r\nOrigin: http://other.example"] {
         assert_eq!(status(control, "POST /reset", headers).await, 403, "{headers}");
     }
@@ -247,7 +247,7 @@ async fn get_refuses_a_reply_of_unbounded_size() {
 
 #[tokio::test]
 async fn writes_with_a_czxid_spare_a_node_that_was_created_again() {
-    let site = Site::new(GatewayOptions::with_http_writes).await;
+    let site = Site::new(GatewayBuilder::with_http_writes).await;
     let (_, old) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
     site.admin.delete("/a", Version::Any).await.unwrap();
     let (_, new) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
@@ -263,8 +263,8 @@ async fn changes_do_not_cover_a_cell_without_persistent_watches() {
     let keeper = Keeper::start(&[]).await;
     let config = json!({"nyc": "memory:", "old": {"addrs": keeper.address(), "root": "/"}});
     let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-    let mut gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
-    let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
+    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
     let mut events = Response::to(http, "GET /v1/changes?path=/zk", "Host: localhost").await;
     let text = events.until("]").await;
     assert!(text.contains(r#"data: ["/zk/nyc"]"#), "{text}");

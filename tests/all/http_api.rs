@@ -41,9 +41,10 @@ impl Fleet {
         let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
         let config = json!({ "nyc": cell(&nyc), "sjc": cell(&sjc) });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let mut gateway = Gateway::to(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
-        let http = gateway.http("127.0.0.1:0", String::new).await.unwrap();
-        let admin = nyc.quorum().connect_as_superuser();
+        let mut gateway =
+            Gateway::builder(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
+        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
+        let admin = nyc.ensemble().connect_as_superuser();
         let fleet = Fleet { http, nyc, admin, _others: (sjc, gateway) };
         until("readiness", || async { fleet.get("/readyz").await.status == 200 }).await;
         fleet
@@ -183,7 +184,7 @@ async fn each_example_of_the_description_gets_the_described_reply() {
     let fleet = Fleet::new().await;
     fleet.create_private().await;
     let _guard =
-        Lock::new(Arc::new(fleet.nyc.quorum().connect()), "/app/lock").acquire().await.unwrap();
+        Lock::new(Arc::new(fleet.nyc.ensemble().connect()), "/app/lock").acquire().await.unwrap();
     let document = fleet.get("/v1/openapi.json").await.json().await;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {

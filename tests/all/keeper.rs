@@ -10,7 +10,7 @@ use zkcells::tree::{Aspects, Subtree, SyncOptions};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions,
-    MemoryQuorum, Mode, Multi, Version, tree,
+    MemoryEnsemble, Mode, Multi, Version, tree,
 };
 use zkcells_data::archive;
 use zkcells_data::archive::{BackupOptions, Format};
@@ -95,7 +95,7 @@ async fn a_shard_lock_names_the_missing_counters() {
 #[tokio::test]
 async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     let keeper = Keeper::start(WRITABLE).await;
-    let (conn, other) = (keeper.connect().await, MemoryQuorum::new().connect());
+    let (conn, other) = (keeper.connect().await, MemoryEnsemble::new().connect());
     tree::create_all(&other, "/a/b", "", Mode::Persistent).await.unwrap();
     let (here, there) = (Subtree::at(&conn, "/a").unwrap(), Subtree::at(&other, "/a").unwrap());
     let mut options = SyncOptions::default();
@@ -118,7 +118,7 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
 async fn the_node_keeper_is_reserved_on_keeper_only() {
     let keeper = Keeper::start(WRITABLE).await;
     let conn = keeper.connect().await;
-    let other = MemoryQuorum::from_json(r#"{"/a": ""}"#).unwrap().connect();
+    let other = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap().connect();
     let (here, there) = (Subtree::at(&conn, "/").unwrap(), Subtree::at(&other, "/").unwrap());
     let mut options = SyncOptions::default();
     options.aspects.counters = false;
@@ -143,7 +143,7 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
 async fn a_replicated_cell_refuses_keeper() {
     let keeper = Keeper::start(WRITABLE).await;
     let quorums: [Arc<dyn zkcells::Conn>; 2] =
-        [Arc::new(MemoryQuorum::new().connect()), keeper.connect().await];
+        [Arc::new(MemoryEnsemble::new().connect()), keeper.connect().await];
     let conn = GlobalConn::new(quorums, GlobalOptions::default());
     assert_names(soon("the error", conn.init()).await, "replicated cell");
 }

@@ -264,7 +264,7 @@ async fn status(address: &str, request: &str, authorization: &str) -> u16 {
 #[tokio::test]
 async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     let (server, relay) = cell_with_sasl().await;
-    let (site, direct) = (site(&relay), server.quorum().connect());
+    let (site, direct) = (site(&relay), server.ensemble().connect());
     direct.create("/names", "", Mode::Persistent).await.unwrap();
     let bad_entry = json!({"entries": [{"ipv4": DATA}]}).to_string();
     direct.create("/names/web", bad_entry, Mode::Persistent).await.unwrap();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::{
     Acl, CellConfig, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind,
-    Intercept, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version,
+    Intercept, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version,
     WithTimeout, ZkPath, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -20,19 +20,19 @@ use crate::support::soon;
 /// Connects to in-memory ensembles, one for each cell, and logs all requests.
 #[derive(Debug, Default)]
 struct Memories {
-    quorums: Mutex<Vec<(CellName, MemoryQuorum)>>,
+    quorums: Mutex<Vec<(CellName, MemoryEnsemble)>>,
     dials: AtomicUsize,
     fails: AtomicBool,
     log: Arc<Mutex<Vec<String>>>,
 }
 
 impl Memories {
-    fn quorum(&self, cell: &CellName) -> MemoryQuorum {
+    fn ensemble(&self, cell: &CellName) -> MemoryEnsemble {
         let mut quorums = self.quorums.lock().unwrap();
-        if let Some((_, quorum)) = quorums.iter().find(|(name, _)| name == cell) {
-            return quorum.clone();
+        if let Some((_, ensemble)) = quorums.iter().find(|(name, _)| name == cell) {
+            return ensemble.clone();
         }
-        quorums.push((cell.clone(), MemoryQuorum::new()));
+        quorums.push((cell.clone(), MemoryEnsemble::new()));
         quorums.last().unwrap().1.clone()
     }
 
@@ -51,7 +51,7 @@ impl Dialer for Memories {
         if self.fails.load(Ordering::SeqCst) {
             return Some(Err(Error::new("dial", cell.name.as_str(), ErrorKind::NotSent)));
         }
-        let (conn, log) = (self.quorum(&cell.name).connect(), self.log.clone());
+        let (conn, log) = (self.ensemble(&cell.name).connect(), self.log.clone());
         let conn = Intercept::new(Arc::new(conn)).on(move |request| {
             log.lock().unwrap().push(request.to_string());
             None
@@ -126,7 +126,7 @@ async fn local_and_the_name_of_the_cell_share_one_session() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_concurrent_first_calls_share_one_session() {
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let relay = FaultProxy::to(&nyc).await.unwrap();
+    let relay = FaultProxy::start(&nyc).await.unwrap();
     let cells = Cells::builder().cell("nyc", relay.addr()).local_cell("nyc").build().unwrap();
     let conn = Arc::new(MetaConn::new(cells));
     let callers: Vec<_> = (0..100)
@@ -150,7 +150,7 @@ async fn a_hundred_concurrent_first_calls_share_one_session() {
 async fn a_closed_connection_is_replaced() {
     let dialer = Arc::<Memories>::default();
     let cache = ConnCache::with_dialers(two_cells(), vec![dialer.clone()]);
-    let conn = MetaConn::over(cache.clone());
+    let conn = MetaConn::from_cache(cache.clone());
     conn.create("/zk/nyc/a", "", Mode::Persistent).await.unwrap();
     let taken = cache.conn(&CellName::local()).unwrap();
     taken.close().await.unwrap();
@@ -469,4 +469,24 @@ async fn an_ensemble_can_be_mounted_below_a_chroot() {
     assert_eq!(plain.get(&below).await.unwrap().data, "own");
     let err = conn.get("/zk/local/none").await.unwrap_err();
     assert_eq!(err.path(), "/zk/local/none");
+}
+
+#[tokio::test]
+async fn a_supplied_connection_replaces_the_address_and_outlives_reloads() {
+    let cells = |address| Cells::builder().cell("nyc", address).local_cell("nyc").build().unwrap();
+    let nyc = Arc::new(zkcells::MemoryConn::new());
+    let conn = MetaConn::new(cells("127.0.0.1:1")).with_conn("local", nyc.clone()).unwrap();
+    conn.create("/zk/nyc/me", "", Mode::Ephemeral).await.unwrap();
+    conn.replace(cells("memory:"));
+    conn.get("/zk/local/me").await.unwrap();
+    conn.close().await.unwrap();
+    assert_eq!(nyc.get("/").await.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn a_cell_in_use_cannot_get_another_connection() {
+    let conn = MetaConn::new(Cells::builder().cell("nyc", "memory:").build().unwrap());
+    conn.create("/zk/nyc/me", "", Mode::Ephemeral).await.unwrap();
+    let err = conn.with_conn("nyc", zkcells::MemoryConn::new()).unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadArguments);
 }

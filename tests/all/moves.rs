@@ -9,7 +9,7 @@ use zkcells::conn::plumbing::{Op, Request};
 use zkcells::tree::{RenameOptions, Renamed, ScanOptions, Subtree};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryQuorum, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
+    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
 };
 use zkcells_testkit::cells::fresh_root;
 
@@ -57,7 +57,7 @@ async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<
 #[tokio::test]
 async fn small_and_large_trees_arrive_exactly() {
     let real = ZkConn::new(&addrs("nyc"), ann()).unwrap();
-    let memory = MemoryQuorum::new().connect_with(ann());
+    let memory = MemoryEnsemble::new().connect_with(ann());
     for conn in [&memory as &dyn Conn, &real] {
         for (extra, is_atomic) in [(900, true), (1200, false)] {
             let top = format!("/{}", fresh_root());
@@ -75,7 +75,7 @@ async fn small_and_large_trees_arrive_exactly() {
 
 #[tokio::test]
 async fn a_parent_that_forbids_new_children_is_moved_by_copying() {
-    let conn = MemoryQuorum::new().connect_with(ann());
+    let conn = MemoryEnsemble::new().connect_with(ann());
     plant(&conn, "/old", 0).await;
     let acl = vec![Acl::world(Perms::READ | Perms::DELETE | Perms::ADMIN)];
     conn.set_acl("/old", acl, Version::Any).await.unwrap();
@@ -87,9 +87,10 @@ async fn a_parent_that_forbids_new_children_is_moved_by_copying() {
 #[tokio::test]
 async fn a_missing_delete_permission_is_found_before_copying() {
     let real = ZkConn::new(&addrs("nyc"), ann()).unwrap();
-    let memory = MemoryQuorum::new().connect_with(ann());
+    let memory = MemoryEnsemble::new().connect_with(ann());
     for conn in [&memory as &dyn Conn, &real] {
-        let (top, target) = (format!("/{}", fresh_root()), MemoryQuorum::new().connect_with(ann()));
+        let (top, target) =
+            (format!("/{}", fresh_root()), MemoryEnsemble::new().connect_with(ann()));
         let old = format!("{top}/old");
         plant(conn, &old, 0).await;
         for parent in [top.clone(), format!("{old}/vault")] {
@@ -134,13 +135,13 @@ async fn a_write_before_any_request_of_a_move_is_kept() {
     for (write, is_checked_by_delete) in writes {
         for is_one_conn in [true, false] {
             for moment in 0.. {
-                let quorum = MemoryQuorum::new();
-                let (other, direct) = (quorum.connect_with(ann()), quorum.connect_with(ann()));
+                let ensemble = MemoryEnsemble::new();
+                let (other, direct) = (ensemble.connect_with(ann()), ensemble.connect_with(ann()));
                 plant(&direct, "/old", 0).await;
                 let (written, was_written) = std::sync::mpsc::channel();
                 let mut count = 0;
                 let conn =
-                    Intercept::new(Arc::new(quorum.connect_with(ann()))).on(move |request| {
+                    Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
                         count += 1;
                         if count == moment + 1
                             && (is_checked_by_delete || !deletes_original(request))
@@ -157,7 +158,7 @@ async fn a_write_before_any_request_of_a_move_is_kept() {
                 };
                 if let Err(err) = moved {
                     assert_eq!((err.kind(), is_one_conn), (ErrorKind::Contended, false), "{err}");
-                    resume(&direct, &quorum.connect_with(ann())).await;
+                    resume(&direct, &ensemble.connect_with(ann())).await;
                 }
                 assert_eq!(direct.get(format!("/new/{name}")).await.unwrap().data, "late");
                 assert_eq!(direct.exists("/old").await.unwrap(), None);
@@ -169,15 +170,15 @@ async fn a_write_before_any_request_of_a_move_is_kept() {
 #[tokio::test]
 async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_resumed() {
     for allowed in 0.. {
-        let quorum = MemoryQuorum::new();
-        let direct = quorum.connect_with(ann());
+        let ensemble = MemoryEnsemble::new();
+        let direct = ensemble.connect_with(ann());
         // The deletes need two requests.
         plant(&direct, "/old", 300).await;
         let before = dump(&direct, "/old").await;
         let left = Arc::new(std::sync::Mutex::new(allowed));
         let [source, target] = [(); 2].map(|()| {
-            let (left, stranger) = (left.clone(), quorum.connect());
-            Intercept::new(Arc::new(quorum.connect_with(ann()))).on(move |request| {
+            let (left, stranger) = (left.clone(), ensemble.connect());
+            Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
                 assert!(stranger.get("/new/vault/key").now_or_never().unwrap().is_err());
                 let mut left = left.lock().unwrap();
                 *left -= i32::from(!matches!(request.op, Op::Acl));
@@ -199,8 +200,9 @@ async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_resumed() {
 
 #[tokio::test]
 async fn a_refused_move_changes_nothing() {
-    let quorum = MemoryQuorum::from_json(r#"{"/old/a": "1", "/taken": "", "/live": ""}"#).unwrap();
-    let (conn, alias) = (quorum.connect(), quorum.connect());
+    let ensemble =
+        MemoryEnsemble::from_json(r#"{"/old/a": "1", "/taken": "", "/live": ""}"#).unwrap();
+    let (conn, alias) = (ensemble.connect(), ensemble.connect());
     conn.create("/live/owner", "", Mode::Ephemeral).await.unwrap();
     let before = tree::walk(&conn, "/").await.unwrap();
     for (from, to, kind) in [
@@ -225,8 +227,9 @@ async fn a_refused_move_changes_nothing() {
 #[tokio::test]
 async fn an_ensemble_moves_into_a_chroot_of_itself() {
     for (chroot, is_one_conn) in [("/k", true), ("/k", false), ("/x/k", true), ("/x/k", false)] {
-        let quorum = MemoryQuorum::from_json(r#"{"/brokers/ids": "1", "/zkcells/a": ""}"#).unwrap();
-        let (conn, alias) = (quorum.connect(), quorum.connect());
+        let ensemble =
+            MemoryEnsemble::from_json(r#"{"/brokers/ids": "1", "/zkcells/a": ""}"#).unwrap();
+        let (conn, alias) = (ensemble.connect(), ensemble.connect());
         let target = if is_one_conn { &conn } else { &alias };
         assert_eq!(rename((&conn, "/"), (target, chroot)).await.unwrap().is_atomic, is_one_conn);
         let moved = ["brokers", "brokers/ids"].map(|name| format!("{chroot}/{name}"));

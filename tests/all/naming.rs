@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use zkcells::naming::{
-    Answer, Entry, Kind, RecordData, Service, Zone, ZoneOptions, lookup, register,
+    Answer, Kind, RecordData, Service, ServiceEntry, Zone, ZoneOptions, lookup, register,
 };
 use zkcells::{
     Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn, naming,
@@ -30,11 +30,11 @@ fn memory() -> (Arc<MetaConn>, Cells) {
     (Arc::new(MetaConn::new(cells.clone())), cells)
 }
 
-fn ip(text: &str) -> Entry {
-    Entry::address(text.parse().unwrap())
+fn ip(text: &str) -> ServiceEntry {
+    ServiceEntry::address(text.parse().unwrap())
 }
 
-async fn put(conn: &MetaConn, path: &str, entries: Vec<Entry>) {
+async fn put(conn: &MetaConn, path: &str, entries: Vec<ServiceEntry>) {
     naming::write(conn, path, &entries.into(), Version::Any).await.unwrap();
 }
 
@@ -43,9 +43,9 @@ async fn zone() -> (Arc<MetaConn>, Zone) {
     let (conn, cells) = memory();
     put(&conn, "/zk/nyc/ns/a", vec![ip("10.0.0.1"), ip("::1")]).await;
     put(&conn, "/zk/sjc/ns/A", vec![ip("10.0.0.2")]).await;
-    put(&conn, "/zk/nyc/ns/alias", vec![Entry::host("a.zk.example")]).await;
-    put(&conn, "/zk/nyc/ns/out", vec![Entry::host("elsewhere.example")]).await;
-    let api = |host: &str, port| Entry::host(host).with_port("_http", port);
+    put(&conn, "/zk/nyc/ns/alias", vec![ServiceEntry::host("a.zk.example")]).await;
+    put(&conn, "/zk/nyc/ns/out", vec![ServiceEntry::host("elsewhere.example")]).await;
+    let api = |host: &str, port| ServiceEntry::host(host).with_port("_http", port);
     put(&conn, "/zk/nyc/ns/deep/api", vec![api("h1", 80), api("h2", 81)]).await;
     let mut text = ip("10.0.0.3");
     text.txt = vec!["a \"b\"".into()];
@@ -141,14 +141,14 @@ async fn bad_entries_are_errors_and_hide_no_good_ones() {
     assert_eq!(data(&zone, "mixed.zk.example", Kind::Any).len(), 1);
     let targets = lookup(&conn, "/zk/nyc/ns/mixed").await.unwrap();
     assert_eq!((targets.len(), &*targets[0].host), (1, "10.0.0.9"));
-    let newline = Service::from([Entry::host("x\ny")]);
+    let newline = Service::from([ServiceEntry::host("x\ny")]);
     let err = naming::write(&conn, "/zk/nyc/ns/new", &newline, Version::Any).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::BadData, "{err}");
 }
 
 #[tokio::test]
 async fn the_last_answers_of_a_cell_stay_while_it_is_down() {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let root = fresh_root();
     let cells = Cells::builder().cell("nyc", proxy.addr()).cell("sjc", addrs("sjc"));
     let cells = cells.build().unwrap();
@@ -168,7 +168,7 @@ async fn the_last_answers_of_a_cell_stay_while_it_is_down() {
     assert_eq!(data(&strict, "b.zk", Kind::A).len(), 1);
     // It may be in the cell that is down.
     assert_eq!(strict.answer("c.zk", Kind::A), Answer::Unknown);
-    proxy.join();
+    proxy.accept();
     until("its return", || async { strict.answer("c.zk", Kind::A) == Answer::NoName }).await;
 }
 
@@ -276,7 +276,7 @@ impl Pipe {
 async fn powerdns_gets_its_answers_through_a_pipe() {
     let root = format!("/{}", fresh_root());
     let conn = ZkConn::connect(&nyc(), SessionOptions::default()).await.unwrap();
-    let service = Service::from([Entry::host("h1").with_port("_http", 80)]);
+    let service = Service::from([ServiceEntry::host("h1").with_port("_http", 80)]);
     naming::write(&conn, format!("{root}/api"), &service, Version::Any).await.unwrap();
     let mut pipe = Pipe::to("zk.example", &root);
     assert_eq!(pipe.ask("PING").await, ["FAIL"], "before the first line");

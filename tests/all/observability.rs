@@ -11,7 +11,7 @@ use tracing::{Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions,
-    Loss, MemoryQuorum, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn,
+    Loss, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn,
     ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
@@ -126,7 +126,7 @@ async fn event(cell: &str, message: &str) -> Event {
 
 async fn relayed(options: SessionOptions) -> (FaultProxy, ZkConn) {
     listen();
-    let relay = FaultProxy::to(&nyc()).await.unwrap();
+    let relay = FaultProxy::start(&nyc()).await.unwrap();
     let conn = ZkConn::connect(&relay.addr(), options).await.unwrap();
     (relay, conn)
 }
@@ -154,7 +154,7 @@ fn a_session_logs_its_states() {
         let id = format!("{:#x}", conn.session("/").await.unwrap().id());
         disconnect(&relay, &conn).await;
         relay.heal();
-        relay.join();
+        relay.accept();
         conn.sync("/").await.unwrap();
         conn.close().await.unwrap();
         event("life", "session closed").await;
@@ -196,7 +196,7 @@ fn a_repeated_request_is_logged_with_its_operation() {
         let (read, write) = (conn.exists("/"), conn.set(&path, "x", Version::Exact(0)));
         disconnect(&relay, &conn).await;
         relay.heal();
-        relay.join();
+        relay.accept();
         read.await.unwrap();
         write.await.unwrap();
         conn.delete(&path, Version::Any).await.unwrap();
@@ -292,7 +292,7 @@ fn no_event_of_any_level_shows_data_or_a_secret() {
         let written = conn.set(&path, data, Version::Exact(2));
         disconnect(&relay, &conn).await;
         relay.heal();
-        relay.join();
+        relay.accept();
         written.await.unwrap();
         drop(lease);
         let stranger = SessionOptions::default().with_label("canary-free");
@@ -326,7 +326,7 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         listen();
         let recorder = DebuggingRecorder::new();
         let seen = recorder.snapshotter();
-        let relay = FaultProxy::to(&nyc()).await.unwrap();
+        let relay = FaultProxy::start(&nyc()).await.unwrap();
         // Metrics that are created by the first reply need the recorder of the whole process.
         recorder.install().unwrap();
         let options = SessionOptions::default().with_label("metered");
@@ -346,7 +346,7 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         let read = conn.exists(&root);
         disconnect(&relay, &conn).await;
         relay.heal();
-        relay.join();
+        relay.accept();
         read.await.unwrap();
         conn.delete(format!("{root}/x"), Version::Any).await.unwrap();
 
@@ -401,9 +401,9 @@ fn metrics_show_the_lag_of_a_replica_that_is_away() {
         let recorder = DebuggingRecorder::new();
         let snapshots = recorder.snapshotter();
         recorder.install().unwrap();
-        let lines = [(); 2].map(|()| Arc::new(MemoryQuorum::new().connect()));
+        let lines = [(); 2].map(|()| Arc::new(MemoryEnsemble::new().connect()));
         let options = GlobalOptions::default().with_require(zkcells::Require::AtLeast(0));
-        let conn = GlobalConn::new(lines.clone().map(|line| line as Arc<dyn Conn>), options);
+        let conn = GlobalConn::new(lines.clone(), options);
         conn.init().await.unwrap();
         conn.settled().await.unwrap();
         lines[1].lose_connection();
@@ -466,7 +466,7 @@ mod real_time {
             assert_eq!(soon("the loss", lease.lost()).await, Loss::Unproven);
             soon("the end of the session", gone).await;
             relay.heal();
-            relay.join();
+            relay.accept();
             assert_eq!(conn.exists(path).await.unwrap(), None);
             conn.close().await.unwrap();
             event("expiry", "session closed").await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::tree::{Consistency, Source as _, Subtree};
-use zkcells::{Cells, ErrorKind, Intercept, MemoryQuorum, Pending, Stat};
+use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, Pending, Stat};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_server::{Gateway, Server};
 
@@ -34,7 +34,8 @@ impl Site {
             "sjc": "memory:",
         });
         let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
-        let gateway = runtime.block_on(Gateway::to(cells.build().unwrap()).bind("127.0.0.1:0"));
+        let gateway =
+            runtime.block_on(Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0"));
         let dir = Workdir::new(&config.to_string());
         Site { dir, server, gateway: gateway.unwrap(), _runtime: runtime }
     }
@@ -214,8 +215,8 @@ fn a_replicated_cell_with_one_chroot_refuses_a_node_called_zookeeper() {
 
 /// Returns the consistency of a cut of `/`, whose `/zk` has a blank stat. `exists` fails for the `hidden` paths.
 async fn cut_with_blank_zk(hidden: &'static [&str]) -> Consistency {
-    let quorum = MemoryQuorum::from_json(r#"{"/zk/a": "", "/zk/b": "", "/zz": ""}"#).unwrap();
-    let conn = Intercept::new(Arc::new(quorum.connect())).on(move |request| match request.op {
+    let ensemble = MemoryEnsemble::from_json(r#"{"/zk/a": "", "/zk/b": "", "/zz": ""}"#).unwrap();
+    let conn = Intercept::new(Arc::new(ensemble.connect())).on(move |request| match request.op {
         Op::Exists(_) if request.path == "/zk" => {
             let stat = Stat { num_children: 2, ..Stat::default() };
             Some(Pending::ready(Ok(Reply::Exists(Some(stat), None))))

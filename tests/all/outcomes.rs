@@ -191,7 +191,7 @@ struct Round {
 impl Ring {
     async fn new() -> Ring {
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        let proxy = FaultProxy::to(&nyc).await.unwrap();
+        let proxy = FaultProxy::start(&nyc).await.unwrap();
         let options = SessionOptions::default();
         let conn = ZkConn::connect(&proxy.addr(), options.clone()).await.unwrap();
         // Without read permission, the witness would get no events.
@@ -265,7 +265,7 @@ impl Ring {
         let node = round.own_path(&ours);
         let created = self.witness.exists(&node).await.unwrap();
         let rival_did = round.rival(&self.witness, rival, &node, rng).await;
-        self.proxy.join();
+        self.proxy.accept();
         let answer = soon("the answer", answer).await;
         let later = History::until_now(&self.witness, &mut tree).await;
         let again = round.applied(&self.witness, &later, Some(&rival_did)).await;
@@ -561,7 +561,7 @@ async fn a_create_that_another_client_undid_is_not_reported_as_refused() {
     ring.proxy.until(|counts| counts.swallowed == 1).await;
     ring.witness.delete(format!("{dir}/node"), Version::Any).await.unwrap();
     ring.witness.delete(&dir, Version::Any).await.unwrap();
-    ring.proxy.join();
+    ring.proxy.accept();
     // The second try fails, which proves nothing about the first one.
     let err = soon("the answer", answer).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::OutcomeUnknown);
@@ -571,7 +571,7 @@ async fn a_create_that_another_client_undid_is_not_reported_as_refused() {
 #[tokio::test]
 async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let proxy = FaultProxy::to(&nyc).await.unwrap();
+    let proxy = FaultProxy::start(&nyc).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     let path = format!("/{}", fresh_root());
     proxy.refuse();
@@ -579,7 +579,7 @@ async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
     let create = conn.create(&path, "", Mode::Persistent);
     proxy.until(|counts| counts.swallowed == 1 && counts.refused > 0).await;
     proxy.fake_expiry();
-    proxy.join();
+    proxy.accept();
     proxy.until(|counts| counts.false_expirations == 1).await;
     let err = soon("the answer", create).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
@@ -590,7 +590,7 @@ async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
 #[tokio::test]
 async fn a_lost_delete_is_sent_again_after_a_create_with_a_lost_reply() {
     let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let proxy = FaultProxy::to(&servers).await.unwrap();
+    let proxy = FaultProxy::start(&servers).await.unwrap();
     let real = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     proxy.swallow_reply(OpKind::Create);
     proxy.drop_request(OpKind::Delete);
@@ -620,13 +620,13 @@ mod real_time {
             let leader = ensemble.until_one_leads().await;
             let follower = leader % 3 + 1;
             ensemble.until_serving(follower).await;
-            let first = FaultProxy::to(ensemble.addr(follower)).await.unwrap();
-            let second = FaultProxy::to(ensemble.addr(leader)).await.unwrap();
+            let first = FaultProxy::start(ensemble.addr(follower)).await.unwrap();
+            let second = FaultProxy::start(ensemble.addr(leader)).await.unwrap();
             second.down();
             let conn = connect(&format!("{},{}", first.addr(), second.addr()), PATIENT).await;
             let root = format!("/{}", fresh_root());
             conn.create(&root, "", Mode::Persistent).await.unwrap();
-            second.join();
+            second.accept();
 
             let held = ensemble.held();
             ensemble.cut_from_peers(follower);

@@ -8,8 +8,8 @@ use zkcells::recipes::{
     Barrier, DoubleBarrier, Election, Lock, NewItem, Owner, Queue, Semaphore, ShardLock,
 };
 use zkcells::{
-    Conn, ConnExt as _, Deadline, Error, ErrorKind, EventKind, GlobalConn, GlobalOptions,
-    MemoryConn, MemoryQuorum, Mode, SessionOptions, WithTimeout, ZkConn,
+    Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, GlobalConn, GlobalOptions,
+    MemoryConn, MemoryEnsemble, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
 };
 
 use crate::support::servers::nyc;
@@ -70,13 +70,13 @@ async fn calls_follow_the_paused_clock() {
     takes(3 * SECOND, conn.get("/")).await.unwrap();
     times_out(SECOND, WithTimeout::new(conn.clone(), SECOND).get("/")).await;
     conn.lose_connection();
-    let err = takes(Deadline::DEFAULT, conn.get("/")).await.unwrap_err();
+    let err = takes(DEFAULT_TIMEOUT, conn.get("/")).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_disconnected_holder_loses_its_lease_and_then_its_lock() {
-    let quorum = MemoryQuorum::new();
+    let quorum = MemoryEnsemble::new();
     let options = SessionOptions::default().with_session_timeout(40 * SECOND);
     let holder = Arc::new(quorum.connect_with(options));
     let guard = Lock::new(holder.clone(), "/lock").acquire().await.unwrap();
@@ -94,14 +94,14 @@ async fn nodes_expire_on_time_without_a_call() {
     conn.create("/box/ttl", "", Mode::Ttl(90 * SECOND)).await.unwrap();
     let (_, ttl) = conn.exists_watch("/box/ttl").await.unwrap();
     let (_, container) = conn.exists_watch("/box").await.unwrap();
-    conn.quorum().advance(50 * SECOND);
+    conn.ensemble().advance(50 * SECOND);
     assert_eq!(takes(40 * SECOND, ttl).await.kind, EventKind::Deleted);
     assert_eq!(timeout(31 * SECOND, container).await.unwrap().kind, EventKind::Deleted);
 }
 
 #[tokio::test(start_paused = true)]
 async fn background_work_runs_before_the_clock_jumps() {
-    let ensembles = [MemoryQuorum::new(), MemoryQuorum::new()];
+    let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
     let conns = ensembles.iter().map(|ensemble| Arc::new(ensemble.connect()) as Arc<dyn Conn>);
     let conn = GlobalConn::new(conns, GlobalOptions::default());
     sleep(HOUR).await;
@@ -137,7 +137,7 @@ async fn a_runtime_with_a_real_connection_keeps_real_time() {
     before.get("/").await.unwrap();
     let path = format!("/{}", zkcells_testkit::cells::fresh_root());
     let guard = Lock::new(real, path).acquire().within(HOUR).await.unwrap();
-    let deadline = Deadline::after(HOUR);
+    let deadline = Moment::after(HOUR);
     sleep(2 * HOUR).await;
     assert!(guard.is_valid() && !deadline.is_past());
 }
@@ -148,7 +148,7 @@ fn the_next_runtime_on_a_thread_has_its_own_clock() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(is_paused).build().unwrap()
     };
-    let deadline = Deadline::after(HOUR);
+    let deadline = Moment::after(HOUR);
     runtime(true).block_on(async {
         let _conn = MemoryConn::new();
         sleep(2 * HOUR).await;

@@ -91,7 +91,7 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
 
     // A gateway passes on no read-only session, whatever the client and the configuration allow.
     let cells = Cells::builder().config_json(cell.to_string()).build().unwrap();
-    let mut gateway = Gateway::to(cells).bind("127.0.0.1:0").await.unwrap();
+    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
     until_error(&port.to_string(), allowed(), "no server reached").await;
 

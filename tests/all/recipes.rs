@@ -187,7 +187,7 @@ mod real_time {
     /// Names are reused when a directory is created again.
     #[tokio::test]
     async fn a_late_event_for_an_earlier_node_of_the_same_name_leaves_no_node() {
-        let proxy = FaultProxy::to(&nyc()).await.unwrap();
+        let proxy = FaultProxy::start(&nyc()).await.unwrap();
         let (conn, other) = (connect(&proxy.addr(), PATIENT).await, connect(&nyc(), PATIENT).await);
         // On a busy machine, the event can come before the second guard has its watch.
         for delay in [1, 2, 4, 8].map(Duration::from_secs) {

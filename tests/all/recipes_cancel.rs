@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Counter, Queue, QueueLayout, SemaphoreLayout};
 use zkcells::{
-    ConnExt as _, MemoryConn, MemoryQuorum, Mode, Multi, SessionOptions, ZkConn, ZkPath,
+    ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
@@ -84,9 +84,9 @@ enum What {
     Release,
 }
 
-fn connect(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
+fn connect(ensemble: &MemoryEnsemble) -> Arc<MemoryConn> {
     let options = SessionOptions::default().with_session_timeout(SESSION);
-    Arc::new(quorum.connect_with(options))
+    Arc::new(ensemble.connect_with(options))
 }
 
 async fn future(what: What, recipe: &dyn Recipe, conn: Arc<MemoryConn>) -> Step {
@@ -118,8 +118,8 @@ impl Wake for Woken {
 /// Replies are late, so each await of one needs a poll.
 async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Meanwhile) -> bool {
     let case = format!("{} {what:?}, {meanwhile:?}, {polls} polls", recipe.name());
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum), connect(&quorum));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble), connect(&ensemble));
     recipe.prepare(other.clone(), PATH).await;
     let mut holder = match meanwhile {
         Meanwhile::HeldUntil(_) if what != What::Release => {
@@ -140,7 +140,7 @@ async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Me
             Meanwhile::LostAt(at) | Meanwhile::LostBetween(at, _) if at == poll => {
                 conn.lose_connection();
             }
-            Meanwhile::LostBetween(_, at) if at == poll => conn.join(),
+            Meanwhile::LostBetween(_, at) if at == poll => conn.accept(),
             _ => {}
         }
         let woken = Arc::new(Woken::default());
@@ -152,7 +152,7 @@ async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Me
         // Some futures wait for another thread. More polls would not reach another await.
         let may_block = !matches!(meanwhile, Meanwhile::Nothing);
         until(&case, || async {
-            quorum.advance(LATE);
+            ensemble.advance(LATE);
             tokio::task::yield_now().await;
             may_block || woken.0.load(Ordering::SeqCst)
         })
@@ -162,13 +162,13 @@ async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Me
     let ended = done.is_some();
     drop((done, holder));
     conn.delay(Duration::ZERO);
-    conn.join();
-    let next = connect(&quorum);
+    conn.accept();
+    let next = connect(&ensemble);
     let next_in = async {
         // The late replies are delivered.
         let time = async {
             loop {
-                quorum.advance(LATE);
+                ensemble.advance(LATE);
                 sleep(Duration::from_millis(1)).await;
             }
         };
@@ -196,7 +196,7 @@ async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Me
 async fn a_future_dropped_at_any_await_leaves_no_node() {
     let mut cases = 0;
     for recipe in each() {
-        let others = recipe.others(connect(&MemoryQuorum::new()), PATH).len();
+        let others = recipe.others(connect(&MemoryEnsemble::new()), PATH).len();
         let mut whats = vec![What::Acquire, What::Release];
         whats.extend((0..others).map(What::Other));
         for what in whats {
@@ -233,7 +233,7 @@ async fn at_each_await(what: &str, case: impl AsyncFn(usize) -> bool) {
 /// Waits until the session of `conn` has no nodes, while late replies are delivered.
 async fn until_no_nodes(conn: &MemoryConn) {
     let are_gone = || async {
-        conn.quorum().advance(LATE);
+        conn.ensemble().advance(LATE);
         conn.ephemerals("/").await.unwrap().is_empty()
     };
     until("the end of the nodes", are_gone).await;
@@ -247,8 +247,8 @@ async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() 
         for call in calls {
             let what = format!("{layout:?}, {call}");
             let case = async |polls| {
-                let quorum = MemoryQuorum::new();
-                let (conn, other) = (connect(&quorum), connect(&quorum));
+                let ensemble = MemoryEnsemble::new();
+                let (conn, other) = (connect(&ensemble), connect(&ensemble));
                 let open = |conn| Queue::new(conn, PATH).with_layout(layout.clone());
                 let (queue, next) = (open(conn.clone()), open(other.clone()));
                 next.put_all(["a", "b"]).await.unwrap();
@@ -263,7 +263,7 @@ async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() 
                     "ack_all" => (queue.ack_all(queue.take_batch(2).await.unwrap()).boxed(), ""),
                     _ => (queue.take().await.unwrap().set_aside().boxed(), "b"),
                 };
-                let ended = dropped::drop_after(polls, future, &conn, &quorum).await;
+                let ended = dropped::drop_after(polls, future, &conn, &ensemble).await;
                 until_no_nodes(&conn).await;
                 let mut left = String::new();
                 while let Some(claim) = next.try_take().await.unwrap() {
@@ -288,13 +288,13 @@ async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() 
 async fn a_dropped_add_counts_once_or_not_at_all() {
     for before in [0, 5] {
         let case = async |polls| {
-            let quorum = MemoryQuorum::new();
-            let conn = connect(&quorum);
+            let ensemble = MemoryEnsemble::new();
+            let conn = connect(&ensemble);
             let counter = Counter::new(conn.clone(), PATH);
             if before > 0 {
                 counter.add(before).await.unwrap();
             }
-            let ended = dropped::drop_after(polls, counter.add(10), &conn, &quorum).await;
+            let ended = dropped::drop_after(polls, counter.add(10), &conn, &ensemble).await;
             let value = counter.add(1).await.unwrap() - 1;
             assert!(value == before + 10 || value == before && ended.is_none(), "{polls}: {value}");
             ended.is_some()
@@ -306,7 +306,7 @@ async fn a_dropped_add_counts_once_or_not_at_all() {
 /// Drops contenders at random times on real servers. Some have acquired a guard by then, and some have not.
 async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) {
     let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let proxy = FaultProxy::to(&addrs).await.unwrap();
+    let proxy = FaultProxy::start(&addrs).await.unwrap();
     let connect = |addrs: String| async move {
         Arc::new(ZkConn::connect(&addrs, SessionOptions::default()).await.unwrap())
     };

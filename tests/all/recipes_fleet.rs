@@ -79,7 +79,7 @@ async fn settle(conns: &[Arc<ZkConn>], proxy: &FaultProxy) {
 
 #[tokio::test]
 async fn a_release_wakes_one_of_a_hundred_waiters() {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let addr = proxy.addr();
     let conns = join_all((0..100).map(|_| connect(&addr, LONG))).await;
     for recipe in all().iter().filter(|recipe| recipe.is_queue()) {

@@ -60,7 +60,7 @@ async fn a_worker_continues_after_losing_a_claim() {
     for library in ["zkcells", "kazoo", "curator"] {
         let conn = Arc::new(MemoryConn::new());
         let queue = Queue::new(conn.clone(), "/q").with_layout(layout(library, "/q"));
-        let other = Queue::new(conn.quorum().connect(), "/q").with_layout(layout(library, "/q"));
+        let other = Queue::new(conn.ensemble().connect(), "/q").with_layout(layout(library, "/q"));
         queue.put_all(["a", "b"]).await.unwrap();
         let claim = queue.take().await.unwrap();
         conn.expire();
@@ -75,7 +75,7 @@ async fn a_worker_continues_after_losing_a_claim() {
 async fn a_worker_that_is_woken_for_nothing_looks_at_most_twice_a_second() {
     let (conn, requests) = (Arc::new(MemoryConn::new()), Arc::new(AtomicUsize::new(0)));
     let producer = Queue::new(conn.clone(), "/q");
-    let worker = Queue::new(count_requests(Arc::new(conn.quorum().connect()), &requests), "/q");
+    let worker = Queue::new(count_requests(Arc::new(conn.ensemble().connect()), &requests), "/q");
     producer.put("first").await.unwrap();
     assert_eq!(consume(&worker, 1).await, ["first"]);
     let (start, before) = (Instant::now(), requests.load(Ordering::SeqCst));

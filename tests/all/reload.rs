@@ -81,7 +81,7 @@ async fn cells_can_be_added_and_removed() {
 async fn another_address_of_the_same_ensemble_keeps_session_and_leases() {
     let nyc = addrs("nyc");
     let (first, second) =
-        (FaultProxy::to(&nyc).await.unwrap(), FaultProxy::to(&nyc).await.unwrap());
+        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
     let config = Config::new(&format!(r#"{{"nyc": "{}"}}"#, first.addr()));
     let tree = config.tree();
     let path = format!("/zk/nyc/{}", fresh_root());
@@ -198,7 +198,7 @@ async fn a_slow_file_does_not_delay_calls() {
 async fn reloads_under_load_lose_no_event_and_leak_no_session() {
     let (nyc, sjc) = (addrs("nyc"), addrs("sjc"));
     let (first, second) =
-        (FaultProxy::to(&nyc).await.unwrap(), FaultProxy::to(&nyc).await.unwrap());
+        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
     let text = |relay: &FaultProxy, sjc: &str| format!(r#"{{"nyc": "{}"{sjc}}}"#, relay.addr());
     let config = Config::new(&text(&first, ""));
     let tree = config.tree();

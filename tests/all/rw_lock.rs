@@ -10,7 +10,7 @@ use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{LockMode, LockNames, Released, RwLock, contenders};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryQuorum, Mode, Pending,
+    Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryEnsemble, Mode, Pending,
     SessionOptions, Version, ZkConn, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -42,8 +42,8 @@ on_each_backend![
 
 /// Starts a task that acquires a guard.
 fn spawned<G: Send + 'static>(
-    acquire: impl Future<Output = Result<G, zkcells::Error>> + Send + 'static,
-) -> tokio::task::JoinHandle<Result<G, zkcells::Error>> {
+    acquire: impl Future<Output = zkcells::Result<G>> + Send + 'static,
+) -> tokio::task::JoinHandle<zkcells::Result<G>> {
     tokio::spawn(acquire)
 }
 
@@ -347,15 +347,15 @@ async fn a_downgrade_of_unknown_outcome_holds_nothing() {
 #[tokio::test]
 async fn a_downgrade_dropped_at_any_await_leaves_no_node() {
     for polls in 0..20 {
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let options = SessionOptions::default().with_session_timeout(10 * MINUTE);
-        let conn = Arc::new(quorum.connect_with(options));
+        let conn = Arc::new(ensemble.connect_with(options));
         let writes = RwLock::new(conn.clone(), "/lock").write().await.unwrap();
-        let reads = drop_after(polls, writes.downgrade(), &conn, &quorum).await;
+        let reads = drop_after(polls, writes.downgrade(), &conn, &ensemble).await;
         let ended = reads.is_some_and(|reads| reads.unwrap().is_valid());
-        let other = Arc::new(quorum.connect());
+        let other = Arc::new(ensemble.connect());
         let is_gone = || async {
-            quorum.advance(LATE);
+            ensemble.advance(LATE);
             other.children("/lock").await.unwrap().names.is_empty()
         };
         until("the end of the node", is_gone).await;
@@ -368,8 +368,8 @@ async fn a_downgrade_dropped_at_any_await_leaves_no_node() {
 
 #[tokio::test]
 async fn a_waiter_continues_in_a_new_session_and_a_guard_is_lost() {
-    let quorum = MemoryQuorum::new();
-    let (holder, waiter) = (Arc::new(quorum.connect()), Arc::new(quorum.connect()));
+    let ensemble = MemoryEnsemble::new();
+    let (holder, waiter) = (Arc::new(ensemble.connect()), Arc::new(ensemble.connect()));
     let writes = RwLock::new(holder.clone(), "/lock").write().await.unwrap();
     let lock = RwLock::new(waiter.clone(), "/lock");
     let waiting = spawned(async move { lock.read().await });
@@ -386,9 +386,9 @@ async fn a_waiter_continues_in_a_new_session_and_a_guard_is_lost() {
 /// Without a watch, the waiter reads the list now and then, and acquires a little late.
 #[tokio::test]
 async fn a_waiter_acquires_without_a_watch() {
-    let quorum = MemoryQuorum::new();
-    let holder = Arc::new(quorum.connect());
-    let limited = Intercept::new(Arc::new(quorum.connect())).on(|request| {
+    let ensemble = MemoryEnsemble::new();
+    let holder = Arc::new(ensemble.connect());
+    let limited = Intercept::new(Arc::new(ensemble.connect())).on(|request| {
         let watches = matches!(request.op, Op::Exists(LeaveWatch::Yes));
         watches.then(|| Pending::ready(Err(request.error(ErrorKind::TooManyWatches))))
     });
@@ -426,7 +426,7 @@ async fn each_release_wakes_only_the_next_writer() {
 /// Readers, writers and downgraded writers at random. A writer must always be alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn writers_never_overlap() {
-    let b = Backend::quorum();
+    let b = Backend::ensemble();
     let (dir, mut rng) = (b.at("lock"), random("readers and writers"));
     // Writers count as 100, readers as 1.
     let inside = Arc::new(AtomicI32::new(0));

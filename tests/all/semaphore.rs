@@ -11,7 +11,7 @@ use zkcells::fault::OpKind;
 use zkcells::recipes::SemaphoreLayout::{Curator, Kazoo, Native};
 use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
 use zkcells::{
-    Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryQuorum, Mode, Multi, Perms,
+    Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryEnsemble, Mode, Multi, Perms,
     SessionOptions, Version, tree,
 };
 use zkcells_testkit::cells::fresh_root;
@@ -30,12 +30,12 @@ const LONG: Duration = Duration::from_secs(30);
 /// The session timeout in memory. The first waiter never reads again without an event while a test runs.
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn session(quorum: &MemoryQuorum) -> Arc<MemoryConn> {
-    Arc::new(quorum.connect_with(SessionOptions::default().with_session_timeout(HOUR)))
+fn session(ensemble: &MemoryEnsemble) -> Arc<MemoryConn> {
+    Arc::new(ensemble.connect_with(SessionOptions::default().with_session_timeout(HOUR)))
 }
 
-fn client(quorum: &MemoryQuorum, limit: u32) -> Semaphore {
-    Semaphore::new(session(quorum), "/s", limit)
+fn client(ensemble: &MemoryEnsemble, limit: u32) -> Semaphore {
+    Semaphore::new(session(ensemble), "/s", limit)
 }
 
 /// Starts a contender that must wait. Replies in memory are immediate, so its first poll runs until it does.
@@ -65,14 +65,14 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, part: &str) {
 #[tokio::test]
 async fn a_limit_holds_on_a_path_that_existed_before() {
     for layout in LAYOUTS {
-        let quorum = MemoryQuorum::new();
-        let conn = session(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let conn = session(&ensemble);
         conn.create("/s", "", Mode::Persistent).await.unwrap();
         let semaphore = Semaphore::new(conn.clone(), "/s", 2).with_layout(layout);
         let (first, _second) = (semaphore.acquire().await, semaphore.acquire().await.unwrap());
         assert!(semaphore.try_acquire().await.unwrap().is_none(), "{layout}");
         assert_eq!(conn.ephemerals("/").await.unwrap().len(), 2, "{layout}");
-        let greedy = client(&quorum, 9).with_layout(layout);
+        let greedy = client(&ensemble, 9).with_layout(layout);
         match layout {
             Native => assert!(greedy.try_acquire().await.unwrap().is_none()),
             Kazoo => assert_refused(greedy.try_acquire().await, "its limit is 2, not 9"),
@@ -87,8 +87,8 @@ async fn a_limit_holds_on_a_path_that_existed_before() {
 
 #[tokio::test]
 async fn several_permits_are_granted_at_once_and_in_turn() {
-    let quorum = MemoryQuorum::new();
-    let semaphore = client(&quorum, 3);
+    let ensemble = MemoryEnsemble::new();
+    let semaphore = client(&ensemble, 3);
     let (a, b) = (semaphore.acquire().await.unwrap(), semaphore.acquire().await.unwrap());
     let (large, small) = (waiter(semaphore.clone(), 3).await, waiter(semaphore.clone(), 1).await);
     b.release().await;
@@ -105,12 +105,12 @@ async fn several_permits_are_granted_at_once_and_in_turn() {
 
 #[tokio::test]
 async fn any_release_reaches_each_waiter_in_turn() {
-    let quorum = MemoryQuorum::new();
-    let semaphore = client(&quorum, 4);
+    let ensemble = MemoryEnsemble::new();
+    let semaphore = client(&ensemble, 4);
     let mut held = join_all((0..4).map(|_| semaphore.acquire())).await;
     let mut waiters = Vec::new();
     for _ in 0..3 {
-        waiters.push(waiter(client(&quorum, 4), 1).await);
+        waiters.push(waiter(client(&ensemble, 4), 1).await);
     }
     for waiter in waiters {
         assert_waits(&waiter).await;
@@ -122,8 +122,8 @@ async fn any_release_reaches_each_waiter_in_turn() {
 
 #[tokio::test]
 async fn waiters_that_may_not_mark_their_nodes_still_acquire() {
-    let quorum = MemoryQuorum::new();
-    let semaphore = client(&quorum, 2).with_acl(vec![Acl::world(Perms::READ)]);
+    let ensemble = MemoryEnsemble::new();
+    let semaphore = client(&ensemble, 2).with_acl(vec![Acl::world(Perms::READ)]);
     let held = semaphore.acquire_many(2).await.unwrap();
     let waiters = [waiter(semaphore.clone(), 1).await, waiter(semaphore.clone(), 1).await];
     held.release().await;
@@ -132,12 +132,12 @@ async fn waiters_that_may_not_mark_their_nodes_still_acquire() {
 
 #[tokio::test]
 async fn a_higher_limit_wakes_the_waiters_that_fit() {
-    let quorum = MemoryQuorum::new();
-    let operator = client(&quorum, 7);
+    let ensemble = MemoryEnsemble::new();
+    let operator = client(&ensemble, 7);
     operator.set_limit(0).await.unwrap();
     let mut waiters = Vec::new();
     for _ in 0..4 {
-        waiters.push(waiter(client(&quorum, 1), 1).await);
+        waiters.push(waiter(client(&ensemble, 1), 1).await);
     }
     // After this, the first waiter has handled the arrivals, so only the limit can wake it.
     assert_waits(&waiters[0]).await;
@@ -150,8 +150,8 @@ async fn a_higher_limit_wakes_the_waiters_that_fit() {
 
 #[tokio::test]
 async fn a_lower_limit_revokes_nothing_and_applies_to_waiters() {
-    let quorum = MemoryQuorum::new();
-    let semaphore = client(&quorum, 4);
+    let ensemble = MemoryEnsemble::new();
+    let semaphore = client(&ensemble, 4);
     let mut held = join_all((0..4).map(|_| semaphore.acquire())).await;
     let large = waiter(semaphore.clone(), 3).await;
     semaphore.set_limit(2).await.unwrap();
@@ -169,8 +169,8 @@ async fn a_lower_limit_revokes_nothing_and_applies_to_waiters() {
 
 #[tokio::test]
 async fn waiters_survive_an_invalid_limit() {
-    let quorum = MemoryQuorum::new();
-    let (semaphore, operator) = (client(&quorum, 1), session(&quorum));
+    let ensemble = MemoryEnsemble::new();
+    let (semaphore, operator) = (client(&ensemble, 1), session(&ensemble));
     let held = semaphore.acquire().await.unwrap();
     let next = waiter(semaphore.clone(), 1).await;
     operator.set("/s", "{permits:2}", Version::Any).await.unwrap();
@@ -185,8 +185,8 @@ async fn waiters_survive_an_invalid_limit() {
 #[tokio::test]
 async fn a_mistyped_limit_is_explained_and_can_be_repaired_while_in_use() {
     for typo in ["5", r#"{"permits":"5"}"#, r#"{"permits":5,"a":1}"#] {
-        let quorum = MemoryQuorum::new();
-        let (semaphore, conn) = (client(&quorum, 1), session(&quorum));
+        let ensemble = MemoryEnsemble::new();
+        let (semaphore, conn) = (client(&ensemble, 1), session(&ensemble));
         let held = semaphore.acquire().await.unwrap();
         let expiring = waiter(Semaphore::new(conn.clone(), "/s", 1), 1).await;
         conn.set("/s", typo, Version::Any).await.unwrap();
@@ -204,7 +204,7 @@ async fn a_mistyped_limit_is_explained_and_can_be_repaired_while_in_use() {
 
 #[tokio::test]
 async fn a_child_of_another_layout_is_named() {
-    let conn = session(&MemoryQuorum::new());
+    let conn = session(&MemoryEnsemble::new());
     let semaphore = Semaphore::new(conn.clone(), "/s", 1);
     semaphore.set_limit(1).await.unwrap();
     conn.create("/s/locks", "", Mode::Persistent).await.unwrap();
@@ -215,7 +215,7 @@ async fn a_child_of_another_layout_is_named() {
 async fn a_frozen_waiter_costs_only_its_own_permits() {
     // With waiters before it, the contender behind it is far from its turn when it begins to wait.
     for earlier in [0, 3] {
-        let semaphore = client(&MemoryQuorum::new(), 2);
+        let semaphore = client(&MemoryEnsemble::new(), 2);
         let held = semaphore.acquire_many(2).await.unwrap();
         let mut waiters = Vec::new();
         for _ in 0..earlier {
@@ -235,7 +235,7 @@ async fn a_frozen_waiter_costs_only_its_own_permits() {
 
 #[tokio::test]
 async fn a_new_limit_reaches_the_waiters_behind_a_frozen_one() {
-    let semaphore = client(&MemoryQuorum::new(), 3);
+    let semaphore = client(&MemoryEnsemble::new(), 3);
     let _held = semaphore.acquire_many(3).await.unwrap();
     let mut frozen = semaphore.acquire();
     assert!(poll!(&mut frozen).is_pending());
@@ -247,7 +247,7 @@ async fn a_new_limit_reaches_the_waiters_behind_a_frozen_one() {
 #[tokio::test]
 async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
     for (layout, mutex) in [(Curator, "/s/locks"), (Kazoo, "/s-__lock__")] {
-        let conn = session(&MemoryQuorum::new());
+        let conn = session(&MemoryEnsemble::new());
         let semaphore = Semaphore::new(conn.clone(), "/s", 2).with_layout(layout);
         let _first = semaphore.acquire().await.unwrap();
         let names = if layout == Kazoo { LockNames::Kazoo } else { LockNames::Curator };
@@ -263,7 +263,7 @@ async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
 
 #[tokio::test]
 async fn deleting_the_directory_revokes_a_waiter_in_kazoos_layout() {
-    let conn = session(&MemoryQuorum::new());
+    let conn = session(&MemoryEnsemble::new());
     let semaphore = Semaphore::new(conn.clone(), "/s", 1).with_layout(Kazoo);
     let held = semaphore.acquire().await.unwrap();
     let next = waiter(semaphore, 1).await;
@@ -274,7 +274,7 @@ async fn deleting_the_directory_revokes_a_waiter_in_kazoos_layout() {
 
 #[tokio::test]
 async fn curators_layout_gives_way_to_a_layout_that_arrived_after_its_first_check() {
-    let conn = session(&MemoryQuorum::new());
+    let conn = session(&MemoryEnsemble::new());
     let mutex = Lock::new(conn.clone(), "/s/locks").with_names(LockNames::Curator);
     let mutex = mutex.acquire().await.unwrap();
     let native = Semaphore::new(conn.clone(), "/s", 1);
@@ -287,17 +287,17 @@ async fn curators_layout_gives_way_to_a_layout_that_arrived_after_its_first_chec
 
 #[tokio::test]
 async fn no_limit_is_stored_in_a_path_that_kazoo_2_11_uses_without_one() {
-    let quorum = MemoryQuorum::from_json(r#"{"/s": "", "/s-__lock__": ""}"#).unwrap();
-    let _held = client(&quorum, 1).with_layout(Kazoo).acquire().await.unwrap();
-    assert_eq!(session(&quorum).get("/s").await.unwrap().data, "");
+    let ensemble = MemoryEnsemble::from_json(r#"{"/s": "", "/s-__lock__": ""}"#).unwrap();
+    let _held = client(&ensemble, 1).with_layout(Kazoo).acquire().await.unwrap();
+    assert_eq!(session(&ensemble).get("/s").await.unwrap().data, "");
 }
 
 #[tokio::test]
 async fn another_layout_is_refused_by_name() {
     for (first, second) in LAYOUTS.into_iter().flat_map(|it| LAYOUTS.map(|other| (it, other))) {
-        let quorum = MemoryQuorum::new();
-        let held = client(&quorum, 2).with_layout(first).acquire().await.unwrap();
-        let conn = session(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let held = client(&ensemble, 2).with_layout(first).acquire().await.unwrap();
+        let conn = session(&ensemble);
         let other = Semaphore::new(conn.clone(), "/s", 2).with_layout(second);
         if first == second {
             continue;
@@ -312,7 +312,7 @@ async fn another_layout_is_refused_by_name() {
 #[tokio::test]
 async fn other_layouts_refuse_what_they_cannot_keep() {
     for layout in [Curator, Kazoo] {
-        let semaphore = client(&MemoryQuorum::new(), 3).with_layout(layout);
+        let semaphore = client(&MemoryEnsemble::new(), 3).with_layout(layout);
         assert_refused(semaphore.acquire_many(2).await, "cannot grant 2 permits at once");
         assert_refused(semaphore.set_limit(4).await, "keep their own limit");
     }
@@ -320,22 +320,22 @@ async fn other_layouts_refuse_what_they_cannot_keep() {
 
 #[tokio::test]
 async fn locks_and_semaphores_refuse_each_other() {
-    let quorum = MemoryQuorum::new();
-    let conn = session(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let conn = session(&ensemble);
     let lock = Lock::new(conn.clone(), "/s");
     let held = lock.acquire().await.unwrap();
     for layout in LAYOUTS {
-        assert_refused(client(&quorum, 2).with_layout(layout).acquire().await, "it is a lock");
+        assert_refused(client(&ensemble, 2).with_layout(layout).acquire().await, "it is a lock");
     }
     held.release().await;
-    let permit = client(&quorum, 2).acquire().await.unwrap();
+    let permit = client(&ensemble, 2).acquire().await.unwrap();
     assert_refused(lock.acquire().await, "it is a semaphore");
     permit.release().await;
     assert_refused(RwLock::new(conn.clone(), "/s").read().await, "it is a semaphore");
     // This lock would overwrite the limit.
     assert_refused(lock.with_delay(HOUR).acquire().await, "it is a semaphore");
     assert!(conn.children("/s").await.unwrap().names.is_empty());
-    assert_eq!(client(&quorum, 9).limit().await.unwrap(), 2);
+    assert_eq!(client(&ensemble, 9).limit().await.unwrap(), 2);
 }
 
 /// The guards of all workers, and the most permits that were valid at once.
@@ -350,8 +350,8 @@ struct Ledger {
 
 /// Lets one worker for each of `limits` contend under lost replies, partitions, expiries and kills.
 async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
-    let (quorum, mut rng) = (MemoryQuorum::new(), random("permits"));
-    let conns = limits.map(|_| session(&quorum));
+    let (ensemble, mut rng) = (MemoryEnsemble::new(), random("permits"));
+    let conns = limits.map(|_| session(&ensemble));
     let ledger = Arc::new(Mutex::new(Ledger::default()));
     let workers = conns.iter().zip(limits).enumerate().map(|(worker, (conn, limit))| {
         let (conn, ledger, mut rng) = (conn.clone(), ledger.clone(), rng.fork());
@@ -413,12 +413,12 @@ async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
                 _ => conn.lose_connection(),
             }
             if fault == 7 {
-                quorum.advance(2 * HOUR);
+                ensemble.advance(2 * HOUR);
             }
             for _ in 0..rng.usize(..60) {
                 yield_now().await;
             }
-            conn.join();
+            conn.accept();
             // No fault may stop the queue.
             let grants = ledger.lock().unwrap().grants;
             while ledger.lock().unwrap().grants < grants + 2 {
@@ -453,7 +453,7 @@ async fn a_client_that_exceeds_the_limit_is_detected() {
 
 #[tokio::test]
 async fn an_uncontended_permit_costs_three_requests() {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let semaphore =
         Semaphore::new(connect(&proxy.addr(), LONG).await, format!("/{}", fresh_root()), 2);
     // A slow cycle also watches its node and renews its lease.
@@ -468,7 +468,7 @@ async fn an_uncontended_permit_costs_three_requests() {
 
 #[tokio::test]
 async fn a_release_wakes_two_of_twenty_waiters() {
-    let (proxy, path) = (FaultProxy::to(&nyc()).await.unwrap(), format!("/{}", fresh_root()));
+    let (proxy, path) = (FaultProxy::start(&nyc()).await.unwrap(), format!("/{}", fresh_root()));
     let direct = connect(&nyc(), LONG).await;
     let semaphore = Semaphore::new(direct.clone(), &*path, 30);
     let mut held = join_all((0..30).map(|_| semaphore.acquire())).await;

@@ -106,7 +106,7 @@ async fn an_expired_session_ends_with_its_nodes() {
     let (server, address) = server().await;
     let conn = ZkConn::connect(&address, SessionOptions::default()).await.unwrap();
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
-    let witness = server.quorum().connect();
+    let witness = server.ensemble().connect();
     let (_, gone) = witness.exists_watch("/mine").await.unwrap();
     assert!(server.expire(conn.session("/").await.unwrap().id()));
     soon("the end of the node", gone).await;
@@ -140,10 +140,9 @@ async fn unknown_requests_and_long_frames_end_the_connection() {
 
 #[tokio::test]
 async fn limits_have_the_errors_of_zookeeper() {
-    let server = Server::memory()
-        .with_max_watches(1)
-        .with_max_bytes(100)
-        .with_limits(Limits { connections: 1, ..Limits::default() });
+    let mut limits = Limits::default();
+    limits.connections = 1;
+    let server = Server::memory().with_max_watches(1).with_max_bytes(100).with_limits(limits);
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let address = server.address().to_string();
     let (mut raw, _) = Raw::connect(&address, 0, Hidden(None)).await;
@@ -171,7 +170,7 @@ async fn a_full_server_takes_only_transactions_that_write_no_data() {
 #[tokio::test]
 async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let gateway = Gateway::to(cells).with_max_watches(1).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(cells).with_max_watches(1).bind("127.0.0.1:0").await.unwrap();
     let (mut raw, _) = Raw::connect(&gateway.address().to_string(), 0, Hidden(None)).await;
     let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
     let (data, exist, child) = (vec![], vec!["/zk/nyc/a".into()], vec![]);

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use regex::Regex;
 use tokio::net::TcpStream;
 use zkcells::{ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
-use zkcells_server::{MemberMode, Server, ServerOptions};
+use zkcells_server::{MemberMode, Server, ServerBuilder};
 use zkcells_testkit::servers::Ensemble;
 use zkcells_wire::{
     ConnectRequest, ErrorCode, Hidden, MultiRequest, OpCode, Request, Response, ServerFrame,
@@ -21,7 +21,7 @@ use crate::support::{soon, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-async fn start(options: ServerOptions) -> (Server, String) {
+async fn start(options: ServerBuilder) -> (Server, String) {
     let server = options.with_max_session_timeout(HOUR).bind("127.0.0.1:0").await.unwrap();
     let address = server.address().to_string();
     (server, address)
@@ -232,7 +232,7 @@ async fn no_session_expires_while_the_server_is_stopped() {
     server.advance(HOUR * 2);
     server.start().await.unwrap();
     server.advance(HOUR / 2);
-    let conn = server.quorum().connect();
+    let conn = server.ensemble().connect();
     assert!(conn.exists("/mine").await.unwrap().is_some());
     server.advance(HOUR / 2);
     assert_eq!(conn.exists("/mine").await.unwrap(), None);
@@ -334,7 +334,7 @@ async fn the_tls_port_stops_and_starts_with_its_member() {
 #[tokio::test]
 async fn a_delay_holds_back_only_replies_and_ends_at_once() {
     let (server, address) = start(Server::memory()).await;
-    let (mut client, conn) = (RawClient::connect(&address).await, server.quorum().connect());
+    let (mut client, conn) = (RawClient::connect(&address).await, server.ensemble().connect());
     server.delay(HOUR);
     for path in ["/a", "/b"] {
         client.send(&[create(path)]).await;

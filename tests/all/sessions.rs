@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::Lock;
 use zkcells::{
-    ConnExt as _, Deadline, EventKind, Lease, Loss, Mode, SessionOptions, WithTimeout, ZkConn,
+    ConnExt as _, EventKind, Lease, Loss, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -39,9 +39,9 @@ const PATIENT: Duration = Duration::from_secs(30);
 struct Held {
     conn: Arc<ZkConn>,
     lease: Arc<Lease>,
-    lost: JoinHandle<(Deadline, Loss)>,
+    lost: JoinHandle<(Moment, Loss)>,
     /// Ends when the witness sees the deletion of the node.
-    gone: JoinHandle<Deadline>,
+    gone: JoinHandle<Moment>,
     /// A task that reads all the time. Its replies must prove nothing.
     reads: JoinHandle<()>,
     /// Keeps the watch of the witness.
@@ -52,11 +52,11 @@ struct Held {
 #[derive(Debug)]
 struct Fate {
     /// The latest deadline that it ever had.
-    promised: Deadline,
+    promised: Moment,
     /// When it was lost, and why.
-    lost: Option<(Deadline, Loss)>,
+    lost: Option<(Moment, Loss)>,
     /// When the servers ended the session, or `None` if they did not.
-    ended: Option<Deadline>,
+    ended: Option<Moment>,
 }
 
 /// The tick of the servers, as in `cells/zoo.cfg`.
@@ -68,7 +68,7 @@ async fn connect(at: &str, wait: Duration) -> ZkConn {
 }
 
 /// Creates an ephemeral node. Returns its path, and a task that ends when `witness` sees its deletion.
-async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<Deadline>) {
+async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<Moment>) {
     // On a busy machine, a short session may end before the watch is set.
     let (path, gone) = soon("a watched node", async {
         loop {
@@ -84,7 +84,7 @@ async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<De
     .await;
     let gone = tokio::spawn(async move {
         let kind = gone.await.kind;
-        let now = Deadline::now();
+        let now = Moment::now();
         assert_eq!(kind, EventKind::Deleted, "the watch of the witness ended");
         now
     });
@@ -113,7 +113,7 @@ impl Held {
         let losing = lease.clone();
         let lost = tokio::spawn(async move {
             let why = losing.lost().await;
-            (Deadline::now(), why)
+            (Moment::now(), why)
         });
         let reads = tokio::spawn(async move {
             loop {
@@ -126,14 +126,14 @@ impl Held {
     }
 
     /// Waits until the servers have ended the session.
-    async fn ended(&mut self) -> Deadline {
+    async fn ended(&mut self) -> Moment {
         soon("the servers' end of it", &mut self.gone).await.unwrap()
     }
 
     /// Returns the end of the lease, once servers reply again.
     ///
     /// `ended` is the time at which the servers ended the session, if they did.
-    async fn fate(mut self, ended: Option<Deadline>) -> Fate {
+    async fn fate(mut self, ended: Option<Moment>) -> Fate {
         soon("service", async { while self.conn.sync("/").await.is_err() {} }).await;
         let session = self.lease.session().clone();
         let ended = match ended {
@@ -180,12 +180,12 @@ async fn held(ensemble: &Ensemble, at: &str, witness: usize, timeouts: &[Duratio
 }
 
 /// Waits until the servers have ended all sessions.
-async fn all_ended(held: &mut [Held]) -> Vec<Deadline> {
+async fn all_ended(held: &mut [Held]) -> Vec<Moment> {
     join_all(held.iter_mut().map(Held::ended)).await
 }
 
 /// Returns the ends of leases whose sessions have ended.
-async fn fates(held: Vec<Held>, ended: Vec<Deadline>) -> Vec<Fate> {
+async fn fates(held: Vec<Held>, ended: Vec<Moment>) -> Vec<Fate> {
     let each = held.into_iter().zip(ended).map(|(held, ended)| held.fate(Some(ended)));
     let fates = join_all(each).await;
     fates.iter().for_each(Fate::check);
@@ -201,19 +201,15 @@ async fn kept_or_not(held: Vec<Held>) -> Vec<Fate> {
 /// A client that takes each reply as a proof that its session is alive, which this crate does not.
 ///
 /// Returns the deadline that it assumed when the servers ended the session, and the time of that end.
-async fn naive(
-    at: &str,
-    witness: &str,
-    wait: Duration,
-) -> impl Future<Output = (Deadline, Deadline)> {
+async fn naive(at: &str, witness: &str, wait: Duration) -> impl Future<Output = (Moment, Moment)> {
     let (conn, witness) = (connect(at, wait).await, connect(witness, PATIENT).await);
     let (path, mut gone) = watched_node(&conn, &witness).await;
     let reads = WithTimeout::new(conn, wait);
     async move {
         let _open = witness;
-        let mut believed = Deadline::now().plus(wait / 2);
+        let mut believed = Moment::now().plus(wait / 2);
         loop {
-            let sent = Deadline::now();
+            let sent = Moment::now();
             let read = reads.exists(&path).await;
             if gone.is_finished() {
                 return (believed, (&mut gone).await.unwrap());
@@ -236,7 +232,7 @@ fn report(fault: &str, fates: &[Fate]) {
 /// A server may return another session when a client resumes one.
 #[tokio::test]
 async fn a_new_session_ends_all_old_leases_at_once() {
-    let proxy = FaultProxy::to(&crate::support::servers::nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&crate::support::servers::nyc()).await.unwrap();
     let conn = connect(&proxy.addr(), Duration::from_secs(60)).await;
     let path = format!("/{}", fresh_root());
     conn.create(&path, "", Mode::Ephemeral).await.unwrap();
@@ -280,7 +276,7 @@ mod real_time {
             let mut held =
                 held(&ensemble, &ensemble.addrs(), 1, &timeouts(&mut rng, 1000, 2500)).await;
             (1..=3).for_each(|n| ensemble.stop(n));
-            let start = Deadline::now();
+            let start = Moment::now();
             // No message reports the loss.
             let lost = join_all(held.iter_mut().map(|held| async {
                 let half = held.lease.session().timeout() / 2;
@@ -306,7 +302,7 @@ mod real_time {
         let (ensemble, mut rng) = (ensemble().await, random("cuts"));
         let (mut short, mut long) = (Vec::new(), Vec::new());
         for round in 0..rounds(1, 20) {
-            let proxy = FaultProxy::to(ensemble.addr(2)).await.unwrap();
+            let proxy = FaultProxy::start(ensemble.addr(2)).await.unwrap();
             let mut held = held(&ensemble, &proxy.addr(), 1, &timeouts(&mut rng, 4500, 5000)).await;
             let blips = held.iter().map(|held| held.lease.valid_until()).collect::<Vec<_>>();
             proxy.cut();
@@ -334,7 +330,7 @@ mod real_time {
             assert!(counts.held + counts.refused > 0, "{counts:?}");
             // The bytes in the black hole are delivered now.
             proxy.heal();
-            proxy.join();
+            proxy.accept();
             long.extend(fates(held, ended).await);
         }
         println!("cuts, short: {} sessions, no lease lost", short.iter().sum::<usize>());
@@ -464,7 +460,7 @@ mod real_time {
             let conn = Arc::new(ZkConn::connect(&ensemble.addrs(), options).await.unwrap());
             let root = fresh_root();
             let guard = Lock::new(conn.clone(), format!("/{root}/long")).acquire().await.unwrap();
-            let until = Deadline::after(TIMEOUT + TIMEOUT / 2);
+            let until = Moment::after(TIMEOUT + TIMEOUT / 2);
             let cycling = (0..16).map(|n| {
                 let lock = Lock::new(conn.clone(), format!("/{root}/short-{n}"));
                 async move {

@@ -126,7 +126,7 @@ async fn nested_cells_have_separate_sessions() {
 async fn a_session_moves_only_with_all_its_cells() {
     let (nyc, top) = (nyc(), fresh_root());
     let (first, second) =
-        (FaultProxy::to(&nyc).await.unwrap(), FaultProxy::to(&nyc).await.unwrap());
+        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
     let at = |a: &FaultProxy, b: &FaultProxy| {
         cells([("a", format!("{}/{top}/a", a.addr())), ("b", format!("{}/{top}/b", b.addr()))])
     };
@@ -141,7 +141,7 @@ async fn a_session_moves_only_with_all_its_cells() {
     assert!(a.lease.is_valid() && b.lease.is_valid());
 
     // Only `b` gets a new session.
-    let third = FaultProxy::to(&nyc).await.unwrap();
+    let third = FaultProxy::start(&nyc).await.unwrap();
     conn.replace(at(&second, &third));
     assert_eq!(soon("the loss", b.lease.lost()).await, Loss::SessionEnded);
     assert_ne!(conn.session("/zk/b").await.unwrap().id(), a.session.id());

@@ -65,10 +65,15 @@ fn path(text: &str) -> ZkPath {
     ZkPath::new(text).unwrap()
 }
 
+fn with_data(mut entry: Entry, data: Bytes) -> Entry {
+    entry.data = data;
+    entry
+}
+
 fn node(at: &str) -> Entry {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap();
     let stat = Stat { czxid: 5, mzxid: 5, pzxid: 5, ctime: now, mtime: now, ..Stat::default() };
-    Entry { path: path(at), data: Bytes::new(), stat, acl: Acl::open(), mode: None }
+    Entry::new(path(at), Bytes::new(), stat).with_acl(Acl::open())
 }
 
 fn connect(servers: &str) -> ZkConn {
@@ -157,7 +162,9 @@ async fn start_from(ensemble: &Ensemble, file: &Path) {
 fn special_nodes() -> Vec<Entry> {
     let with = |at, mode, cversion| {
         let entry = node(at);
-        Entry { mode: Some(mode), stat: Stat { cversion, ..entry.stat }, ..entry }
+        let mut entry = entry.with_mode(Some(mode));
+        entry.stat.cversion = cversion;
+        entry
     };
     let mut expired = with("/x/y/modes/expired", Mode::Ttl(DAY), 0);
     expired.stat.mtime -= 25 * 3_600_000;
@@ -175,8 +182,8 @@ fn special_nodes() -> Vec<Entry> {
         alive,
         queue,
         ephemeral,
-        Entry { data: "server.9=old:1:2".into(), ..node("/zookeeper/config") },
-        Entry { data: "count=1,bytes=-1".into(), ..node("/zookeeper/quota/x/zookeeper_limits") },
+        with_data(node("/zookeeper/config"), "server.9=old:1:2".into()),
+        with_data(node("/zookeeper/quota/x/zookeeper_limits"), "count=1,bytes=-1".into()),
     ];
     let quota = ["", "/quota", "/quota/x", "/quota/x/zookeeper_stats"];
     nodes.extend(quota.map(|rest| node(&format!("/zookeeper{rest}"))));
@@ -255,9 +262,9 @@ async fn an_error_or_a_dropped_future_leaves_no_file() {
     let last_entries = [
         (Err(lost), ErrorKind::Io),
         (Ok(node("/app/no/parent")), ErrorKind::BadData),
-        (Ok(Entry { acl: Vec::new(), ..child.clone() }), ErrorKind::InvalidAcl),
-        (Ok(Entry { acl: vec![Acl::creator(Perms::ALL)], ..child.clone() }), ErrorKind::InvalidAcl),
-        (Ok(Entry { mode: Some(Mode::Ttl(Duration::MAX)), ..child }), ErrorKind::BadArguments),
+        (Ok(child.clone().with_acl(Vec::new())), ErrorKind::InvalidAcl),
+        (Ok(child.clone().with_acl(vec![Acl::creator(Perms::ALL)])), ErrorKind::InvalidAcl),
+        (Ok(child.with_mode(Some(Mode::Ttl(Duration::MAX)))), ErrorKind::BadArguments),
     ];
     for (last, kind) in last_entries {
         let mut source = Listed::new(&["/app"], vec![node("/app")]);
@@ -348,7 +355,7 @@ fn restore_needs_the_real_path_of_the_local_cell() {
 #[tokio::test]
 async fn restore_needs_consent_for_an_inconsistent_backup_and_names_the_settings_it_needs() {
     let (work, data) = (Workdir::new(""), vec![b'x'; 3 << 20].into());
-    let large = Entry { mode: Some(Mode::Ttl(DAY)), data, ..node("/a") };
+    let large = with_data(node("/a"), data).with_mode(Some(Mode::Ttl(DAY)));
     let mut source = Listed::new(&["/a"], vec![large]);
     source.consistency = Consistency::Inconsistent("too busy".into());
     let file = fs::File::create(work.dir.join("saved")).unwrap();
@@ -392,7 +399,7 @@ mod real_time {
             let large =
                 Acl::new(Perms::READ, "sasl", format!("{}{}", number % 60, "-".repeat(99_999)));
             let acl = vec![large, Acl::world(Perms::ALL)];
-            tree.push(Entry { acl, ..node(&format!("/app/{number:03}")) });
+            tree.push(node(&format!("/app/{number:03}")).with_acl(acl));
         }
         (tree[0].stat.cversion, tree[0].stat.num_children) = (120, 120);
         let dir = tempfile::tempdir().unwrap();

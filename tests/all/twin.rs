@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use fastrand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::{Cells, MemoryQuorum, Stat};
+use zkcells::{Cells, MemoryEnsemble, Stat};
 use zkcells_server::{Gateway, Server};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::servers::Ensemble;
@@ -203,7 +203,7 @@ async fn compare(count: usize, rng: &mut Rng) {
     // Not a shared server: to count descendants, ZooKeeper visits all nodes that it has.
     let ensemble = Ensemble::start(1).await.unwrap();
     let version = version_of(ensemble.addr(1)).await;
-    let server = Server::of(MemoryQuorum::new()).with_version(version).bind("127.0.0.1:0");
+    let server = Server::builder(MemoryEnsemble::new()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let other = std::env::var("ZKCELLS_TWIN").unwrap_or_else(|_| server.address().to_string());
     let (mut real, mut ours) = (Side::new(ensemble.addrs()).await, Side::new(other).await);
@@ -276,9 +276,9 @@ impl QuotaTwins {
 async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     let version = version_of(&nyc()).await;
     let is_enforced = version >= [3, 7, 0];
-    let quorum = MemoryQuorum::new();
+    let quorum = MemoryEnsemble::new();
     let quorum = if is_enforced { quorum.with_enforced_quotas() } else { quorum };
-    let server = Server::of(quorum.clone()).with_version(version).bind("127.0.0.1:0");
+    let server = Server::builder(quorum.clone()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let root = format!("/{}", fresh_root());
     let (top, quota_dir) = (format!("{root}/a"), format!("/zookeeper/quota{root}/a"));
@@ -370,7 +370,7 @@ async fn an_acl_entry_with_a_null_id_is_invalid() {
     let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
     let config = serde_json::json!({ "nyc": { "addrs": nyc(), "root": "/" } });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
-    let gateway = Gateway::to(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
     for (addr, prefix) in [
         (nyc(), ""),
         (server.address().to_string(), ""),

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{LiveValue, Semaphore, TypedNode};
 use zkcells::{
-    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum,
-    Mode, MountedConn, Version,
+    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn,
+    MemoryEnsemble, Mode, MountedConn, Version,
 };
 
 use crate::support::backends::Backend;
@@ -91,15 +91,15 @@ async fn an_update_is_never_applied_twice() {
 
 #[tokio::test]
 async fn a_live_value_reports_an_outage_catches_up_and_ends_with_its_connection() {
-    let quorum = MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap();
-    let conn = Arc::new(quorum.connect());
+    let ensemble = MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap();
+    let conn = Arc::new(ensemble.connect());
     let mut live = TypedNode::<u32>::new(conn.clone(), "/value").follow().await.unwrap();
     let session = conn.session("/").await.unwrap().id();
     conn.lose_connection();
     assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::ConnectionLoss), 1));
-    quorum.expire(session);
-    quorum.connect().set("/value", "2", Version::Any).await.unwrap();
-    conn.join();
+    ensemble.expire(session);
+    ensemble.connect().set("/value", "2", Version::Any).await.unwrap();
+    conn.accept();
     while next(&mut live).await != Ok(2) {}
     conn.close().await.unwrap();
     while soon("the end", live.next()).await.is_some() {}
@@ -108,7 +108,7 @@ async fn a_live_value_reports_an_outage_catches_up_and_ends_with_its_connection(
 
 #[tokio::test]
 async fn dropping_a_live_value_ends_its_tasks() {
-    let conn = Arc::new(MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect());
+    let conn = Arc::new(MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect());
     let live = TypedNode::<u32>::new(conn.clone(), "/value").follow().await.unwrap();
     assert!(Arc::strong_count(&conn) > 1);
     drop(live);
@@ -118,8 +118,8 @@ async fn dropping_a_live_value_ends_its_tasks() {
 #[tokio::test]
 async fn a_write_of_the_value_in_a_stale_cache_is_not_skipped() {
     for op in ["set", "update", "set_limit"] {
-        let (quorum, zero) = (MemoryQuorum::new(), serde_json::json!({"permits": 0}));
-        let (conn, other) = (Arc::new(quorum.connect()), quorum.connect());
+        let (ensemble, zero) = (MemoryEnsemble::new(), serde_json::json!({"permits": 0}));
+        let (conn, other) = (Arc::new(ensemble.connect()), ensemble.connect());
         let cached = Arc::new(CachedConn::new(conn.clone(), CacheOptions::default()));
         let node = TypedNode::new(cached.clone(), "/value");
         other.create("/value", zero.to_string(), Mode::Persistent).await.unwrap();
@@ -147,7 +147,7 @@ async fn floats_are_read_back_exactly() {
 
 #[tokio::test]
 async fn a_live_value_survives_a_panic_in_its_check() {
-    let conn = Arc::new(MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect());
+    let conn = Arc::new(MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect());
     let node = TypedNode::<u32>::new(conn.clone(), "/value").with_check(|value| {
         assert_ne!(*value, 0);
         Ok(())
@@ -163,7 +163,7 @@ async fn a_live_value_survives_a_panic_in_its_check() {
 fn a_live_value_that_outlives_its_runtime_is_not_current() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let live = runtime.block_on(async {
-        let conn = MemoryQuorum::from_json(r#"{"/value": "1"}"#).unwrap().connect();
+        let conn = MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect();
         TypedNode::<u32>::new(conn, "/value").follow().await.unwrap()
     });
     drop(runtime);

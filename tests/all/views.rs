@@ -113,7 +113,7 @@ async fn change_under_fault(proxy: &FaultProxy, conn: &ZkConn, root: &str, rng: 
         _ => {
             proxy.down();
             change(conn, root, rng).await;
-            proxy.join();
+            proxy.accept();
         }
     }
     change(conn, root, rng).await;
@@ -123,7 +123,7 @@ async fn change_under_fault(proxy: &FaultProxy, conn: &ZkConn, root: &str, rng: 
 async fn a_view_and_its_changes_equal_the_servers_after_faults() {
     let (mut rng, addrs) = (random("views"), addrs("nyc"));
     let writer = connect(&addrs, TIMEOUT).await;
-    let proxy = FaultProxy::to(&addrs).await.unwrap();
+    let proxy = FaultProxy::start(&addrs).await.unwrap();
     let conn = connect(&proxy.addr(), TIMEOUT).await;
     // A tree grows with each round, so there are several.
     for _ in 0..rounds(1, 20) {
@@ -167,7 +167,7 @@ fn without_gaps(conn: &Arc<ZkConn>) -> Arc<Intercept<ZkConn>> {
 async fn a_view_that_ignores_gaps_is_detected() {
     let (mut rng, addrs) = (random("gaps"), addrs("nyc"));
     let writer = connect(&addrs, TIMEOUT).await;
-    let proxy = FaultProxy::to(&addrs).await.unwrap();
+    let proxy = FaultProxy::start(&addrs).await.unwrap();
     let root = format!("/{}", fresh_root());
     writer.create(&root, "", Mode::Persistent).await.unwrap();
     let conn = connect(&proxy.addr(), TIMEOUT).await;
@@ -176,7 +176,7 @@ async fn a_view_that_ignores_gaps_is_detected() {
     for _ in 0..100 {
         proxy.down();
         change(&writer, &root, &mut rng).await;
-        proxy.join();
+        proxy.accept();
         // The watch is set again before this returns.
         soon("the connection", conn.sync("/")).await.unwrap();
         follower.catch_up(&writer, &root).await;
@@ -215,7 +215,7 @@ fn in_cell(cell: &str, is_expected: fn(&State) -> bool) -> impl Fn(&Change) -> b
 #[tokio::test]
 async fn a_pattern_follows_cells_that_come_fail_and_go() {
     let is_live = |state: &State| matches!(state, State::Live);
-    let proxy = FaultProxy::to(&addrs("sjc")).await.unwrap();
+    let proxy = FaultProxy::start(&addrs("sjc")).await.unwrap();
     let (nyc, sjc, dir) = (addrs("nyc"), proxy.addr(), fresh_root());
     let config = Config::new(&format!(r#"{{"nyc": "{nyc}"}}"#));
     let conn = config.tree();
@@ -243,7 +243,7 @@ async fn a_pattern_follows_cells_that_come_fail_and_go() {
     proxy.down();
     until(&mut changes, &mut nodes, in_cell("sjc", |state| matches!(state, State::Away(_)))).await;
     assert_eq!(nodes.keys().cloned().collect::<Vec<_>>(), [path("nyc"), path("sjc")]);
-    proxy.join();
+    proxy.accept();
     until(&mut changes, &mut nodes, in_cell("sjc", is_live)).await;
 
     config.write(&format!(r#"{{"sjc": "{sjc}"}}"#));

@@ -197,7 +197,7 @@ impl Watched {
 async fn late_and_duplicate_events_change_nothing() {
     let mut rng = random("late and twice");
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let proxy = FaultProxy::to(&nyc).await.unwrap();
+    let proxy = FaultProxy::start(&nyc).await.unwrap();
     let witness = connect(&nyc).await;
     let mut watched = Watched::new(connect(&proxy.addr()).await, &witness).await;
     let (mut late, mut twice) = (0, 0);
@@ -222,7 +222,7 @@ async fn late_and_duplicate_events_change_nothing() {
 /// Sets `count` watches, and checks that each reports a change after a reconnect if, and only if, it has one.
 async fn watches_survive_a_disconnection(count: usize) {
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let proxy = FaultProxy::to(&nyc).await.unwrap();
+    let proxy = FaultProxy::start(&nyc).await.unwrap();
     let (conn, witness) = (connect(&proxy.addr()).await, connect(&nyc).await);
     let root = format!("/{}", fresh_root());
     witness.create(&root, "", Mode::Persistent).await.unwrap();
@@ -239,7 +239,7 @@ async fn watches_survive_a_disconnection(count: usize) {
     for watch in &missed {
         witness.create(watch.path(), "", Mode::Persistent).await.unwrap();
     }
-    proxy.join();
+    proxy.accept();
     WithTimeout::new(conn.clone(), LIMIT).sync("/").await.unwrap();
     let fired = |watch: &mut Watch| tokio::task::unconstrained(watch).now_or_never();
     for mut watch in missed {

@@ -1,6 +1,6 @@
 //! The connections of the in-memory server, one task per connection.
 //!
-//! The task performs the handshake, passes request frames to the `MemoryQuorum`, and writes the `Outbox` to the socket.
+//! The task performs the handshake, passes request frames to the `MemoryEnsemble`, and writes the `Outbox` to the socket.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::MemoryQuorum;
+use zkcells::MemoryEnsemble;
 use zkcells::unstable::served::Attached;
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 
@@ -25,9 +25,9 @@ use super::socket::Socket;
 /// How long a client that does not read may hold up the last frames of its connection.
 const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state shared by all connections to one member of a `MemoryQuorum`.
+/// The state shared by all connections to one member of a `MemoryEnsemble`.
 pub(super) struct ServerState {
-    quorum: MemoryQuorum,
+    quorum: MemoryEnsemble,
     limits: Limits,
     member: usize,
     pub(super) config: ServerConfig,
@@ -52,12 +52,12 @@ impl Drop for Admitted {
 
 impl ServerState {
     /// Returns the state of a server without ports.
-    pub(super) fn new(quorum: MemoryQuorum, limits: Limits) -> Arc<ServerState> {
+    pub(super) fn new(quorum: MemoryEnsemble, limits: Limits) -> Arc<ServerState> {
         Self::of_member(quorum, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
     }
 
     pub(super) fn of_member(
-        quorum: MemoryQuorum,
+        quorum: MemoryEnsemble,
         limits: Limits,
         member: usize,
         config: ServerConfig,

@@ -34,7 +34,7 @@ const MAX_CNAME_CHAIN: usize = 8;
 /// follows a CNAME that points outside the zones.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::naming::{Zone, ZoneOptions};
 /// use zkcells_server::Dns;
@@ -122,6 +122,7 @@ fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
             let (server, contact) = (name(&server)?, name(&contact)?);
             RData::SOA(SOA::new(server, contact, serial, 1800, 600, 3600, negative_ttl))
         }
+        _ => return None,
     };
     Some(DnsRecord::from_rdata(owner.clone(), record.ttl, data))
 }
@@ -163,7 +164,7 @@ impl Zones {
                 }
                 Answer::NoRecords => ResponseCode::NoError,
                 Answer::NoName => ResponseCode::NXDomain,
-                Answer::Unknown | Answer::OtherZone => return ResponseCode::ServFail,
+                _ => return ResponseCode::ServFail,
             };
             let apex = Name::from_ascii(format!("{}.", zone.domain())).ok();
             sections.authority.extend(apex.and_then(|apex| to_dns_record(&apex, zone.soa())));

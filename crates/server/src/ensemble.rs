@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use zkcells::unstable::served::{InitialTree, RequestFault};
-use zkcells::{Error, ErrorKind, MemoryQuorum, MemorySnapshot};
+use zkcells::{Error, ErrorKind, MemoryEnsemble, MemorySnapshot};
 use zkcells_os::net;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::MemberMode;
@@ -33,7 +33,7 @@ pub struct Member {
     pub id: usize,
     /// Its client port.
     pub address: SocketAddr,
-    /// Its TLS port, if the server has [TLS](super::ServerOptions::with_tls).
+    /// Its TLS port, if the server has [TLS](super::ServerBuilder::with_tls).
     pub secure_address: Option<SocketAddr>,
     /// What it is doing.
     pub mode: MemberMode,
@@ -56,7 +56,7 @@ pub(super) struct MemberPort {
 pub(super) struct ServedEnsemble {
     /// The copy that the control port has saved.
     pub(super) snapshot: parking_lot::Mutex<Option<MemorySnapshot>>,
-    pub(super) quorum: MemoryQuorum,
+    pub(super) quorum: MemoryEnsemble,
     tree: InitialTree,
     pub(super) members: Vec<Arc<ServerState>>,
     ports: Mutex<Vec<MemberPort>>,
@@ -70,7 +70,7 @@ pub(super) type MemberListeners = Vec<(TcpListener, SocketAddr, Option<SecurePor
 impl ServedEnsemble {
     /// Serves the `listeners` of each member until the sender of `alive` is dropped.
     pub(super) fn start(
-        quorum: MemoryQuorum,
+        quorum: MemoryEnsemble,
         tree: InitialTree,
         members: Vec<(Arc<ServerState>, MemberListeners)>,
         alive: watch::Receiver<()>,

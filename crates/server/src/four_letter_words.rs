@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use zkcells::MemoryQuorum;
+use zkcells::MemoryEnsemble;
 use zkcells_os::process;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
@@ -164,11 +164,11 @@ fn conf(status: &ServerStatus, config: &ServerConfig) -> String {
 /// Returns the reply of `member` of the in-memory server, which knows more commands than a gateway.
 pub(super) fn answer_as_member(
     word: &str,
-    quorum: &MemoryQuorum,
+    ensemble: &MemoryEnsemble,
     member: usize,
     config: &ServerConfig,
 ) -> Option<String> {
-    let mode = quorum.member_mode(member);
+    let mode = ensemble.member_mode(member);
     let health = match mode {
         MemberMode::Standalone | MemberMode::Leader | MemberMode::Follower => Health::Serving,
         MemberMode::ReadOnly => Health::ReadOnly,
@@ -176,14 +176,14 @@ pub(super) fn answer_as_member(
     };
     match word {
         _ if health == Health::Down => {}
-        "dump" => return Some(dump(&quorum.session_status(member), mode)),
-        "wchs" | "wchc" | "wchp" => return Some(watches(word, &quorum.session_status(member))),
+        "dump" => return Some(dump(&ensemble.session_status(member), mode)),
+        "wchs" | "wchc" | "wchp" => return Some(watches(word, &ensemble.session_status(member))),
         "dirs" => return Some("datadir_size: 0\nlogdir_size: 0\n".into()),
-        "srst" => quorum.reset_member_status(member),
-        "crst" => quorum.reset_connection_status(member),
+        "srst" => ensemble.reset_member_status(member),
+        "crst" => ensemble.reset_connection_status(member),
         _ => {}
     }
-    answer(word, health, config, || quorum.status(member))
+    answer(word, health, config, || ensemble.status(member))
 }
 
 /// Returns a heading with one indented line for each item.

@@ -4,7 +4,7 @@
 //! development:
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_server::Server;
 //! use zkcells::{ConnExt, SessionOptions, ZkConn};
 //! let server = Server::memory().bind("127.0.0.1:0").await?;
@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zkcells::tree::{ScanOptions, Scope, Source};
 use zkcells::unstable::served::{InitialTree, RequestFault, ServedSettings};
-use zkcells::{Error, ErrorKind, LocalSessions, MemoryQuorum, Secret, Tls};
+use zkcells::{Error, ErrorKind, LocalSessions, MemoryEnsemble, Secret, Tls};
 use zkcells_wire::OpCode;
 pub use zkcells_wire::server::status::MemberMode;
 
@@ -47,7 +47,7 @@ pub use self::ensemble::Member;
 use self::ensemble::ServedEnsemble;
 use self::four_letter_words::ServerConfig;
 use self::gateway::SecurePort;
-pub use self::gateway::{Gateway, GatewayOptions};
+pub use self::gateway::{Gateway, GatewayBuilder};
 pub use self::limits::Limits;
 use self::socket::listen_error;
 
@@ -59,7 +59,7 @@ const MAX_MEMBERS: usize = 99;
 /// Members share one tree, so a follower never lags, and an election takes no time.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_server::{MemberMode, Server};
 /// use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
 /// let server = Server::memory().with_members(3).bind("127.0.0.1:0").await?;
@@ -84,8 +84,8 @@ pub struct Server {
 /// The options of a [`Server`].
 #[derive(Debug)]
 #[must_use = "call `bind` to start the server"]
-pub struct ServerOptions {
-    quorum: MemoryQuorum,
+pub struct ServerBuilder {
+    quorum: MemoryEnsemble,
     tree: InitialTree,
     settings: ServedSettings,
     allowed_hosts: Vec<String>,
@@ -99,15 +99,15 @@ pub struct ServerOptions {
 
 impl Server {
     /// Returns the options for a server with an empty tree.
-    pub fn memory() -> ServerOptions {
-        Self::of(MemoryQuorum::new().with_version([3, 9, 5]))
+    pub fn memory() -> ServerBuilder {
+        Self::builder(MemoryEnsemble::new().with_version([3, 9, 5]))
     }
 
     /// Returns the options for a server that serves the nodes of `quorum`, which this process can use at the same time.
-    pub fn of(quorum: MemoryQuorum) -> ServerOptions {
+    pub fn builder(quorum: MemoryEnsemble) -> ServerBuilder {
         let (settings, limits) = (ServedSettings::default(), Limits::default());
         let tree = InitialTree::Json("{}".into());
-        ServerOptions {
+        ServerBuilder {
             quorum,
             tree,
             settings,
@@ -135,8 +135,8 @@ impl Server {
         self.ensemble.status()
     }
 
-    /// Returns the [`MemoryQuorum`] that holds the nodes. Its `connect` opens a session without the network.
-    pub fn quorum(&self) -> &MemoryQuorum {
+    /// Returns the [`MemoryEnsemble`] that holds the nodes. Its `connect` opens a session without the network.
+    pub fn ensemble(&self) -> &MemoryEnsemble {
         &self.ensemble.quorum
     }
 
@@ -150,12 +150,12 @@ impl Server {
 
     /// Expires a session, as if it had timed out. Returns whether the session existed.
     pub fn expire(&self, session: i64) -> bool {
-        self.quorum().end_served_session(session)
+        self.ensemble().end_served_session(session)
     }
 
     /// Closes all connections, and returns their number. Clients can reconnect at once.
     pub fn cut(&self) -> usize {
-        self.quorum().close_served_connections(None)
+        self.ensemble().close_served_connections(None)
     }
 
     /// Delays each reply and event, also those that are waiting. Requests are still executed at once.
@@ -214,14 +214,14 @@ impl Server {
     }
 
     /// Cuts all members off from each other. Their ports stay open, but serve no client, or only
-    /// [read-only clients](ServerOptions::with_read_only_mode). It also works with one member.
+    /// [read-only clients](ServerBuilder::with_read_only_mode). It also works with one member.
     pub fn lose_quorum(&self) {
-        self.quorum().set_partitioned(true);
+        self.ensemble().set_partitioned(true);
     }
 
     /// Undoes [`lose_quorum`](Self::lose_quorum).
     pub fn restore_quorum(&self) {
-        self.quorum().set_partitioned(false);
+        self.ensemble().set_partitioned(false);
     }
 
     /// Executes the next request for `op` whose path starts with `prefix`, and closes its connection before the reply.
@@ -249,14 +249,14 @@ impl Server {
     ///
     /// Pings, authentication, and requests that open or close a session are exempt.
     pub fn throttle(&self, percent: u8) {
-        self.quorum().set_throttled_percent(percent);
+        self.ensemble().set_throttled_percent(percent);
     }
 
     /// Moves the server's clock, so that TTL nodes, emptied containers and disconnected sessions expire.
     ///
     /// Connected sessions survive, because their clients would have sent pings; see [`expire`](Self::expire).
     pub fn advance(&self, by: Duration) {
-        self.quorum().advance(by);
+        self.ensemble().advance(by);
     }
 
     /// Ends all faults: starts all members, restores the quorum, and sends all replies without delay.
@@ -270,12 +270,12 @@ impl Server {
 
     /// Opens an HTTP control port at `address`, with a request for each fault, such as `POST /stop?member=1`.
     /// `zk serve --help` lists them. Anyone who can connect may use them, except web pages. The `Host` of a request
-    /// must be [allowed](ServerOptions::with_allowed_host). Returns the address.
+    /// must be [allowed](ServerBuilder::with_allowed_host). Returns the address.
     ///
     /// # Errors
     ///
     /// `AddressInUse` or `Io` if the address cannot be used.
-    pub async fn control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
+    pub async fn bind_control(&mut self, address: impl ToSocketAddrs) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let serving = control::serve(listener, self.allowed_hosts.clone(), self.ensemble.clone());
         self.tasks.push(tokio::spawn(serving).abort_handle());
@@ -283,8 +283,8 @@ impl Server {
     }
 }
 
-impl ServerOptions {
-    /// Starts with the nodes of `tree`, a JSON object as in [`MemoryQuorum::from_json`].
+impl ServerBuilder {
+    /// Starts with the nodes of `tree`, a JSON object as in [`MemoryEnsemble::from_json`].
     ///
     /// # Errors
     ///
@@ -321,7 +321,7 @@ impl ServerOptions {
         self
     }
 
-    /// Makes the server look as if it had run for years, also after a reset. See [`MemoryQuorum::with_age`].
+    /// Makes the server look as if it had run for years, also after a reset. See [`MemoryEnsemble::with_age`].
     pub fn with_age(mut self, seed: u64) -> Self {
         self.quorum = self.quorum.with_age(seed);
         self
@@ -359,7 +359,7 @@ impl ServerOptions {
         self
     }
 
-    /// Sets `enforceQuota`. See [`MemoryQuorum::with_enforced_quotas`].
+    /// Sets `enforceQuota`. See [`MemoryEnsemble::with_enforced_quotas`].
     pub fn with_enforced_quotas(mut self) -> Self {
         self.quorum = self.quorum.with_enforced_quotas();
         self
@@ -433,7 +433,7 @@ impl ServerOptions {
         self
     }
 
-    /// Allows `name` as the `Host` of requests to the [control port](Server::control).
+    /// Allows `name` as the `Host` of requests to the [control port](Server::bind_control).
     ///
     /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
     /// which prevents DNS rebinding. `name` has no port.
@@ -503,7 +503,7 @@ impl ServerOptions {
 impl Drop for Server {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.quorum().close_served_connections(None);
+        self.ensemble().close_served_connections(None);
     }
 }
 
@@ -520,3 +520,8 @@ mod gateway_guide {}
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/test-server.md")]
 mod test_server_guide {}
+
+/// Here, because its example of `ZkConn` needs a server.
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/library.md")]
+mod library_guide {}

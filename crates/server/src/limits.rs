@@ -2,6 +2,7 @@
 
 /// A server's limits on request size, connections and buffered replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Limits {
     /// The maximum request size in bytes. A larger request closes its connection.
     pub frame: usize,

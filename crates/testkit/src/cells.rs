@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use zkcells::unstable::wall_clock;
-use zkcells::{Error, ErrorKind, MemoryQuorum};
+use zkcells::{Error, ErrorKind, MemoryEnsemble};
 
 /// The cells of `cells/cells.map`, running.
 ///
@@ -17,7 +17,7 @@ use zkcells::{Error, ErrorKind, MemoryQuorum};
 /// elsewhere, set `ZK_CLIENT_CONFIG` to your own cells.
 ///
 /// ```no_run
-/// # fn main() -> Result<(), zkcells::Error> {
+/// # fn main() -> zkcells::Result<()> {
 /// use zkcells_testkit::cells::LocalCells;
 /// let cells = LocalCells::up()?;
 /// println!("nyc listens at {}", cells.addrs("nyc")?);
@@ -86,8 +86,8 @@ pub fn next_age() -> u64 {
 }
 
 /// Returns an in-memory ensemble with the [next age](next_age).
-pub fn aged_quorum() -> MemoryQuorum {
-    MemoryQuorum::new().with_age(next_age())
+pub fn aged_ensemble() -> MemoryEnsemble {
+    MemoryEnsemble::new().with_age(next_age())
 }
 
 /// A unique name for the root node of a test, also across processes.

@@ -39,3 +39,15 @@ pub enum WireError {
     #[error("a reply to the unknown xid {0}")]
     Xid(i32),
 }
+
+/// Describes the error for a file, which has records but no frames.
+impl From<WireError> for std::io::Error {
+    fn from(err: WireError) -> Self {
+        let text = match err {
+            WireError::Short { .. } => "a field is longer than its record".into(),
+            WireError::Length(length) => format!("the length {length} is out of range"),
+            other => other.to_string(),
+        };
+        Self::new(std::io::ErrorKind::InvalidData, text)
+    }
+}

@@ -14,6 +14,72 @@ pub trait JuteRecord: Sized {
     fn write(&self, to: &mut BytesMut);
 }
 
+/// A source of encoded fields, which lends them without a copy: a slice, or a file that is too large for memory.
+pub trait JuteInput {
+    /// The error of all reads.
+    type Error: From<WireError>;
+
+    /// Consumes the next `count` bytes.
+    fn bytes(&mut self, count: usize) -> Result<&[u8], Self::Error>;
+
+    /// Consumes the next `N` bytes.
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Self::Error> {
+        Ok(self.bytes(N)?.try_into().map_err(|_| WireError::Short { missing: 1 })?)
+    }
+
+    /// Reads an `int`.
+    fn int(&mut self) -> Result<i32, Self::Error> {
+        self.array().map(i32::from_be_bytes)
+    }
+
+    /// Reads a `long`.
+    fn long(&mut self) -> Result<i64, Self::Error> {
+        self.array().map(i64::from_be_bytes)
+    }
+
+    /// Reads a length or count of at most `limit`; `None` is null.
+    fn length(&mut self, limit: usize) -> Result<Option<usize>, Self::Error> {
+        let length = self.int()?;
+        match usize::try_from(length) {
+            Ok(length) if length <= limit => Ok(Some(length)),
+            _ if length == -1 => Ok(None),
+            _ => Err(WireError::Length(length).into()),
+        }
+    }
+}
+
+impl JuteInput for &[u8] {
+    type Error = WireError;
+
+    #[inline]
+    fn bytes(&mut self, count: usize) -> Result<&[u8], WireError> {
+        let missing = count.saturating_sub(self.len());
+        self.split_off(..count).ok_or(WireError::Short { missing })
+    }
+}
+
+/// Reads from the start of `from`, and consumes the bytes that were read.
+fn consume<T>(
+    from: &mut Bytes,
+    read: impl FnOnce(&mut &[u8]) -> Result<T, WireError>,
+) -> Result<T, WireError> {
+    let mut rest = &from[..];
+    let value = read(&mut rest)?;
+    from.advance(from.len() - rest.len());
+    Ok(value)
+}
+
+/// Appends a `buffer` or `ustring`; `None` is null.
+pub fn write_buffer(bytes: Option<&[u8]>, to: &mut BytesMut) {
+    match bytes {
+        None => to.put_i32(-1),
+        Some(bytes) => {
+            write_length(bytes.len(), to);
+            to.put_slice(bytes);
+        }
+    }
+}
+
 /// Decodes a payload that is a single record.
 pub(super) fn decode_whole<T: JuteRecord>(mut payload: Bytes) -> Result<T, WireError> {
     let record = T::read(&mut payload)?;
@@ -35,10 +101,7 @@ fn ensure_remaining(from: &Bytes, length: usize) -> Result<(), WireError> {
 
 /// Reads a length. Returns `None` for null.
 fn read_length(from: &mut Bytes) -> Result<Option<usize>, WireError> {
-    match i32::read(from)? {
-        -1 => Ok(None),
-        length => usize::try_from(length).map(Some).map_err(|_| WireError::Length(length)),
-    }
+    consume(from, |rest| rest.length(usize::MAX))
 }
 
 /// Writes a length. No part of a frame is longer than `i32::MAX`.
@@ -48,8 +111,7 @@ fn write_length(length: usize, to: &mut BytesMut) {
 
 impl JuteRecord for i32 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        ensure_remaining(from, 4)?;
-        Ok(from.get_i32())
+        consume(from, |rest| rest.int())
     }
 
     fn write(&self, to: &mut BytesMut) {
@@ -59,8 +121,7 @@ impl JuteRecord for i32 {
 
 impl JuteRecord for i64 {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        ensure_remaining(from, 8)?;
-        Ok(from.get_i64())
+        consume(from, |rest| rest.long())
     }
 
     fn write(&self, to: &mut BytesMut) {
@@ -89,13 +150,7 @@ impl JuteRecord for Option<Bytes> {
     }
 
     fn write(&self, to: &mut BytesMut) {
-        match self {
-            None => to.put_i32(-1),
-            Some(bytes) => {
-                write_length(bytes.len(), to);
-                to.put_slice(bytes);
-            }
-        }
+        write_buffer(self.as_deref(), to);
     }
 }
 
@@ -122,8 +177,7 @@ impl JuteRecord for String {
     }
 
     fn write(&self, to: &mut BytesMut) {
-        write_length(self.len(), to);
-        to.put_slice(self.as_bytes());
+        write_buffer(Some(self.as_bytes()), to);
     }
 }
 

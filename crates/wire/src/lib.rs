@@ -45,7 +45,7 @@ pub use connect::{ConnectRequest, ConnectResponse};
 pub use dialogue::{ClientFrame, Dialogue, ServerFrame};
 pub use error::WireError;
 pub use event::{EventKind, WatchEvent};
-pub use jute::{Hidden, JuteRecord};
+pub use jute::{Hidden, JuteInput, JuteRecord, write_buffer};
 pub use multi::{MultiRequest, MultiResult};
 pub use records::{Acl, ClientInfo};
 pub use request::Request;

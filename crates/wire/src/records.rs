@@ -6,6 +6,7 @@ use super::error::WireError;
 use super::jute::JuteRecord;
 use crate::Stat;
 
+#[doc(hidden)] // `zkcells` exports `Stat`, but not this trait.
 impl JuteRecord for Stat {
     fn read(from: &mut Bytes) -> Result<Self, WireError> {
         Ok(Stat {

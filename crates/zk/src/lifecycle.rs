@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::CommandFactory as _;
 use zkcells::tree::{Consistency, Source};
 use zkcells::unstable::{Reorderable, reports};
-use zkcells::{Cells, Conn, Deadline, Error, ErrorKind, WithTimeout};
+use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, WithTimeout};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::child::{signals, supervisor};
@@ -95,9 +95,9 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     };
     let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.options.timeout {
         // The subcommand applies `--timeout` itself, to its whole wait.
-        _ if waits => (tree, Deadline::DEFAULT),
+        _ if waits => (tree, DEFAULT_TIMEOUT),
         timeout => {
-            let timeout = timeout.unwrap_or(Deadline::DEFAULT);
+            let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
             (Arc::new(WithTimeout::new(Reorderable(tree), timeout)), timeout)
         }
     };

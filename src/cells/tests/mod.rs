@@ -157,7 +157,7 @@ fn replicas_are_several_quorums() {
     };
     let nyc = set("nyc");
     assert_eq!(nyc.to_string(), "a1:2181,a2:2182 | b1:2181/x | memory:");
-    assert_eq!((nyc.quorums.len(), nyc.require, nyc.reads), (3, Require::All, Reads::Primary));
+    assert_eq!((nyc.ensembles.len(), nyc.require, nyc.reads), (3, Require::All, Reads::Primary));
     assert!(!nyc.is_memory());
     let sjc = set("sjc");
     assert_eq!((sjc.require, sjc.reads), (Require::AtLeast(1), Reads::Compare));

@@ -4,7 +4,7 @@ use std::mem::size_of;
 
 use super::subtree::Ticket;
 use crate::model::{
-    Children, Deadline, Error, ErrorKind, Node, Read, ReadReply, Reply, Request, Stat, ZkPath,
+    Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Stat, ZkPath,
 };
 
 /// The kind of a cached read: `get`, `exists` or `children`.
@@ -132,7 +132,7 @@ pub(super) struct CacheEntry {
     pub(super) value: CachedValue,
     pub(super) ticket: Ticket,
     /// When the request was sent.
-    pub(super) sent: Deadline,
+    pub(super) sent: Moment,
 }
 
 impl CacheEntry {

@@ -33,9 +33,7 @@ use self::order::Callers;
 use self::subtree::{Subtrees, Ticket, WatchedSubtree};
 use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
-use crate::model::{
-    Deadline, Error, LeaveWatch, Op, Read, ReadReply, Reply, Request, Stat, ZkPath,
-};
+use crate::model::{Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Stat, ZkPath};
 
 /// A connection that answers reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -44,7 +42,7 @@ use crate::model::{
 /// servers.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{CacheOptions, CachedConn, ConnExt, MemoryConn, Mode, Read, Version, ZkPath};
 /// let conn = CachedConn::new(MemoryConn::new(), CacheOptions::default());
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
@@ -67,14 +65,14 @@ use crate::model::{
 ///
 /// - ZooKeeper reports no changes of ACLs, and since 3.8.4 and 3.9.2 no changes of nodes that the session may
 ///   not read. So a listing can lack such a child, or still have it, for up to
-///   [`CacheOptions::acl_bound`] or until a `sync`.
+///   [`CacheOptions::with_acl_bound`] or until a `sync`.
 /// - A read from memory can overtake an earlier read that is still in flight. Await the first read, or use
 ///   `read_many`, if their order matters.
 /// - If the future of a write is dropped, reads of other nodes no longer wait for that write.
 ///
 /// Servers before 3.6 have no recursive watches. Then all reads go to the servers.
 ///
-/// [`CacheOptions::max_stale`] gives the stale reads of Vitess's `zkocc`.
+/// [`CacheOptions::with_max_stale`] gives the stale reads of Vitess's `zkocc`.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
 pub struct CachedConn(Arc<CacheState>);
@@ -98,7 +96,7 @@ type FillReply = BoxFuture<'static, Result<CachedValue, Error>>;
 struct Fill {
     id: u64,
     ticket: Ticket,
-    deadline: Deadline,
+    deadline: Moment,
     answer: WeakShared<FillReply>,
 }
 
@@ -120,7 +118,7 @@ pub struct CachedReply {
 }
 
 impl CachedConn {
-    /// Caches reads of `conn`. Sends no request yet, except for [`CacheOptions::preload`].
+    /// Caches reads of `conn`. Sends no request yet, except for [`CacheOptions::with_preload`].
     pub fn new(conn: impl Conn, options: CacheOptions) -> CachedConn {
         Self::start(Arc::new(conn), options, Callers::One, Box::new(|_| {}))
     }
@@ -394,7 +392,7 @@ impl CacheState {
         let answer = joined.unwrap_or_else(|| {
             let (id, deadline) = (fastrand::u64(..), request.deadline());
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
-            let (stored, sent) = (ticket.clone(), Deadline::now());
+            let (stored, sent) = (ticket.clone(), Moment::now());
             let read = self.conn.call(request.clone());
             let answer = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             if let Some(answer) = answer.downgrade() {
@@ -487,7 +485,7 @@ impl CacheState {
         }
         let reads = missing.iter().map(|(.., read)| read.clone()).collect();
         let answer = self.conn.call(request.subrequest(Op::ReadMany(reads), request.path.clone()));
-        let (cache, sent) = (self.clone(), Deadline::now());
+        let (cache, sent) = (self.clone(), Moment::now());
         answer.and_then(move |answer| {
             let Reply::Many(found) = answer else { return Ok(answer) };
             let mut last_node: Option<(ZkPath, Stat)> = None;
@@ -507,7 +505,7 @@ impl CacheState {
     }
 
     /// Caches `value` for `path`, unless a change has invalidated `ticket`.
-    fn store(&self, path: &ZkPath, value: CachedValue, ticket: Ticket, sent: Deadline) {
+    fn store(&self, path: &ZkPath, value: CachedValue, ticket: Ticket, sent: Moment) {
         if self.subtrees.is_current(&ticket) {
             let key = Key { path: path.clone(), kind: value.kind() };
             self.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
@@ -527,7 +525,7 @@ impl FillGuard {
         self,
         reply: Result<Reply, Error>,
         ticket: Ticket,
-        sent: Deadline,
+        sent: Moment,
     ) -> Result<CachedValue, Error> {
         let value = CachedValue::of(reply, &self.key.path)?;
         self.cache.store(&self.key.path, value.clone(), ticket, sent);

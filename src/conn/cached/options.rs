@@ -16,26 +16,11 @@ use crate::model::{Error, IntoPath, ZkPath};
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CacheOptions {
-    /// The size limit for all entries: paths, data, and 200 bytes per entry. By default 64 MiB.
-    ///
-    /// A burst of new entries can exceed it for a short time.
-    pub max_bytes: u64,
-    /// How long a cell may be unreachable before its entries are no longer used. By default zero: then
-    /// reads wait for the servers, as without a cache.
-    ///
-    /// Only entries that were not older than [`acl_bound`](Self::acl_bound) when the outage began are used.
-    /// [`preload`](Self::preload) keeps its entries within that age. While a write or `sync` waits for the cell,
-    /// later reads wait behind it.
-    pub max_stale: Duration,
-    /// How long a reply is used before the node is read again. By default 5 s.
-    ///
-    /// Changes remove entries at once. This bound is for what ZooKeeper does not report: changes of
-    /// ACLs, and of nodes that the session may not read.
-    pub acl_bound: Duration,
-    /// Subtrees that are read in advance, and again before their entries expire.
-    pub preload: Vec<ZkPath>,
+    pub(crate) max_bytes: u64,
+    pub(crate) max_stale: Duration,
+    pub(crate) acl_bound: Duration,
+    pub(crate) preload: Vec<ZkPath>,
 }
 
 impl Default for CacheOptions {
@@ -50,28 +35,53 @@ impl Default for CacheOptions {
 }
 
 impl CacheOptions {
-    /// Sets [`max_bytes`](Self::max_bytes).
+    /// Returns the setting of [`with_max_bytes`](Self::with_max_bytes).
+    pub fn max_bytes(&self) -> u64 {
+        self.max_bytes
+    }
+
+    /// Returns the setting of [`with_max_stale`](Self::with_max_stale).
+    pub fn max_stale(&self) -> Duration {
+        self.max_stale
+    }
+
+    /// Returns the setting of [`with_acl_bound`](Self::with_acl_bound).
+    pub fn acl_bound(&self) -> Duration {
+        self.acl_bound
+    }
+
+    /// Sets the size limit for all entries: paths, data, and 200 bytes per entry. By default 64 MiB.
+    ///
+    /// A burst of new entries can exceed it for a short time.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// Sets [`max_stale`](Self::max_stale).
+    /// Sets how long a cell may be unreachable before its entries are no longer used. By default zero: then
+    /// reads wait for the servers, as without a cache.
+    ///
+    /// Only entries that were not older than [`with_acl_bound`](Self::with_acl_bound) when the outage began are used.
+    /// [`with_preload`](Self::with_preload) keeps its entries within that age. While a write or `sync` waits for the cell,
+    /// later reads wait behind it.
     #[must_use]
     pub fn with_max_stale(mut self, time: Duration) -> Self {
         self.max_stale = time;
         self
     }
 
-    /// Sets [`acl_bound`](Self::acl_bound).
+    /// Sets how long a reply is used before the node is read again. By default 5 s.
+    ///
+    /// Changes remove entries at once. This bound is for what ZooKeeper does not report: changes of
+    /// ACLs, and of nodes that the session may not read.
     #[must_use]
     pub fn with_acl_bound(mut self, time: Duration) -> Self {
         self.acl_bound = time;
         self
     }
 
-    /// Adds a subtree to [`preload`](Self::preload).
+    /// Adds a subtree that is read in advance, and again before its entries expire.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Background tasks that load the subtrees of `CacheOptions::preload` into a `CachedConn` and refresh them.
+//! Background tasks that load the subtrees of `CacheOptions::with_preload` into a `CachedConn` and refresh them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const MAX_CONCURRENT_LISTS: usize = 64;
 /// The shortest time between two reads of a subtree.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads the subtrees of [`CacheOptions::preload`](super::CacheOptions::preload) for as long as `cache`
+/// Reads the subtrees of [`CacheOptions::with_preload`](super::CacheOptions::with_preload) for as long as `cache`
 /// exists.
 pub(super) fn start(cache: &Arc<CacheState>) {
     for path in &cache.options.preload {

@@ -16,7 +16,7 @@ use super::stamps::{PathStamp, Stamps};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Deadline, Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Session, SessionState,
+    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Request, Session, SessionState,
     TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
@@ -84,7 +84,7 @@ pub(super) struct Period {
     session: Session,
     is_over: AtomicBool,
     /// When the connection was found broken.
-    disconnected_at: OnceLock<Deadline>,
+    disconnected_at: OnceLock<Moment>,
     /// The number of finished syncs.
     syncs: AtomicU64,
 }
@@ -336,7 +336,7 @@ impl SubtreeTable {
                 _ = tree.next() => return Ok(()),
                 () = session.disconnected() => {
                     if let WatchStatus::Watched(period) = &*subtree.status.borrow() {
-                        period.disconnected_at.get_or_init(Deadline::now);
+                        period.disconnected_at.get_or_init(Moment::now);
                     }
                     tokio::select! {
                         _ = tree.next() => return Ok(()),
@@ -417,7 +417,7 @@ mod tests {
         for number in 0..4 * MAX_SUBTREES {
             subtrees.of(&format!("/zk/unknown{number}")).unwrap();
         }
-        let deadline = Deadline::after(Duration::from_secs(30));
+        let deadline = Moment::after(Duration::from_secs(30));
         while subtrees.table.known.read().len() > MAX_SUBTREES {
             assert!(!deadline.is_past(), "unknown cells are kept");
             sleep(Duration::from_millis(5)).await;

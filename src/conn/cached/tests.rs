@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
-use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{Acl, Mode, Perms, Version};
 
 /// A cache, and the number of reads that reach its connection.
@@ -21,11 +21,11 @@ async fn counted(conn: impl Conn, options: CacheOptions) -> (CachedConn, Arc<Ato
 }
 
 async fn cached() -> (CachedConn, MemoryConn, Arc<AtomicUsize>) {
-    let quorum = MemoryQuorum::new();
-    let (conn, reads) = counted(quorum.connect(), CacheOptions::default()).await;
+    let ensemble = MemoryEnsemble::new();
+    let (conn, reads) = counted(ensemble.connect(), CacheOptions::default()).await;
     conn.create("/a", "1", Mode::Persistent).await.unwrap();
     conn.watched("/a").await;
-    (conn, quorum.connect(), reads)
+    (conn, ensemble.connect(), reads)
 }
 
 #[tokio::test]
@@ -117,12 +117,12 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
 
 #[tokio::test]
 async fn acl_changes_are_noticed_in_time() {
-    let quorum = MemoryQuorum::new();
-    let owner = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let owner = ensemble.connect();
     owner.create("/a", "secret", Mode::Persistent).await.unwrap();
     let bound = Duration::from_millis(200);
     let options = CacheOptions::default().with_acl_bound(bound);
-    let (conn, _) = counted(quorum.connect(), options).await;
+    let (conn, _) = counted(ensemble.connect(), options).await;
     conn.watched("/a").await;
     conn.get("/a").await.unwrap();
     owner.set_acl("/a", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
@@ -132,13 +132,13 @@ async fn acl_changes_are_noticed_in_time() {
 
 #[tokio::test]
 async fn a_subtree_can_be_read_in_advance() {
-    let quorum = MemoryQuorum::new();
-    let owner = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let owner = ensemble.connect();
     for path in ["/a", "/a/b", "/a/b/c", "/x"] {
         owner.create(path, path, Mode::Persistent).await.unwrap();
     }
     let conn =
-        CachedConn::new(quorum.connect(), CacheOptions::default().with_preload("/a").unwrap());
+        CachedConn::new(ensemble.connect(), CacheOptions::default().with_preload("/a").unwrap());
     let has = |path, kind, op| {
         let request = Request::new(op, ZkPath::new(path).unwrap());
         conn.0.find(&request, kind, Duration::MAX).is_some()
@@ -177,7 +177,7 @@ async fn fresh_reads_that_wait_for_a_sync_share_the_next_one() {
 /// events of a change of both nodes to "new".
 async fn cache_behind_its_server() -> (CachedConn, Arc<Intercept<MemoryConn>>) {
     let nodes = |data| format!(r#"{{"/x": "{data}", "/y": "{data}", "/z": "{data}"}}"#);
-    let connect = |data| Arc::new(MemoryQuorum::from_json(&nodes(data)).unwrap().connect());
+    let connect = |data| Arc::new(MemoryEnsemble::from_json(&nodes(data)).unwrap().connect());
     let (old, new) = (connect("old"), connect("new"));
     let inner = Intercept::new(old);
     let conn = CachedConn::new(inner.clone(), CacheOptions::default().with_acl_bound(HOUR));
@@ -263,13 +263,13 @@ async fn read_many_does_not_mix_cached_and_fresh_nodes() {
 /// A cache that has read `/a` and the missing `/a/secret`. Then another client has created `/a/secret`,
 /// for which ZooKeeper 3.9.5 sends the cache no event.
 async fn cache_without_a_hidden_child() -> CachedConn {
-    let quorum = MemoryQuorum::from_json(r#"{"/a": ""}"#).unwrap().with_version([3, 9, 5]);
-    let conn = CachedConn::new(quorum.connect(), CacheOptions::default().with_acl_bound(HOUR));
+    let ensemble = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap().with_version([3, 9, 5]);
+    let conn = CachedConn::new(ensemble.connect(), CacheOptions::default().with_acl_bound(HOUR));
     conn.watched("/").await;
     conn.get("/a").await.unwrap();
     conn.get("/a/secret").await.unwrap_err();
     let hidden = crate::CreateOptions::default().with_acl(vec![Acl::world(Perms::ADMIN)]);
-    quorum.connect().create("/a/secret", "", hidden).await.unwrap();
+    ensemble.connect().create("/a/secret", "", hidden).await.unwrap();
     conn
 }
 

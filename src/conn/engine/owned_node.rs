@@ -17,8 +17,8 @@ use tracing::warn;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, Lease, Loss, Multi, MultiOp, MultiReply, Op, Reply,
-    Request, Session, SessionState, Stat, Unclaimed, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp,
+    MultiReply, Op, Reply, Request, Session, SessionState, Stat, Unclaimed, Version, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -45,7 +45,7 @@ struct Owned {
     /// Reports the end of the node.
     lease: Option<Lease>,
     /// Writes for the transaction that deletes the node. They are left out once their deadline has passed.
-    release_write: Option<(Multi, Option<Deadline>)>,
+    release_write: Option<(Multi, Option<Moment>)>,
     /// Notified when the deletion is denied.
     denied: Arc<Notify>,
     /// Dropped after the deletion.
@@ -186,7 +186,7 @@ impl OwnedNode {
     }
 
     /// Adds `write` to the transaction that deletes the node. It is left out once `by` has passed.
-    pub(crate) fn on_release_write(&mut self, write: Multi, by: Option<Deadline>) {
+    pub(crate) fn on_release_write(&mut self, write: Multi, by: Option<Moment>) {
         if let Some(node) = &mut self.0 {
             node.release_write = Some((write, by));
         }
@@ -302,11 +302,11 @@ impl Owned {
 
     fn send_delete(&self) -> Pending<()> {
         match &self.release_write {
-            Some((write, by)) if !by.is_some_and(Deadline::is_past) => {
+            Some((write, by)) if !by.is_some_and(Moment::is_past) => {
                 let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
                 let write = write.clone().into_ops().unwrap_or_default();
                 let steps: Multi = std::iter::once(delete).chain(write).collect();
-                let timeout = by.map_or(Deadline::DEFAULT, Deadline::remaining);
+                let timeout = by.map_or(DEFAULT_TIMEOUT, Moment::remaining);
                 WithTimeout::new(self.conn.clone(), timeout).multi(steps).and_then(|_| Ok(()))
             }
             _ => self.conn.delete(&self.path, Version::Any),

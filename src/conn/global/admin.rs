@@ -13,12 +13,13 @@ use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
 use crate::model::{
-    Deadline, Error, ErrorKind, Mode, Multi, Op, Request, Version, ZkPath, if_exists,
+    Error, ErrorKind, Mode, Moment, Multi, Op, Request, Version, ZkPath, if_exists,
 };
 use crate::tree::{self, ScanOptions};
 
 /// The policy of `init` for an ensemble that already has nodes or an invalid identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Existing {
     /// Fail with an error.
     Refuse,
@@ -28,6 +29,7 @@ pub enum Existing {
 
 /// The role of an ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Role {
     /// The ensemble accepts the writes of clients.
     Primary,
@@ -37,6 +39,7 @@ pub enum Role {
 
 /// How far a replica is behind the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Lag {
     /// The time since the replica was last known to be up to date. The hosts' clocks must agree.
     pub time: Duration,
@@ -48,7 +51,7 @@ pub struct Lag {
 /// The state of one ensemble.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct QuorumStatus {
+pub struct EnsembleStatus {
     /// The role and the epoch in its identity, if that could be read.
     pub role: Option<(Role, u64)>,
     /// The lag of a replica that has completed a copy from the current primary.
@@ -70,7 +73,7 @@ impl GlobalConn {
     ///
     /// # Errors
     ///
-    /// `WrongQuorum` if a new replica has nodes or the primary is lost; the error of an unreachable ensemble.
+    /// `WrongEnsemble` if a new replica has nodes or the primary is lost; the error of an unreachable ensemble.
     ///
     /// # Cancel safety
     ///
@@ -102,7 +105,7 @@ impl GlobalConn {
     /// `NotReplicated` if a replica is not valid or has no replicator.
     pub async fn settled(&self) -> Result<(), Error> {
         let cell = &self.0;
-        let end = Deadline::after(Duration::from_secs(3600));
+        let end = Moment::after(Duration::from_secs(3600));
         loop {
             let route = cell.current_route().await?;
             let flushed =
@@ -120,7 +123,7 @@ impl GlobalConn {
             let working =
                 status.iter().filter(|it| it.problem.is_none() && it.replicator.is_some()).count();
             if end.is_past()
-                || (working + 1 < cell.ensembles.len() && err.kind() != ErrorKind::WrongQuorum)
+                || (working + 1 < cell.ensembles.len() && err.kind() != ErrorKind::WrongEnsemble)
             {
                 return Err(err);
             }
@@ -131,7 +134,7 @@ impl GlobalConn {
     ///
     /// Each replica is compared with the primary, which reads both trees: a replicator gets no event for
     /// some changes of other tools. A node that this connection may not read is reported as a problem.
-    pub async fn status(&self) -> Vec<QuorumStatus> {
+    pub async fn status(&self) -> Vec<EnsembleStatus> {
         let survey = MemberSurvey::take(&self.0, |_| false).await;
         let mut all = self.0.status(&survey).await;
         let Ok(primary) = survey.primary() else { return all };
@@ -144,7 +147,7 @@ impl GlobalConn {
     }
 
     /// Compares the replica `index` with the ensemble `primary`, and adds the result to `status`.
-    async fn add_differences(&self, primary: usize, index: usize, status: &mut QuorumStatus) {
+    async fn add_differences(&self, primary: usize, index: usize, status: &mut EnsembleStatus) {
         let (cell, mut lasting) = (&self.0, 0_u32);
         // Changes that a working replicator is about to copy are lag, not a problem.
         let top = &cell.options.top;
@@ -186,13 +189,13 @@ impl GlobalConn {
 
     /// Returns the state behind the metrics, which is read every 15 s. It is empty at first.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn reported_status(&self) -> Vec<QuorumStatus> {
+    pub(crate) fn reported_status(&self) -> Vec<EnsembleStatus> {
         self.0.reported.lock().clone()
     }
 
     /// Like [`status`](Self::status), without comparing trees.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) async fn recorded_status(&self) -> Vec<QuorumStatus> {
+    pub(crate) async fn recorded_status(&self) -> Vec<EnsembleStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }
 }
@@ -274,7 +277,7 @@ impl ReplicatedCell {
             let is_joining = |it: &&MemberState| it.index == index && it.state().position.is_none();
             match survey.replica(index) {
                 Ok(_) => continue,
-                Err(err) if err.kind() != ErrorKind::WrongQuorum => return Err(err),
+                Err(err) if err.kind() != ErrorKind::WrongEnsemble => return Err(err),
                 Err(_) if survey.members().iter().any(is_joining) => continue,
                 Err(_) if existing == Existing::Overwrite => {}
                 Err(err) if matches!(survey.replies[index], Ok(Some(_))) => return Err(err),
@@ -382,11 +385,11 @@ impl ReplicatedCell {
         self.status_of(&survey, index).await.replicator.is_some()
     }
 
-    async fn status(&self, survey: &MemberSurvey<'_>) -> Vec<QuorumStatus> {
+    async fn status(&self, survey: &MemberSurvey<'_>) -> Vec<EnsembleStatus> {
         join_all((0..self.ensembles.len()).map(|index| self.status_of(survey, index))).await
     }
 
-    async fn status_of(&self, survey: &MemberSurvey<'_>, index: usize) -> QuorumStatus {
+    async fn status_of(&self, survey: &MemberSurvey<'_>, index: usize) -> EnsembleStatus {
         let own = survey.replies[index].as_ref().ok().and_then(Option::as_ref);
         let members = survey.members();
         let role = own.map(|it| {
@@ -396,11 +399,11 @@ impl ReplicatedCell {
         let listed = survey.newest().ok().and_then(|it| it.members.get(index));
         let listed = listed.filter(|id| !members.iter().any(|it| it.identity.member == **id));
         let id = own.map(|it| &it.identity.member).or(listed);
-        let mut status = QuorumStatus {
+        let mut status = EnsembleStatus {
             role,
             is_complete: own.is_some_and(|it| it.state().is_complete()),
             problem: survey.replica(index).err(),
-            ..QuorumStatus::default()
+            ..EnsembleStatus::default()
         };
         match (survey.primary(), id) {
             (Ok(primary), _) if primary.index == index => {
@@ -423,7 +426,7 @@ impl ReplicatedCell {
         primary: &MemberState,
         member: &str,
         reply: &Result<Option<MemberState>, Error>,
-        status: &mut QuorumStatus,
+        status: &mut EnsembleStatus,
     ) {
         let replicator = self.ensemble(primary.index).get(self.options.replicator(member));
         let (replicator, heartbeat) = tokio::join!(replicator, self.heartbeat(primary, member));

@@ -16,7 +16,7 @@ use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{Deadline, Error, ErrorKind, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, ZkPath};
 use crate::runtime::background::sleep;
 
 /// How long `close` waits for replicas to get the last write.
@@ -50,7 +50,7 @@ impl ReplicatedCell {
         position: Position,
         paths: &[ZkPath],
         enough: impl Fn(&[usize]) -> bool,
-        deadline: Deadline,
+        deadline: Moment,
     ) -> Result<(), Error> {
         let Confirmations { written, waits, seen, .. } = &self.confirmations;
         written.send_modify(|newest| *newest = Some(position).max(*newest));
@@ -123,7 +123,7 @@ impl ReplicatedCell {
 
     /// Waits until all writes have returned, and the reachable replicas have them.
     pub(super) async fn finish_writes(&self) {
-        let deadline = Deadline::after(CLOSE_TIMEOUT);
+        let deadline = Moment::after(CLOSE_TIMEOUT);
         tokio::select! {
             // Each of these writes has a deadline.
             () = self.confirmations.in_progress.closed() => {}

@@ -47,7 +47,7 @@ use futures::future::{join, join_all, join3};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-pub use self::admin::{Existing, Lag, QuorumStatus, Role};
+pub use self::admin::{EnsembleStatus, Existing, Lag, Role};
 pub use self::options::{GlobalOptions, Replicate};
 pub use self::promote::Promotion;
 
@@ -66,11 +66,10 @@ static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_r
 /// [enough](GlobalOptions::require) of them have it. See [`replication`](crate::replication).
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use std::sync::Arc;
-/// use zkcells::{Conn, ConnExt, GlobalConn, GlobalOptions, MemoryQuorum, Mode};
-/// let ensembles = [MemoryQuorum::new(), MemoryQuorum::new()];
-/// let conns = ensembles.iter().map(|ensemble| Arc::new(ensemble.connect()) as Arc<dyn Conn>);
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{ ConnExt, GlobalConn, GlobalOptions, MemoryEnsemble, Mode};
+/// let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
+/// let conns = ensembles.iter().map(MemoryEnsemble::connect);
 /// let conn = GlobalConn::new(conns, GlobalOptions::default());
 /// conn.init().await?;
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
@@ -95,7 +94,7 @@ struct ReplicatedCell {
     replicas: watch::Sender<Vec<Result<String, Error>>>,
     confirmations: Confirmations,
     /// The state of each ensemble, as the metrics last reported it.
-    reported: Mutex<Vec<QuorumStatus>>,
+    reported: Mutex<Vec<EnsembleStatus>>,
     started: Once,
     is_stopped: watch::Sender<bool>,
 }
@@ -105,8 +104,9 @@ impl GlobalConn {
     /// until another is promoted.
     ///
     /// Each ensemble needs its own session, which should keep [null data](crate::model::null).
-    pub fn new(ensembles: impl IntoIterator<Item = Arc<dyn Conn>>, options: GlobalOptions) -> Self {
-        let ensembles: Vec<_> = ensembles.into_iter().collect();
+    pub fn new(ensembles: impl IntoIterator<Item = impl Conn>, options: GlobalOptions) -> Self {
+        let ensembles: Vec<_> =
+            ensembles.into_iter().map(|conn| Arc::new(conn) as Arc<dyn Conn>).collect();
         GlobalConn(Arc::new(ReplicatedCell {
             gate: Mutex::default(),
             queued: Notify::new(),

@@ -156,7 +156,7 @@ pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T
     serde_json::from_slice(data).map_err(|err| {
         let why =
             format!("{path} is damaged ({err}); delete that subtree, then run zk global init");
-        Error::new("get", path, ErrorKind::WrongQuorum).with_detail(why)
+        Error::new("get", path, ErrorKind::WrongEnsemble).with_detail(why)
     })
 }
 

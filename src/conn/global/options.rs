@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cells::{Reads, Require};
-use crate::model::{Acl, Deadline, ZkPath, largest_request};
+use crate::model::{Acl, DEFAULT_TIMEOUT, ZkPath, largest_request};
 
 /// Options of a [`GlobalConn`](super::GlobalConn). All clients of a cell need the same `home` and `top`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,7 @@ pub struct GlobalOptions {
 
 /// Whether a connection becomes the replicator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Replicate {
     /// The connection leaves replication to other connections.
     Never,
@@ -57,7 +58,7 @@ impl Default for GlobalOptions {
             home: ZkPath::root().child("zkcells").child("global"),
             top: ZkPath::root(),
             max_request: None,
-            wait: Deadline::DEFAULT,
+            wait: DEFAULT_TIMEOUT,
             acl: Vec::new(),
             auto_init: false,
             has_chroots: false,

@@ -18,16 +18,17 @@ use super::nodes::{FOLLOWER_PREFIX, Integrity, MemberIdentity, Term, json, rando
 use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::model::{Deadline, Error, ErrorKind, Multi, Version, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, Multi, Version, ZkPath};
 
 /// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
 
 /// The operator's choices for [`GlobalConn::promote`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Promotion {
     /// The number of the new primary. Default: the replica with the newest writes.
-    pub quorum: Option<usize>,
+    pub ensemble: Option<usize>,
     /// Confirms that an unreachable old primary is shut down. Otherwise its clients keep their locks.
     pub old_primary_is_off: bool,
     /// Accepts that the new primary may lack confirmed writes, or writes by other tools, or may have a part
@@ -46,9 +47,9 @@ impl GlobalConn {
     ///
     /// # Errors
     ///
-    /// `WrongQuorum` if writes could be lost or the old primary could still be in use. If the primary is
+    /// `WrongEnsemble` if writes could be lost or the old primary could still be in use. If the primary is
     /// lost, a process that has replicated to the new primary must still be running: otherwise the writes of
-    /// other tools may be missing there. Also `WrongQuorum`, with the paths in doubt, if the replica cannot be
+    /// other tools may be missing there. Also `WrongEnsemble`, with the paths in doubt, if the replica cannot be
     /// taken back to such a state.
     ///
     /// # Cancel safety
@@ -69,7 +70,7 @@ impl GlobalConn {
 
     async fn promote_once(&self, mut promotion: Promotion) -> Result<usize, Error> {
         let cell = &self.0;
-        promotion.quorum.map(|number| cell.index(number)).transpose()?;
+        promotion.ensemble.map(|number| cell.index(number)).transpose()?;
         if cell.route.borrow().is_some() {
             // After an earlier promotion, this connection ends its session on the old primary. Let that
             // happen now, not in the middle of this promotion.
@@ -92,7 +93,7 @@ impl GlobalConn {
         if !has_old_primary && !promotion.old_primary_is_off {
             let why = "the old primary was not found; make sure that no client reaches it, \
                        and add --old-primary-is-off";
-            return Err(cell.error(ErrorKind::WrongQuorum, why));
+            return Err(cell.error(ErrorKind::WrongEnsemble, why));
         }
         let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
         match survey.primary().cloned() {
@@ -100,7 +101,7 @@ impl GlobalConn {
                 cell.check_count(&survey, promotion)?;
                 let index =
                     cell.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
-                promotion.quorum = Some(index + 1);
+                promotion.ensemble = Some(index + 1);
                 let sealed = self.hand_over(&old, &survey, index, term).await?;
                 survey.replies[old.index] = Ok(Some(sealed));
             }
@@ -258,7 +259,7 @@ impl ReplicatedCell {
     /// Waits until the replica `index` has the last write and the tree of the primary `sealed`.
     async fn finish_copy(&self, sealed: &MemberState, index: usize) -> Result<(), Error> {
         let last = (sealed.identity.term, sealed.writes.mzxid);
-        let deadline = Deadline::after(self.options.wait);
+        let deadline = Moment::after(self.options.wait);
         self.wait_for(last, &[], |have| have.contains(&index), deadline).await?;
         for _ in 0..MAX_SEALED_COMPARISONS {
             if self.repair_replica(sealed, index).await? == 0 {
@@ -291,7 +292,7 @@ impl ReplicatedCell {
     fn check_complete(&self, replica: &MemberState) -> Result<(), Error> {
         if let Some(path) = replica.applied.skipped.first() {
             let why = self.skipped_message(replica.index, path);
-            return Err(self.error(ErrorKind::WrongQuorum, why));
+            return Err(self.error(ErrorKind::WrongEnsemble, why));
         }
         if !replica.applied.is_complete() {
             let name = self.name();
@@ -373,7 +374,7 @@ impl ReplicatedCell {
             "to find all confirmed writes, {needed} complete ensembles must be reachable, not {count}; \
              recover others, or add --accept-loss"
         );
-        Err(self.error(ErrorKind::WrongQuorum, why))
+        Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 
     /// Chooses the new primary. Fails if it may lack writes, unless `accept_loss` is set.
@@ -390,13 +391,13 @@ impl ReplicatedCell {
         };
         // Replicators can still move positions after the last write of a sealed primary.
         let best = survey.primary().ok().or(candidates.iter().max_by_key(rank).copied());
-        let chosen = match promotion.quorum {
+        let chosen = match promotion.ensemble {
             Some(number) => survey.members().into_iter().find(|it| it.index + 1 == number),
             None => candidates.iter().filter(|it| !it.is_primary()).max_by_key(rank).copied(),
         };
         let name = self.name();
         let why = &format!("no matching replica is reachable; see `zk global status {name}`");
-        let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongQuorum, why))?;
+        let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongEnsemble, why))?;
         let is_complete =
             candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
         let promote =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::GlobalConn;
 use super::nodes::Term;
-use crate::model::{Deadline, Error, ErrorKind, Op, Request, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, Op, Request, ZkPath};
 
 /// The primary of a replicated cell, until the next promotion.
 #[derive(Clone)]
@@ -38,15 +38,15 @@ impl Primary {
     ///
     /// # Errors
     ///
-    /// `WrongQuorum` if the primary is sealed or replaced, and `NotReplicated` if too few replicas have `paths`
+    /// `WrongEnsemble` if the primary is sealed or replaced, and `NotReplicated` if too few replicas have `paths`
     /// at the deadline.
-    pub async fn confirm(self, mut paths: Vec<ZkPath>, deadline: Deadline) -> Result<(), Error> {
+    pub async fn confirm(self, mut paths: Vec<ZkPath>, deadline: Moment) -> Result<(), Error> {
         let cell = &self.conn.0;
         let route = tokio::time::timeout(deadline.remaining(), cell.next_route()).await;
         let route =
             route.ok().filter(|it| it.identity.term == self.term && it.identity.sealed.is_none());
         let Some(route) = route else {
-            return Err(cell.error(ErrorKind::WrongQuorum, "the primary is sealed or replaced"));
+            return Err(cell.error(ErrorKind::WrongEnsemble, "the primary is sealed or replaced"));
         };
         paths.retain(|path| cell.options.is_replicated(path));
         let request = Request {

@@ -34,8 +34,8 @@ use super::{GlobalOptions, Replicate, ReplicatedCell, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Deadline, Error, ErrorKind, Event, EventKind, Mode, Multi, TreeEvent, TreeWatch, Version,
-    ZkPath, if_exists,
+    Error, ErrorKind, Event, EventKind, Mode, Moment, Multi, TreeEvent, TreeWatch, Version, ZkPath,
+    if_exists,
 };
 use crate::runtime::backoff::Backoff;
 use crate::tree::cut::Tracker;
@@ -260,13 +260,13 @@ impl ReplicatedCell {
     ) -> Result<(), Error> {
         let primary = self.ensemble(route.index);
         // The holder's last keepalive, and when this process first saw it.
-        let (mut keepalive_zxid, mut seen_at) = (0, Deadline::now());
+        let (mut keepalive_zxid, mut seen_at) = (0, Moment::now());
         let take_over = loop {
             let (children, holder) =
                 tokio::join!(primary.children_watch(&self.options.home), primary.get(path));
             let Some(holder) = if_exists(holder)? else { break Multi::new() };
             if holder.stat.mzxid != keepalive_zxid {
-                (keepalive_zxid, seen_at) = (holder.stat.mzxid, Deadline::now());
+                (keepalive_zxid, seen_at) = (holder.stat.mzxid, Moment::now());
             }
             let is_preferred = name.ends_with(PREFERRED_SUFFIX)
                 && !holder.data.ends_with(PREFERRED_SUFFIX.as_bytes());
@@ -360,7 +360,7 @@ impl ReplicatedCell {
     async fn audit(&self, route: &Route, index: usize, inbox: &Inbox) -> Infallible {
         sleep(KEEPALIVE_INTERVAL).await;
         loop {
-            let start = Deadline::now();
+            let start = Moment::now();
             let (source, target) = self.trees(route.index, index, &self.options.top);
             let (source, target) = (BackgroundScan(source), BackgroundScan(target));
             let mut differences = tree::diff(&source, &target, Default::default());

@@ -14,7 +14,9 @@ use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{Existing, ReplicatedCell, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
-use crate::model::{Deadline, Error, ErrorKind, Op, Reply, Request, Session, SessionState, Watch};
+use crate::model::{
+    DEFAULT_TIMEOUT, Error, ErrorKind, Moment, Op, Reply, Request, Session, SessionState, Watch,
+};
 use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
@@ -91,7 +93,7 @@ impl ReplicatedCell {
     async fn wait_in_gate(
         self: Arc<Self>,
         mut released: oneshot::Receiver<Pending<Reply>>,
-        deadline: Deadline,
+        deadline: Moment,
         not_sent: Error,
     ) -> Result<Reply, Error> {
         let reply = tokio::select! {
@@ -157,7 +159,7 @@ impl ReplicatedCell {
     }
 
     /// Verifies the primary again. Returns the outdated `route` if the primary is sealed or replaced.
-    pub(super) async fn renew_route(&self, route: Arc<Route>, deadline: Deadline) -> Arc<Route> {
+    pub(super) async fn renew_route(&self, route: Arc<Route>, deadline: Moment) -> Arc<Route> {
         self.invalidate_route(&route);
         tokio::select! {
             next = self.next_route() => {
@@ -221,8 +223,8 @@ impl ReplicatedCell {
         let mut reads: FuturesUnordered<_> = (0..self.ensembles.len()).map(read).collect();
         let mut changes = FuturesUnordered::new();
         // When to decide without the ensembles that have not replied yet.
-        let mut grace = None::<Deadline>;
-        let started = Deadline::now();
+        let mut grace = None::<Moment>;
+        let started = Moment::now();
         let mut has_decided = false;
         loop {
             tokio::select! {
@@ -252,13 +254,13 @@ impl ReplicatedCell {
                     grace = None;
                     self.end_session_if_replaced(&survey);
                     // Calls keep their own deadlines, unless the connection has given up early.
-                    if reads.is_empty() && started.elapsed() >= Deadline::DEFAULT {
+                    if reads.is_empty() && started.elapsed() >= DEFAULT_TIMEOUT {
                         return;
                     }
                 }
-                _ => grace = grace.or(Some(Deadline::after(GRACE))),
+                _ => grace = grace.or(Some(Moment::after(GRACE))),
             }
-            if reads.is_empty() || grace.is_some_and(Deadline::is_past) {
+            if reads.is_empty() || grace.is_some_and(Moment::is_past) {
                 if self.options.auto_init
                     && self.enroll(Existing::Refuse).await.is_ok_and(|changed| changed)
                 {
@@ -374,7 +376,7 @@ impl ReplicatedCell {
 fn shows_outdated_route(request: &Request, reply: &Result<Reply, Error>) -> bool {
     let is_outdated = |err: &Error| match err.kind() {
         ErrorKind::SessionExpired => request.session.is_none(),
-        kind => kind == ErrorKind::WrongQuorum,
+        kind => kind == ErrorKind::WrongEnsemble,
     };
     match reply {
         Ok(Reply::Many(all)) => all.iter().any(|one| one.as_ref().is_err_and(is_outdated)),

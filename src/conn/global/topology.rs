@@ -11,7 +11,7 @@ use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, json, pars
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
-use crate::model::{Deadline, Error, ErrorKind, Multi, Session, Stat, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Session, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
@@ -174,7 +174,7 @@ impl ReplicatedCell {
     }
 
     pub(super) fn wrong_ensemble(&self, index: usize, why: &str) -> Error {
-        self.error(ErrorKind::WrongQuorum, format!("ensemble {} {why}", index + 1))
+        self.error(ErrorKind::WrongEnsemble, format!("ensemble {} {why}", index + 1))
     }
 }
 
@@ -191,7 +191,7 @@ impl<'a> MemberSurvey<'a> {
         enough: impl Fn(&MemberSurvey) -> bool,
     ) -> Self {
         let mut survey = MemberSurvey::new(cell);
-        let mut end = Deadline::after(cell.options.wait);
+        let mut end = Moment::after(cell.options.wait);
         let read = |index| async move { (index, cell.read_fresh(index).await) };
         let mut reads: FuturesUnordered<_> = (0..cell.ensembles.len()).map(read).collect();
         while !reads.is_empty() {
@@ -201,7 +201,7 @@ impl<'a> MemberSurvey<'a> {
                 () = sleep(end.remaining()) => break,
             }
             if enough(&survey) {
-                end = end.min(Deadline::after(GRACE));
+                end = end.min(Moment::after(GRACE));
             }
         }
         // If this fails, the error comes up again when the primary is used.
@@ -251,7 +251,7 @@ impl<'a> MemberSurvey<'a> {
                      or delete /zkcells/{name} on the wrong one"
                 ),
             };
-            self.cell.error(ErrorKind::WrongQuorum, why)
+            self.cell.error(ErrorKind::WrongEnsemble, why)
         })
     }
 
@@ -287,7 +287,7 @@ impl<'a> MemberSurvey<'a> {
             None => Err(self.first_error().unwrap_or_else(|| {
                 let why =
                     format!("the primary has lost its data, or its address is wrong; {advice}");
-                self.cell.error(ErrorKind::WrongQuorum, why)
+                self.cell.error(ErrorKind::WrongEnsemble, why)
             })),
         }
     }

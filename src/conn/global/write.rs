@@ -48,7 +48,7 @@ struct SentWrite {
 }
 
 impl ReplicatedCell {
-    /// Sends the write `request`. `WrongQuorum` means that `route` is out of date, and nothing was written.
+    /// Sends the write `request`. `WrongEnsemble` means that `route` is out of date, and nothing was written.
     pub(super) fn write(
         self: &Arc<Self>,
         route: &Arc<Route>,
@@ -135,7 +135,7 @@ impl ReplicatedCell {
     ) -> Option<i64> {
         match note.await {
             // The ACL is set, so the write cannot be repeated as a whole. Only its note can.
-            Err(err) if err.kind() == ErrorKind::WrongQuorum => {
+            Err(err) if err.kind() == ErrorKind::WrongEnsemble => {
                 *route = self.renew_route(route.clone(), request.deadline()).await;
                 self.announce(route, request, std::slice::from_ref(&request.path)).await.ok()
             }
@@ -159,7 +159,9 @@ impl ReplicatedCell {
             Err(err) if required > 0 => {
                 let kind = match err.kind() {
                     // The primary was replaced.
-                    ErrorKind::WrongQuorum | ErrorKind::OutcomeUnknown => ErrorKind::OutcomeUnknown,
+                    ErrorKind::WrongEnsemble | ErrorKind::OutcomeUnknown => {
+                        ErrorKind::OutcomeUnknown
+                    }
                     _ => ErrorKind::NotReplicated,
                 };
                 Err(request.error(kind).with_detail(super::reason(&err)))
@@ -226,7 +228,7 @@ impl ReplicatedCell {
             retryable_prefix: GUARD_OPS + request.retryable_prefix,
             ..request.subrequest(multi, request.path.clone())
         });
-        let outdated = request.error(ErrorKind::WrongQuorum);
+        let outdated = request.error(ErrorKind::WrongEnsemble);
         let is_multi = matches!(request.op, Op::Multi(_));
         reply.map_err(move |err| match err.index() {
             Some(..GUARD_OPS) if err.kind() == ErrorKind::NoAuth => err.at_index(None),

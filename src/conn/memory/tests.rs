@@ -8,7 +8,7 @@ use super::*;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, Deadline, ErrorKind, Event, EventKind, Mode, Multi, MultiReply, Perms, SessionState,
+    Acl, ErrorKind, Event, EventKind, Mode, Moment, Multi, MultiReply, Perms, SessionState,
     TreeEvent, Version, ZkPath,
 };
 
@@ -26,7 +26,7 @@ async fn json_gives_nodes_and_their_parents() {
         "/zk/nyc/vt/empty": null,
         "/": "top"
     }"#;
-    let conn = MemoryQuorum::from_json(text).unwrap().connect();
+    let conn = MemoryEnsemble::from_json(text).unwrap().connect();
     let get = async |path: &str| conn.get(path).await.unwrap();
     assert_eq!(get("/zk/nyc").await.data, "the city");
     assert_eq!(get("/zk/nyc/vt/shards").await.data, r#"{"count":2,"names":["-80","80-"]}"#);
@@ -39,7 +39,7 @@ async fn json_gives_nodes_and_their_parents() {
 
 #[test]
 fn bad_json_is_rejected_with_key_and_expectation() {
-    let line = |text: &str| MemoryQuorum::from_json(text).unwrap_err().to_string();
+    let line = |text: &str| MemoryEnsemble::from_json(text).unwrap_err().to_string();
     for (text, expected) in [
         ("[]", "expected an object of paths and values"),
         ("{\"/a\": 1", "EOF while parsing"),
@@ -57,11 +57,11 @@ fn bad_json_is_rejected_with_key_and_expectation() {
 
 #[tokio::test]
 async fn a_file_is_named_in_errors_and_in_the_connection() {
-    let missing = MemoryQuorum::load("no/such/tree.json").unwrap_err();
+    let missing = MemoryEnsemble::load("no/such/tree.json").unwrap_err();
     assert_eq!((missing.kind(), missing.path()), (ErrorKind::Io, "no/such/tree.json"));
     let file = std::env::temp_dir().join(format!("zkcells-{}.json", std::process::id()));
     std::fs::write(&file, r#"{"/zk/nyc/motd": "hello"}"#).unwrap();
-    let conn = MemoryQuorum::load(&file).unwrap().connect();
+    let conn = MemoryEnsemble::load(&file).unwrap().connect();
     std::fs::remove_file(&file).unwrap();
     assert_eq!(conn.get("/zk/nyc/motd").await.unwrap().data, "hello");
     assert_eq!(conn.to_string(), format!("memory({})", file.display()));
@@ -70,7 +70,7 @@ async fn a_file_is_named_in_errors_and_in_the_connection() {
 #[tokio::test]
 async fn expiry_ends_nodes_and_watches() {
     let conn = MemoryConn::new();
-    let other = conn.quorum().connect();
+    let other = conn.ensemble().connect();
     let session = conn.session("/").await.unwrap();
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
     let (stat, own) = conn.exists_watch("/mine").await.unwrap();
@@ -82,7 +82,7 @@ async fn expiry_ends_nodes_and_watches() {
     assert_eq!(seen.await.kind, EventKind::Deleted);
     assert_eq!(tree.next().await, Some(TreeEvent::SessionEnded));
     assert_eq!(session.lost().await, SessionState::Expired);
-    assert!(!other.quorum().expire(session.id()));
+    assert!(!other.ensemble().expire(session.id()));
     conn.close().await.unwrap();
     assert_eq!(conn.get("/").await.unwrap_err().kind(), ErrorKind::Closed);
 }
@@ -90,7 +90,7 @@ async fn expiry_ends_nodes_and_watches() {
 #[tokio::test]
 async fn a_dropped_connection_is_closed() {
     let conn = MemoryConn::new();
-    let other = conn.quorum().connect();
+    let other = conn.ensemble().connect();
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
     let session = conn.session("/").await.unwrap();
     let (_, watch) = conn.exists_watch("/mine").await.unwrap();
@@ -104,7 +104,7 @@ async fn a_dropped_connection_is_closed() {
 async fn the_clock_sets_times() {
     let conn = MemoryConn::new();
     let (_, first) = conn.create("/a", "", Mode::Persistent).await.unwrap();
-    conn.quorum().advance(MINUTE);
+    conn.ensemble().advance(MINUTE);
     let second = conn.set("/a", "x", Version::Any).await.unwrap();
     assert_eq!(second.ctime, first.ctime);
     assert!(second.mtime >= first.mtime + 60_000);
@@ -114,8 +114,8 @@ async fn the_clock_sets_times() {
 async fn the_clock_saturates() {
     let conn = MemoryConn::new();
     conn.create("/ttl", "", Mode::Ttl(MINUTE)).await.unwrap();
-    conn.quorum().advance(Duration::MAX);
-    conn.quorum().advance(Duration::MAX);
+    conn.ensemble().advance(Duration::MAX);
+    conn.ensemble().advance(Duration::MAX);
     assert_eq!(conn.exists("/ttl").await.unwrap(), None);
 }
 
@@ -126,16 +126,16 @@ async fn an_emptied_container_is_deleted_at_the_next_check() {
     conn.create("/used", "", Mode::Container).await.unwrap();
     conn.create("/used/inner", "", Mode::Container).await.unwrap();
     conn.create("/used/inner/child", "", Mode::Persistent).await.unwrap();
-    conn.quorum().advance(MINUTE);
+    conn.ensemble().advance(MINUTE);
     let (_, watch) = conn.exists_watch("/used").await.unwrap();
     conn.delete("/used/inner/child", Version::Any).await.unwrap();
     assert!(conn.exists("/used/inner").await.unwrap().is_some());
-    conn.quorum().advance(MINUTE);
+    conn.ensemble().advance(MINUTE);
     assert!(conn.exists("/used/inner").await.unwrap().is_none());
     assert!(conn.exists("/used").await.unwrap().is_some());
-    conn.quorum().advance(MINUTE);
+    conn.ensemble().advance(MINUTE);
     assert_eq!(watch.await.kind, EventKind::Deleted);
-    conn.quorum().advance(MINUTE * 60 * 24 * 365);
+    conn.ensemble().advance(MINUTE * 60 * 24 * 365);
     let names = conn.children("/").await.unwrap().names;
     assert_eq!(names, ["fresh", "zookeeper"]);
 }
@@ -144,11 +144,11 @@ async fn an_emptied_container_is_deleted_at_the_next_check() {
 async fn a_ttl_node_is_deleted_when_unchanged_and_childless() {
     let conn = MemoryConn::new();
     conn.create("/ttl", "", Mode::Ttl(MINUTE)).await.unwrap();
-    conn.quorum().advance(MINUTE / 2);
+    conn.ensemble().advance(MINUTE / 2);
     conn.set("/ttl", "busy", Version::Any).await.unwrap();
-    conn.quorum().advance(MINUTE / 2 + Duration::from_secs(10));
+    conn.ensemble().advance(MINUTE / 2 + Duration::from_secs(10));
     conn.create("/ttl/child", "", Mode::Persistent).await.unwrap();
-    conn.quorum().advance(MINUTE);
+    conn.ensemble().advance(MINUTE);
     conn.delete("/ttl/child", Version::Any).await.unwrap();
     assert!(conn.exists("/ttl").await.unwrap().is_none());
 }
@@ -158,7 +158,7 @@ async fn a_ttl_node_is_deleted_when_unchanged_and_childless() {
 async fn sequence_numbers_stop_at_the_maximum_and_wrap_in_a_multi() {
     let conn = MemoryConn::new();
     conn.create("/q", "", Mode::Persistent).await.unwrap();
-    conn.quorum().set_sequence("/q", i32::MAX - 1).unwrap();
+    conn.ensemble().set_sequence("/q", i32::MAX - 1).unwrap();
     for expected in ["/q/n-2147483646", "/q/n-2147483647"] {
         let (path, _) = conn.create("/q/n-", "", Mode::PersistentSequential).await.unwrap();
         assert_eq!(path.as_str(), expected);
@@ -178,7 +178,7 @@ async fn sequence_numbers_stop_at_the_maximum_and_wrap_in_a_multi() {
     let after = conn.exists("/q").await.unwrap().unwrap();
     assert_eq!((before.cversion, after.cversion), (-4, -7));
     assert_eq!(after.pzxid, before.pzxid);
-    conn.quorum().set_sequence("/q", i32::MIN).unwrap();
+    conn.ensemble().set_sequence("/q", i32::MIN).unwrap();
     let (path, _) = conn.create("/q/", "", Mode::EphemeralSequential).await.unwrap();
     assert_eq!(path.as_str(), "/q/-2147483648");
 }
@@ -191,7 +191,7 @@ async fn dropped_watches_do_not_accumulate() {
         let _ = conn.exists_watch(format!("/absent-{n}")).await.unwrap();
         let _ = conn.watch_tree("/").await.unwrap();
     }
-    assert!(conn.quorum().watch_count() <= 3 * 64, "{}", conn.quorum().watch_count());
+    assert!(conn.ensemble().watch_count() <= 3 * 64, "{}", conn.ensemble().watch_count());
     let (_, kept) = conn.exists_watch("/absent-0").await.unwrap();
     conn.create("/absent-0", "", Mode::Persistent).await.unwrap();
     assert_eq!(kept.await.kind, EventKind::Created);
@@ -222,7 +222,7 @@ async fn a_failed_multi_changes_nothing() {
 
 #[tokio::test]
 async fn an_unknown_scheme_fails_each_call() {
-    let conn = MemoryQuorum::new().connect_as(&[("sasl", "alice")]);
+    let conn = MemoryEnsemble::new().connect_as(&[("sasl", "alice")]);
     let err = conn.get("/").await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::AuthFailed);
     assert!(!err.to_string().contains("alice"), "{err}");
@@ -230,9 +230,9 @@ async fn an_unknown_scheme_fails_each_call() {
 
 #[tokio::test]
 async fn credentials_give_access_to_private_nodes() {
-    let quorum = MemoryQuorum::new();
-    let alice = quorum.connect_as(&[("digest", "alice:secret")]);
-    let other = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let alice = ensemble.connect_as(&[("digest", "alice:secret")]);
+    let other = ensemble.connect();
     let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();
     let mut tree = other.watch_tree("/").await.unwrap();
@@ -250,9 +250,9 @@ async fn credentials_give_access_to_private_nodes() {
 // and reports nothing, now or at a later change.
 #[tokio::test]
 async fn a_watch_on_an_unreadable_node_is_removed_silently() {
-    let quorum = MemoryQuorum::new();
-    let alice = quorum.connect_as(&[("digest", "alice:secret")]);
-    let other = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let alice = ensemble.connect_as(&[("digest", "alice:secret")]);
+    let other = ensemble.connect();
     let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();
     let (_, watch) = other.exists_watch("/private").await.unwrap();
@@ -266,10 +266,10 @@ async fn a_watch_on_an_unreadable_node_is_removed_silently() {
 #[tokio::test]
 async fn a_sync_proves_that_the_session_is_alive() {
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(4));
-    let conn = MemoryQuorum::new().connect_with(options);
+    let conn = MemoryEnsemble::new().connect_with(options);
     let session = conn.session("/").await.unwrap();
     assert_eq!(session.timeout(), Duration::from_secs(4));
-    let before = Deadline::now();
+    let before = Moment::now();
     conn.sync("/").await.unwrap();
     assert!(session.valid_until() >= before.plus(Duration::from_secs(2)));
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::cells::{Address, CellConfig, Replicas};
 use crate::conn::Conn;
 use crate::conn::global::{GlobalConn, GlobalOptions};
-use crate::conn::memory::MemoryQuorum;
+use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
@@ -90,7 +90,7 @@ impl Dialer for CellDialer {
                 .map(movable),
             Address::Memory(file) => in_memory(cell, file.as_deref()),
             Address::Replicated(set) => replicated(cell, self.give_up_after, |_| {})
-                .map(|(conn, quorums)| movable_replicated(conn, quorums, set.clone())),
+                .map(|(conn, ensembles)| movable_replicated(conn, ensembles, set.clone())),
         })
     }
 }
@@ -111,7 +111,7 @@ fn dial_ensemble(
 }
 
 /// Connects to the servers of `cell` without a chroot. Also returns the root of the cell on those servers.
-pub fn whole_quorum(
+pub fn whole_ensemble(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
 ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
@@ -133,16 +133,16 @@ pub fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
 }
 
 /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`.
-pub fn memory_quorum(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryQuorum, Error> {
+pub fn memory_ensemble(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryEnsemble, Error> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
-    cell.embedded.quorum(key, || match file {
-        None => Ok(MemoryQuorum::new()),
-        Some(file) => MemoryQuorum::load(file),
+    cell.embedded.ensemble(key, || match file {
+        None => Ok(MemoryEnsemble::new()),
+        Some(file) => MemoryEnsemble::load(file),
     })
 }
 
 fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
-    Ok(CellConnection::new(memory_quorum(cell, file)?.connect_with(options(cell, None))))
+    Ok(CellConnection::new(memory_ensemble(cell, file)?.connect_with(options(cell, None))))
 }
 
 fn movable(conn: ZkConn) -> CellConnection {
@@ -155,18 +155,18 @@ fn movable(conn: ZkConn) -> CellConnection {
 
 fn movable_replicated(
     conn: GlobalConn,
-    quorums: Vec<CellConnection>,
+    ensembles: Vec<CellConnection>,
     set: Replicas,
 ) -> CellConnection {
     let before = Mutex::new(set);
     CellConnection::new(conn).on_address_change(move |cell| {
         let mut before = before.lock();
         let Address::Replicated(after) = &cell.address else { return false };
-        let addresses = before.quorums.iter().zip(&after.quorums);
+        let addresses = before.ensembles.iter().zip(&after.ensembles);
         let has_moved = differs_only_in_addresses(&before, after)
-            && quorums.iter().zip(addresses).all(|(quorum, (old, new))| {
+            && ensembles.iter().zip(addresses).all(|(ensemble, (old, new))| {
                 let moved = CellConfig { address: new.clone(), ..cell.clone() };
-                old == new || quorum.change_address(&moved)
+                old == new || ensemble.change_address(&moved)
             });
         *before = after.clone();
         has_moved
@@ -182,10 +182,10 @@ fn home(cell: &CellConfig) -> ZkPath {
 ///
 /// If two ensembles had swapped places, their sessions would be resumed on the wrong servers.
 fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
-    let same = Replicas { quorums: before.quorums.clone(), ..after.clone() } == *before;
-    same && before.quorums.len() == after.quorums.len()
-        && before.quorums.iter().zip(&after.quorums).all(|(old, new)| {
-            old == new || !(before.quorums.contains(new) || after.quorums.contains(old))
+    let same = Replicas { ensembles: before.ensembles.clone(), ..after.clone() } == *before;
+    same && before.ensembles.len() == after.ensembles.len()
+        && before.ensembles.iter().zip(&after.ensembles).all(|(old, new)| {
+            old == new || !(before.ensembles.contains(new) || after.ensembles.contains(old))
         })
 }
 
@@ -209,7 +209,7 @@ pub fn replicated(
             cell.address
         )));
     };
-    let quorums = set.quorums.iter().enumerate().map(|(replica, address)| {
+    let ensembles = set.ensembles.iter().enumerate().map(|(replica, address)| {
         dial_ensemble(
             &CellConfig {
                 address: address.clone(),
@@ -221,7 +221,7 @@ pub fn replicated(
             give_up_after,
         )
     });
-    let quorums: Vec<CellConnection> = quorums.collect::<Result<_, Error>>()?;
+    let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_, Error>>()?;
     let mut options = GlobalOptions {
         require: set.require,
         reads: set.reads,
@@ -231,14 +231,14 @@ pub fn replicated(
         acl: cell.acl.clone().unwrap_or_default(),
         auto_init: set.is_memory(),
         has_chroots: set
-            .quorums
+            .ensembles
             .iter()
             .all(|it| matches!(it, Address::Zk(hosts) if !hosts.chroot().is_root())),
         ..GlobalOptions::default()
     };
     adjust(&mut options);
-    let conn = GlobalConn::new(quorums.iter().map(|quorum| quorum.conn.clone()), options);
-    Ok((conn, quorums))
+    let conn = GlobalConn::new(ensembles.iter().map(|ensemble| ensemble.conn.clone()), options);
+    Ok((conn, ensembles))
 }
 
 /// Whether connections to both cells may share a session.
@@ -272,9 +272,9 @@ mod tests {
     use super::*;
     use crate::cells::{Reads, Require};
 
-    fn set(quorums: &[&str]) -> Replicas {
-        let quorums = quorums.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
-        Replicas { quorums, require: Require::All, reads: Reads::Primary }
+    fn set(ensembles: &[&str]) -> Replicas {
+        let ensembles = ensembles.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
+        Replicas { ensembles, require: Require::All, reads: Reads::Primary }
     }
 
     #[test]

@@ -35,7 +35,7 @@ use pool::{CellRoute, ConnCache};
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{Cells, ConnExt, MetaConn, Mode};
 /// let cells = Cells::builder()
 ///     .cell("nyc", "memory:")
@@ -68,21 +68,47 @@ impl CellRoute {
 impl MetaConn {
     /// A tree of `cells`. Does no I/O.
     pub fn new(cells: Cells) -> Self {
-        Self::over(ConnCache::new(cells))
+        Self::from_cache(ConnCache::new(cells))
     }
 
     /// A tree of `cells` that uses the first of `dialers` that supports the address of a cell.
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
-        Self::over(ConnCache::with_dialers(cells, dialers))
+        Self::from_cache(ConnCache::with_dialers(cells, dialers))
     }
 
     /// A tree that shares its connections with other users of `cache`.
-    pub fn over(cache: ConnCache) -> Self {
+    pub fn from_cache(cache: ConnCache) -> Self {
         MetaConn {
             cache,
             reload: reload::Reload::default(),
             cell_list: cell_list::CellList::default(),
         }
+    }
+
+    /// Uses any connection for the configured `cell`, in place of its address, credentials and read server.
+    ///
+    /// `conn` gets paths as the cell's servers would: `/zk/nyc/app`, or `/app` below the cell's `root`. It stays
+    /// through reloads, and is closed with this tree. A test keeps a clone, to inject faults into one cell:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use std::sync::Arc;
+    /// use zkcells::{Cells, ConnExt, MemoryConn, MetaConn, Mode};
+    /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
+    /// let nyc = Arc::new(MemoryConn::new());
+    /// let conn = MetaConn::new(cells).with_conn("nyc", nyc.clone())?;
+    /// conn.create("/zk/nyc/me", "", Mode::Ephemeral).await?;
+    /// nyc.expire();
+    /// assert_eq!(conn.exists("/zk/nyc/me").await?, None);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `UnknownCell`; `BadArguments` if the cell has a connection already; `Closed`.
+    pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self, Error> {
+        self.cache.supply(cell, Arc::new(conn))?;
+        Ok(self)
     }
 
     /// The current cells.

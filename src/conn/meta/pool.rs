@@ -26,7 +26,7 @@ use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
 /// not kept.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{CellName, Cells, ConnCache, ConnExt};
 /// let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
 /// let cache = ConnCache::new(cells);
@@ -50,6 +50,8 @@ struct PoolState {
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
     routes: HashMap<Box<str>, Arc<CellRoute>>,
     read_targets: HashMap<CellName, Arc<Mutex<ReadTarget>>>,
+    /// Connections that the user has supplied in place of an address.
+    supplied: HashMap<CellName, Arc<dyn Conn>>,
 }
 
 /// The connection to a cell under one of its names, with the path mapping for that name.
@@ -83,6 +85,7 @@ impl ConnCache {
             slots: Some(BTreeMap::new()),
             routes: HashMap::new(),
             read_targets: HashMap::new(),
+            supplied: HashMap::new(),
         };
         ConnCache(Arc::new(Pool { dialers, state: Mutex::new(state) }))
     }
@@ -90,6 +93,24 @@ impl ConnCache {
     /// The current cells.
     pub fn cells(&self) -> Cells {
         self.0.state.lock().cells.clone()
+    }
+
+    /// Uses `conn` for the cell `name`, in place of its address and read server.
+    pub(super) fn supply(&self, name: &str, conn: Arc<dyn Conn>) -> Result<(), Error> {
+        let state = &mut *self.0.state.lock();
+        let cell = state.cells.cell(&CellName::new(name)?)?;
+        let Some(slots) = state.slots.as_mut() else {
+            return Err(Error::new("cell", name, ErrorKind::Closed));
+        };
+        let Entry::Vacant(place) = slots.entry(cell.name.clone()) else {
+            let err = Error::new("cell", name, ErrorKind::BadArguments);
+            return Err(err.with_detail(
+                "it has a connection already; call with_conn before the cell is used",
+            ));
+        };
+        state.supplied.insert(cell.name.clone(), conn.clone());
+        place.insert(Slot { cell, dialled: CellConnection::new(conn), routed: None });
+        Ok(())
     }
 
     /// Returns the route for `name`, the cell name or alias in a path.
@@ -130,7 +151,7 @@ impl ConnCache {
     /// connection moves there and keeps its session, if possible. Other connections are closed
     /// once their pending requests have completed; their sessions end.
     pub fn replace(&self, cells: Cells) {
-        let mut state = self.0.state.lock();
+        let state = &mut *self.0.state.lock();
         state.cells = cells.clone();
         state.routes.clear();
         let Some(slots) = state.slots.as_mut() else { return };
@@ -144,6 +165,11 @@ impl ConnCache {
             })
         };
         slots.retain(|name, slot| {
+            // It cannot be dialled again, so it stays open for later configurations.
+            if state.supplied.contains_key(name) {
+                slot.routed = None;
+                return true;
+            }
             let stays =
                 cells.cell(name).is_ok_and(|cell| slot.change_address(cell, may_move_together));
             if !stays {
@@ -199,6 +225,7 @@ impl Pool {
         cell: &CellConfig,
     ) -> Result<Arc<dyn Conn>, Error> {
         let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
+        let read_server = read_server.filter(|_| !state.supplied.contains_key(&cell.name));
         let ensemble = self.conn(state, cell.clone())?;
         let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
             return Err(Error::new("cell", cell.name.as_str(), ErrorKind::Closed));
@@ -235,7 +262,11 @@ impl Pool {
         let slot = match slots.entry(name.clone()) {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(place) => {
-                let dialled = self.dial(&cell)?;
+                let dialled = match state.supplied.get(&name) {
+                    // It was closed. A test must not reach the configured servers instead.
+                    Some(conn) => CellConnection::new(conn.clone()),
+                    None => self.dial(&cell)?,
+                };
                 place.insert(Slot { cell, dialled, routed: None })
             }
         };

@@ -13,7 +13,7 @@ use super::dialer;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending, rebase};
-use crate::model::{Deadline, Error, LeaveWatch, Op, Rebase, Reply, Request};
+use crate::model::{Error, LeaveWatch, Moment, Op, Rebase, Reply, Request};
 
 /// How long reads go to the ensemble after the read server has failed.
 const FALLBACK_DURATION: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ pub(super) enum ReadTarget {
     /// To the ensemble from the next request on, because writes may have bypassed the `ReadServer`.
     Bypassed,
     /// To the ensemble of the cell: until the deadline, or without a limit if `None`.
-    Cell(Option<Deadline>),
+    Cell(Option<Moment>),
 }
 
 impl ReadTarget {
@@ -84,7 +84,7 @@ impl ReadRouter {
     fn fall_back(&self) {
         let mut target = self.target.lock();
         if matches!(*target, ReadTarget::Server | ReadTarget::Cell(Some(_))) {
-            *target = ReadTarget::Cell(Some(Deadline::after(FALLBACK_DURATION)));
+            *target = ReadTarget::Cell(Some(Moment::after(FALLBACK_DURATION)));
         }
     }
 
@@ -201,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_server_that_is_still_down_after_the_fallback_fails_no_read() {
-        let conn = through("127.0.0.1:1", ReadTarget::Cell(Some(Deadline::now())));
+        let conn = through("127.0.0.1:1", ReadTarget::Cell(Some(Moment::now())));
         conn.get("/").await.unwrap();
     }
 }

@@ -47,7 +47,7 @@ use shared_session::CellMembership;
 /// background; [`close`](Conn::close) waits for that.
 ///
 /// ```no_run
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{Conn, ConnExt, ZkConn, SessionOptions};
 /// let conn = ZkConn::connect("zk1:2181,zk2:2181/app", SessionOptions::default()).await?;
 /// println!("{:?}", conn.get("/motd").await?.data);

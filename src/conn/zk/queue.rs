@@ -13,7 +13,7 @@ use crate::conn::engine::job;
 use crate::conn::engine::meters::Meters;
 use crate::conn::engine::owned_node::Call;
 use crate::conn::{Pending, Responder};
-use crate::model::{Deadline, Error, ErrorKind, Hosts, Reply, Request, ZkPath};
+use crate::model::{Error, ErrorKind, Hosts, Moment, Reply, Request, ZkPath};
 
 /// The maximum number of queued calls. Further calls fail with `NotSent`.
 const MAX_CALLS: usize = 64 * 1024;
@@ -161,7 +161,7 @@ impl CallQueue {
 #[derive(Default)]
 pub(super) struct UnsentCalls {
     calls: BTreeMap<u64, Job>,
-    deadlines: BTreeSet<(Deadline, u64)>,
+    deadlines: BTreeSet<(Moment, u64)>,
     /// New calls since abandoned ones were removed.
     since_sweep: QueueLoad<usize>,
 }
@@ -226,7 +226,7 @@ impl UnsentCalls {
     }
 
     /// The earliest deadline.
-    pub(super) fn deadline(&self) -> Option<Deadline> {
+    pub(super) fn deadline(&self) -> Option<Moment> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 

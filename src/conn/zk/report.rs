@@ -16,7 +16,7 @@ use tracing::{Level, event, warn};
 
 use super::dial::DialError;
 use crate::conn::engine::meters::Meters;
-use crate::model::{Deadline, Hosts, Loss, Request, Session, ZkPath};
+use crate::model::{Hosts, Loss, Moment, Request, Session, ZkPath};
 use crate::runtime::reports;
 
 /// The target of all events in this folder.
@@ -57,7 +57,7 @@ struct LostLeases {
 
 /// A period in which no server of the cell responds.
 struct Outage {
-    since: Deadline,
+    since: Moment,
     /// Why the last dial failed.
     reason: Option<String>,
     is_reported: bool,
@@ -202,14 +202,14 @@ impl SessionReporter {
     }
 
     /// When to report the current outage, if it has not been reported.
-    pub(super) fn due(&self) -> Option<Deadline> {
+    pub(super) fn due(&self) -> Option<Moment> {
         let outage = self.outage.as_ref().filter(|outage| !outage.is_reported)?;
         Some(outage.since.plus(OUTAGE_THRESHOLD))
     }
 
     /// Reports the current outage if it is due.
     pub(super) fn check_outage(&mut self) {
-        if !self.due().is_some_and(Deadline::is_past) {
+        if !self.due().is_some_and(Moment::is_past) {
             return;
         }
         let Some(outage) = &mut self.outage else { return };
@@ -221,7 +221,7 @@ impl SessionReporter {
     /// The current outage. Starts one if there is none.
     fn outage(&mut self) -> &mut Outage {
         self.outage.get_or_insert_with(|| Outage {
-            since: Deadline::now(),
+            since: Moment::now(),
             reason: None,
             is_reported: false,
         })

@@ -67,7 +67,7 @@ async fn full() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
 
 #[tokio::test]
 async fn silent_addresses_do_not_delay_sessions() {
-    let server = FaultProxy::to(&nyc()).await.unwrap();
+    let server = FaultProxy::start(&nyc()).await.unwrap();
     let silent = TcpListener::bind("127.0.0.2:0").await.unwrap();
     let (full, _listener, _waiting) = full().await;
     let addresses = vec![silent.local_addr().unwrap(), full, address(&server)];
@@ -85,7 +85,7 @@ async fn the_only_address_is_not_probed_before_the_first_session() {
     // A slow server is probed after all, so only a fast dial shows the difference.
     let fast_dial = async {
         loop {
-            let server = FaultProxy::to(&nyc()).await.unwrap();
+            let server = FaultProxy::start(&nyc()).await.unwrap();
             let start = std::time::Instant::now();
             let (conn, _) = connection(vec![address(&server)]);
             let session = conn.session("/").await.unwrap();
@@ -102,7 +102,8 @@ async fn the_only_address_is_not_probed_before_the_first_session() {
 
 #[tokio::test]
 async fn clients_spread_over_the_addresses_of_a_name() {
-    let proxies = join_all((0..2).map(|_| async { FaultProxy::to(&nyc()).await.unwrap() })).await;
+    let proxies =
+        join_all((0..2).map(|_| async { FaultProxy::start(&nyc()).await.unwrap() })).await;
     let addresses: Vec<_> = proxies.iter().map(address).collect();
     let conns: Vec<_> = (0..16).map(|_| connection(addresses.clone()).0).collect();
     for session in join_all(conns.iter().map(|conn| conn.session("/"))).await {
@@ -115,8 +116,8 @@ async fn clients_spread_over_the_addresses_of_a_name() {
 
 #[tokio::test]
 async fn a_session_follows_its_name_to_another_address() {
-    let before = FaultProxy::to(&nyc()).await.unwrap();
-    let after = FaultProxy::to(&nyc()).await.unwrap();
+    let before = FaultProxy::start(&nyc()).await.unwrap();
+    let after = FaultProxy::start(&nyc()).await.unwrap();
     let (conn, addresses) = connection(vec![address(&before)]);
     let session = conn.session("/").await.unwrap();
     *addresses.lock() = vec![address(&after)];
@@ -128,7 +129,7 @@ async fn a_session_follows_its_name_to_another_address() {
 
 #[tokio::test]
 async fn a_session_survives_a_hanging_resolver() {
-    let server = FaultProxy::to(&nyc()).await.unwrap();
+    let server = FaultProxy::start(&nyc()).await.unwrap();
     let (conn, addresses) = connection(vec![address(&server)]);
     let session = conn.session("/").await.unwrap();
     addresses.lock().clear();

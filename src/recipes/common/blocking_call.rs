@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::model::{Deadline, Error, ErrorKind, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
 /// Extra time at the deadline, so that the error can say what the wait was for.
@@ -20,7 +20,7 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use std::time::Duration;
 /// use zkcells::recipes::Lock;
@@ -55,7 +55,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     pub fn within(mut self, wait: Duration) -> Self {
         if let Ok(limit) = &mut self.limit {
             limit.may_wait = !wait.is_zero();
-            limit.deadline = limit.may_wait.then(|| Deadline::after(wait));
+            limit.deadline = limit.may_wait.then(|| Moment::after(wait));
         }
         self
     }
@@ -157,7 +157,7 @@ pub(crate) struct WaitLimit {
     pub(crate) path: ZkPath,
     /// Whether the recipe may wait for other clients.
     pub(crate) may_wait: bool,
-    pub(crate) deadline: Option<Deadline>,
+    pub(crate) deadline: Option<Moment>,
     /// The error if the limit is reached now. Unset until the recipe waits for something.
     error: Arc<watch::Sender<Option<Error>>>,
 }

@@ -40,8 +40,8 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, Deadline, Error, ErrorKind, Lease, Mode, Session, ZkPath,
-    if_exists,
+    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Session,
+    ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -191,7 +191,7 @@ impl ContenderQueue {
         read: impl Fn(&BoundConn<PrimaryAckConn>) -> Pending<T>,
     ) -> Result<(Waiter, Result<T, Error>), Error> {
         let dir = &limit.path;
-        let retry_until = Deadline::after(Deadline::DEFAULT);
+        let retry_until = Moment::after(DEFAULT_TIMEOUT);
         let mut obstacle = Error::new(self.op, dir, ErrorKind::Contended)
             .with_detail("other clients keep deleting the directory");
         for attempt in 0..MAX_CREATE_ATTEMPTS {

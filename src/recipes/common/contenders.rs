@@ -37,7 +37,7 @@ pub struct Contender {
 /// Recognizes all [`LockNames`], including their read-write locks, and ignores other children.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{Lock, contenders};

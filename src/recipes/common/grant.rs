@@ -6,8 +6,8 @@ use crate::conn::bound::BoundConn;
 use crate::conn::reorderable::Reorderable;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Ack, Deadline, Error, ErrorKind, Lease, Loss, Multi, MultiOp, MultiReply, Session,
-    SessionState, Version, ZkPath,
+    Ack, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,
+    Version, ZkPath,
 };
 
 /// The state of a [`Grant`].
@@ -28,7 +28,7 @@ pub enum GuardState {
 /// Guards have the methods of their `Grant`. Code that works with any kind of guard takes a `&Grant`:
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::recipes::{Grant, Lock};
 /// use zkcells::{Lease, MemoryConn};
 /// let guard = Lock::new(MemoryConn::new(), "/app/lock").acquire().await?;
@@ -72,7 +72,7 @@ impl Grant {
     }
 
     /// The time until which no other client is granted the same thing, based on the renewals so far.
-    pub fn valid_until(&self) -> Deadline {
+    pub fn valid_until(&self) -> Moment {
         self.lease.valid_until()
     }
 
@@ -177,7 +177,7 @@ macro_rules! grant_methods {
         }
 
         /// The time until which no other client is granted the same thing, based on the renewals so far.
-        pub fn valid_until(&self) -> $crate::Deadline {
+        pub fn valid_until(&self) -> $crate::Moment {
             self.grant().valid_until()
         }
 

@@ -25,7 +25,7 @@ use crate::runtime::background::sleep;
 /// write with [`multi`](Grant::multi), which the servers reject once this client's node is deleted.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::{Lock, Released};
 /// use zkcells::{ConnExt, MemoryConn, Mode, Multi};
@@ -128,7 +128,7 @@ impl Guard {
 /// dropped at its next await when the guard is lost.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::{Lock, with};
 /// use zkcells::{MemoryConn, Mode, Multi};
@@ -199,7 +199,7 @@ mod tests {
         let leader = Election::new(conn.clone(), "/election").campaign().await.unwrap();
         let session = guard.session().id();
         let waits = tokio::spawn(async move { (guard.lost().await, leader.lost().await) });
-        conn.quorum().expire(session);
+        conn.ensemble().expire(session);
         assert_eq!(waits.await.unwrap(), (Loss::SessionEnded, Loss::SessionEnded));
         let guard = Lock::new(conn, "/other").acquire().await.unwrap();
         assert_eq!(tokio::spawn(with(guard, async |_| 7)).await.unwrap().unwrap(), 7);

@@ -17,7 +17,7 @@ use super::retry::LONG_PAUSE;
 use crate::conn::reorderable::Reorderable;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Ack, Acl, CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Op, Read, ReadReply,
+    Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Op, Read, ReadReply,
     Request, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, sleep};
@@ -49,7 +49,7 @@ pub(crate) async fn write_once(
         ops.iter().any(|op| matches!(op, MultiOp::Set { version: Version::Exact(_), .. }));
     let mut steps = receipt.creation(acl);
     steps.extend(ops);
-    let give_up = Deadline::after(RESEND_FOR);
+    let give_up = Moment::after(RESEND_FOR);
     let mut pauses = Backoff::new(Duration::from_millis(10), LONG_PAUSE);
     loop {
         let Err(err) = receipt.conn.multi(steps.clone()).await else {
@@ -177,8 +177,8 @@ mod tests {
         for fault in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
             let memory = MemoryConn::new();
             memory.create("/dir", "", Mode::Persistent).await.unwrap();
-            let conn: Arc<dyn Conn> = Arc::new(memory.quorum().connect());
-            let faulty = memory.quorum().connect();
+            let conn: Arc<dyn Conn> = Arc::new(memory.ensemble().connect());
+            let faulty = memory.ensemble().connect();
             // After this read, the connection can tell that a request was lost. Otherwise the receipt must stay.
             faulty.get("/dir").await.unwrap();
             fault(&faulty, OpKind::Multi);

@@ -17,7 +17,9 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Deadline, Error, ErrorKind, Lease, Op, Reply, Request, Session, Stat, ZkPath};
+use crate::model::{
+    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Moment, Op, Reply, Request, Session, Stat, ZkPath,
+};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
 
@@ -43,7 +45,7 @@ where
     F: Future<Output = Result<T, Error>>,
 {
     // The time and the error of the last session expiry.
-    let mut ended: Option<(Deadline, Error)> = None;
+    let mut ended: Option<(Moment, Error)> = None;
     loop {
         let err = match attempt().await {
             Ok(done) => return Ok(done),
@@ -60,7 +62,7 @@ where
             (ErrorKind::SessionExpired, _) => {
                 warn!(target: "zkcells::recipes", op = limit.op, path = err.path(),
                     "the session ended while waiting; waiting again, at the end of the queue");
-                ended = Some((Deadline::now(), err));
+                ended = Some((Moment::now(), err));
             }
             (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, end))) => {
                 return Err(end.clone());
@@ -137,7 +139,7 @@ impl Waiter {
     pub(crate) async fn delete_node(&mut self) {
         tokio::select! {
             _ = self.own_node.delete() => {}
-            () = sleep(Deadline::DEFAULT) => {}
+            () = sleep(DEFAULT_TIMEOUT) => {}
         }
     }
 

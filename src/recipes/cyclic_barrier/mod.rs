@@ -62,7 +62,7 @@ const OP: &str = "wait";
 /// A barrier at a path at which parties wait until all have arrived, round after round.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::CyclicBarrier;
@@ -117,7 +117,7 @@ impl CyclicBarrier {
     /// missing after this party's arrival: 0 for the last.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::CyclicBarrier;
     /// let alone = CyclicBarrier::new(MemoryConn::new(), "/app/phase", 1);
@@ -304,15 +304,15 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use super::*;
-    use crate::conn::MemoryQuorum;
+    use crate::conn::MemoryEnsemble;
     use crate::model::Op;
     use crate::spy::{Spy, refuse};
 
     /// The outcome of a reset is unknown, and another party arrives before the next read.
     #[tokio::test]
     async fn a_reset_with_a_lost_reply_breaks_one_generation() {
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         let ours = CyclicBarrier::new(conn.clone(), "/phase", 2);
         let before = tokio::spawn({
             let before = ours.clone();
@@ -323,8 +323,8 @@ mod tests {
         }
         let newcomer = Arc::new(parking_lot::Mutex::new(Some(ours.clone())));
         let arrived = Arc::new(parking_lot::Mutex::new(None));
-        let (other, arriving) = (quorum.connect(), arrived.clone());
-        let spy = Spy::meddling(quorum.connect(), move |request, _| {
+        let (other, arriving) = (ensemble.connect(), arrived.clone());
+        let spy = Spy::meddling(ensemble.connect(), move |request, _| {
             if !matches!(request.op, Op::Multi(_)) {
                 return None;
             }

@@ -15,7 +15,7 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Children, CreateOptions, Deadline, Error, ErrorKind, EventKind, Lease, Mode, Multi, Node,
+    Children, CreateOptions, Error, ErrorKind, EventKind, Lease, Mode, Moment, Multi, Node,
     Session, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
@@ -82,7 +82,7 @@ impl<'a> Entrant<'a> {
         let session = barrier.conn.session(dir).await?;
         let conn = BoundConn::new(barrier.conn.clone(), &session);
         let long_conn = with_long_timeout(&conn, &session);
-        let (mut waited, retry_until) = (false, Deadline::after(session.timeout()));
+        let (mut waited, retry_until) = (false, Moment::after(session.timeout()));
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let created = OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);

@@ -61,7 +61,7 @@ const OP: &str = "enter";
 /// A barrier at a path that a number of parties enter and leave together.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::DoubleBarrier;
@@ -113,7 +113,7 @@ impl DoubleBarrier {
     /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::recipes::DoubleBarrier;
     /// use zkcells::{ConnExt, MemoryConn};
     /// let conn = std::sync::Arc::new(MemoryConn::new());

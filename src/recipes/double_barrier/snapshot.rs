@@ -92,7 +92,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::conn::{MemoryConn, MemoryQuorum};
+    use crate::conn::{MemoryConn, MemoryEnsemble};
     use crate::model::Mode;
     use crate::recipes::DoubleBarrier;
 
@@ -106,8 +106,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_members_are_distinguished_from_those_inside() {
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         assert_eq!(summary(&conn).await, None);
         let party = |id: &str| DoubleBarrier::new(conn.clone(), "/step", id, 2);
         let (b, a) = (party("b"), party("a"));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{Mode, Multi, Op, Version};
 use crate::spy::Spy;
 
@@ -22,8 +22,8 @@ async fn bad_arguments_are_refused_before_any_write() {
 /// A counted member leaves before the transaction that creates `ready`.
 #[tokio::test]
 async fn a_departed_member_does_not_count() {
-    let quorum = MemoryQuorum::new();
-    let (member, other) = (quorum.connect(), quorum.connect());
+    let ensemble = MemoryEnsemble::new();
+    let (member, other) = (ensemble.connect(), ensemble.connect());
     member.create("/step", "", Mode::Persistent).await.unwrap();
     member.create("/step/a", "", Mode::Ephemeral).await.unwrap();
     let mut leaves = true;
@@ -39,7 +39,7 @@ async fn a_departed_member_does_not_count() {
     let short = std::time::Duration::from_millis(50);
     assert!(tokio::time::timeout(short, &mut entering).await.is_err());
     assert_eq!(conn.children("/step").await.unwrap().names, ["b"]);
-    let third = DoubleBarrier::new(quorum.connect(), "/step", "c", 2);
+    let third = DoubleBarrier::new(ensemble.connect(), "/step", "c", 2);
     let (late, third) = futures::join!(entering, third.enter());
     assert!(late.unwrap().is_valid() && third.unwrap().is_valid());
 }
@@ -48,14 +48,14 @@ async fn a_departed_member_does_not_count() {
 /// one begins and counts that node.
 #[tokio::test]
 async fn a_member_counted_while_it_steps_back_is_inside() {
-    let quorum = MemoryQuorum::new();
-    let other = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let other = ensemble.connect();
     other.create("/step", "", Mode::Persistent).await.unwrap();
     other.create("/step/a", "", Mode::Ephemeral).await.unwrap();
     let first = r#"{"parties":2,"members":["a","b"],"id":"1"}"#;
     other.create("/step/ready", first, Mode::Persistent).await.unwrap();
     let mut once = true;
-    let conn = Spy::meddling(quorum.connect(), move |request, _| {
+    let conn = Spy::meddling(ensemble.connect(), move |request, _| {
         let goes = match &request.op {
             Op::Delete { .. } => request.path.as_str() == "/step/c",
             Op::Multi(steps) => steps.iter().any(|step| step.path().as_str() == "/step/c"),
@@ -85,8 +85,8 @@ async fn a_member_counted_while_it_steps_back_is_inside() {
 
 #[tokio::test]
 async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
-    let quorum = MemoryQuorum::new();
-    let (other, mut once) = (Arc::new(quorum.connect()), true);
+    let ensemble = MemoryEnsemble::new();
+    let (other, mut once) = (Arc::new(ensemble.connect()), true);
     // The first watch on `ready` reports the creation of another node.
     let conn = Intercept::new(other.clone()).on(move |request| {
         if request.path.as_str() != "/step/ready" || !std::mem::take(&mut once) {
@@ -100,7 +100,7 @@ async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
     let first = DoubleBarrier::new(conn, "/step", "a", 2);
     let mut entering = tokio::task::unconstrained(first.enter());
     assert!(futures::poll!(&mut entering).is_pending());
-    let second = DoubleBarrier::new(quorum.connect(), "/step", "b", 2);
+    let second = DoubleBarrier::new(ensemble.connect(), "/step", "b", 2);
     let (first, second) = futures::try_join!(entering, second.enter()).unwrap();
     assert_eq!(first.token(), second.token());
 }

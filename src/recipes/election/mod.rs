@@ -38,7 +38,7 @@ const OP: &str = "campaign";
 /// An election at a path.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Election;
@@ -106,7 +106,7 @@ impl Election {
     /// client's node: Curator clients read it as the participant id.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::{Election, LockNames};
     /// let election = Election::new(MemoryConn::new(), "/spark/leader_election")
@@ -177,7 +177,7 @@ impl Election {
     /// `None`.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::Election;
     /// let election = Election::new(MemoryConn::new(), "/app/election");
@@ -215,7 +215,7 @@ impl Election {
     /// continues in new sessions.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::pin::pin;
     /// use std::sync::Arc;
     /// use futures::StreamExt;

@@ -58,7 +58,7 @@ impl Election {
     /// Returns the value of `Break`, or `None` if `stop` has ended the run. Either way, the task has returned.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::future::pending;
     /// use std::ops::ControlFlow;
     /// use zkcells::MemoryConn;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 
 use super::*;
-use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::Version;
 
 /// Opens a new session, and returns its connection and its handle to the election.
-fn connect(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, Election) {
-    let conn = Arc::new(quorum.connect());
+fn connect(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, Election) {
+    let conn = Arc::new(ensemble.connect());
     (conn.clone(), Election::new(conn, "/app/election"))
 }
 
@@ -27,13 +27,13 @@ async fn next_leader(
 
 #[tokio::test]
 async fn an_observer_sees_each_successive_leader() {
-    let quorum = MemoryQuorum::new();
-    let (_, observer) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_, observer) = connect(&ensemble);
     let mut leaders = pin!(observer.observe());
     assert_eq!(next_leader(&mut leaders).await, None);
     let mut last = None;
     for _ in 0..3 {
-        let (_, election) = connect(&quorum);
+        let (_, election) = connect(&ensemble);
         let leader = election.campaign().await.unwrap();
         let observed = next_leader(&mut leaders).await.unwrap();
         assert_eq!((&observed.token, &observed.candidate), (leader.token(), leader.path()));
@@ -46,19 +46,19 @@ async fn an_observer_sees_each_successive_leader() {
 
 #[tokio::test]
 async fn a_record_of_a_former_leader_is_ignored() {
-    let quorum = MemoryQuorum::new();
-    let (_, first) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_, first) = connect(&ensemble);
     let leader = first.campaign().await.unwrap();
-    quorum.expire(leader.session().id());
-    assert!(quorum.connect().exists("/app/election/leader").await.unwrap().is_some());
-    let (_, other) = connect(&quorum);
+    ensemble.expire(leader.session().id());
+    assert!(ensemble.connect().exists("/app/election/leader").await.unwrap().is_some());
+    let (_, other) = connect(&ensemble);
     assert_eq!(other.leader().await.unwrap(), None);
 }
 
 #[tokio::test]
 async fn a_vitess_leader_is_recognized() {
-    let quorum = MemoryQuorum::new();
-    let (conn, election) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, election) = connect(&ensemble);
     let contents = r#"{"hostname": "web-7", "pid": 4711}"#;
     let options = Mode::EphemeralSequential;
     let candidate = "/app/election/candidates/lock-";
@@ -85,10 +85,10 @@ async fn curator_participant(conn: &MemoryConn, dir: &str, id: &str) -> ZkPath {
 
 #[tokio::test]
 async fn curator_participants_and_our_candidates_lead_in_turn() {
-    let (quorum, dir) = (MemoryQuorum::new(), "/spark/leader_election");
-    let conn = Arc::new(quorum.connect());
+    let (ensemble, dir) = (MemoryEnsemble::new(), "/spark/leader_election");
+    let conn = Arc::new(ensemble.connect());
     let theirs = curator_participant(&conn, dir, "10.0.0.7:7077").await;
-    let election = Election::new(quorum.connect(), dir).with_info("ours");
+    let election = Election::new(ensemble.connect(), dir).with_info("ours");
     let election = election.with_names(LockNames::CuratorLatch);
     let mut leaders = pin!(election.observe());
     let first = next_leader(&mut leaders).await.unwrap();
@@ -111,10 +111,10 @@ async fn curator_participants_and_our_candidates_lead_in_turn() {
 
 #[tokio::test]
 async fn an_observer_of_an_empty_election_sees_the_first_candidate() {
-    let quorum = MemoryQuorum::new();
-    let conn = quorum.connect();
+    let ensemble = MemoryEnsemble::new();
+    let conn = ensemble.connect();
     let names = LockNames::CuratorLatch;
-    let election = Election::new(quorum.connect(), "/latch").with_names(names);
+    let election = Election::new(ensemble.connect(), "/latch").with_names(names);
     let mut leaders = pin!(election.observe());
     assert_eq!(next_leader(&mut leaders).await, None);
     let participant = curator_participant(&conn, "/latch", "").await;
@@ -125,8 +125,8 @@ async fn an_observer_of_an_empty_election_sees_the_first_candidate() {
 
 #[tokio::test]
 async fn two_campaigns_of_one_process_exclude_each_other() {
-    let quorum = MemoryQuorum::new();
-    let (_, election) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_, election) = connect(&ensemble);
     let leader = election.campaign().await.unwrap();
     let err = election.campaign().within(Duration::from_millis(1)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout);
@@ -136,10 +136,10 @@ async fn two_campaigns_of_one_process_exclude_each_other() {
 
 #[tokio::test]
 async fn run_signals_a_loss_and_waits_for_the_task() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, election) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, election) = connect(&ensemble);
     let (starts, running) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let (starts, running, quorum) = (&starts, &running, &quorum);
+    let (starts, running, ensemble) = (&starts, &running, &ensemble);
     let tokens = std::cell::RefCell::new(Vec::new());
     let run = election.run(std::future::pending(), |leadership| {
         tokens.borrow_mut().push(leadership.token().clone());
@@ -151,13 +151,13 @@ async fn run_signals_a_loss_and_waits_for_the_task() {
                 // The first leadership is lost by session expiry, the second because an operator deletes its
                 // node.
                 0 => {
-                    quorum.expire(session);
+                    ensemble.expire(session);
                     leadership.stopped().await;
                     assert!(!leadership.is_valid());
                     ControlFlow::Continue(())
                 }
                 1 => {
-                    let other = quorum.connect();
+                    let other = ensemble.connect();
                     let candidates = "/app/election/candidates";
                     let names = other.children(candidates).await.unwrap().names;
                     for name in names {
@@ -182,8 +182,8 @@ async fn run_signals_a_loss_and_waits_for_the_task() {
 
 #[tokio::test]
 async fn a_stopped_run_returns_only_after_its_task() {
-    let quorum = MemoryQuorum::new();
-    let (conn, election) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, election) = connect(&ensemble);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let mut stop = Some(stop);
     let ended = &AtomicUsize::new(0);
@@ -204,8 +204,8 @@ async fn a_stopped_run_returns_only_after_its_task() {
 
 #[tokio::test]
 async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
-    let quorum = MemoryQuorum::new();
-    let (conn, first) = connect(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, first) = connect(&ensemble);
     let kept = parking_lot::Mutex::new(None);
     let run = first.run(std::future::pending::<()>(), |leadership| {
         kept.lock().replace(leadership);
@@ -214,14 +214,14 @@ async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
         conn.swallow_reply(crate::model::fault::OpKind::Delete);
         std::future::ready(ControlFlow::Break(()))
     });
-    let (_, second) = connect(&quorum);
+    let (_, second) = connect(&ensemble);
     let other = async {
         let next = second.campaign().await.unwrap();
         let old = kept.lock().take().unwrap();
         assert!(next.is_valid());
         assert!(!old.is_valid() && old.valid_until().is_past(), "two leaders");
         old.lost().await;
-        conn.join();
+        conn.accept();
     };
     let (ended, ()) = tokio::join!(run, other);
     ended.unwrap();
@@ -230,7 +230,7 @@ async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
 
 #[tokio::test]
 async fn a_leadership_is_a_guard() {
-    let (_, election) = connect(&MemoryQuorum::new());
+    let (_, election) = connect(&MemoryEnsemble::new());
     let leader = election.campaign().await.unwrap();
     let done = crate::recipes::with(leader, async |_| 7).await.unwrap();
     assert_eq!(done, 7);

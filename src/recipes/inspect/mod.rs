@@ -5,7 +5,7 @@
 //! several reads, and is no snapshot of one moment.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::recipes::Semaphore;
 //! use zkcells::recipes::inspect::{SemaphoreState, recipe_of};
 //! let conn = std::sync::Arc::new(zkcells::MemoryConn::new());

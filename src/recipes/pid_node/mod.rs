@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
-use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, ZkPath};
+use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, ZkPath};
 use crate::recipes::common::{
     Grant, Json, Owner, PrimaryAckConn, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
@@ -86,7 +86,7 @@ enum TaskState {
 /// A node for this process, not created yet.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::recipes::{PidNode, PidState};
 /// use zkcells::{ConnExt, MemoryConn};
@@ -328,7 +328,7 @@ impl PidGuard {
                 Ok(TaskState::Ended(_, released)) => *released,
                 _ => Released::WasLost,
             },
-            () = sleep(Deadline::DEFAULT) => Released::Unconfirmed,
+            () = sleep(DEFAULT_TIMEOUT) => Released::Unconfirmed,
         }
     }
 }
@@ -339,15 +339,15 @@ mod tests {
 
     use super::*;
     use crate::conn::options::SessionOptions;
-    use crate::conn::{ConnExt as _, MemoryConn, MemoryQuorum};
+    use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
     use crate::model::fault::OpKind;
     use crate::model::{Mode, Multi, Op, Version};
     use crate::spy::Spy;
 
     const PATH: &str = "/app/pid";
 
-    fn node(quorum: &MemoryQuorum, contents: &'static str) -> (Arc<MemoryConn>, PidNode) {
-        let conn = Arc::new(quorum.connect());
+    fn node(ensemble: &MemoryEnsemble, contents: &'static str) -> (Arc<MemoryConn>, PidNode) {
+        let conn = Arc::new(ensemble.connect());
         let node = PidNode::new(conn.clone(), PATH).with_contents(contents);
         (conn, node.with_jitter(Duration::ZERO))
     }
@@ -365,10 +365,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_node_of_another_process_is_left_alone() {
-        let quorum = MemoryQuorum::new();
-        let (conn, first) = node(&quorum, "one");
+        let ensemble = MemoryEnsemble::new();
+        let (conn, first) = node(&ensemble, "one");
         let guard = first.hold().await.unwrap();
-        let (_, second) = node(&quorum, "two");
+        let (_, second) = node(&ensemble, "two");
         // The node may belong to a process that has exited, so it is waited for until the deadline.
         let err = second.hold().within(Duration::from_millis(500)).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NodeExists);
@@ -379,8 +379,8 @@ mod tests {
 
     #[tokio::test]
     async fn two_pid_nodes_in_one_session_conflict() {
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         let twin = || PidNode::new(conn.clone(), PATH).with_contents("same");
         let _guard = twin().hold().await.unwrap();
         let err = twin().hold().await.unwrap_err();
@@ -389,11 +389,11 @@ mod tests {
 
     #[tokio::test]
     async fn it_is_created_again_after_a_session_loss() {
-        let quorum = MemoryQuorum::new();
-        let (conn, node) = node(&quorum, "one");
+        let ensemble = MemoryEnsemble::new();
+        let (conn, node) = node(&ensemble, "one");
         let mut guard = node.hold().await.unwrap();
         let before = guard.token().unwrap();
-        quorum.expire(conn.session("/").await.unwrap().id());
+        ensemble.expire(conn.session("/").await.unwrap().id());
         until(&mut guard, PidState::Held).await;
         while guard.token().is_none_or(|token| token <= before) {
             guard.changed().await;
@@ -403,23 +403,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_from_before_a_restart_is_waited_for() {
-        let quorum = MemoryQuorum::new();
-        let (old, _) = node(&quorum, "");
+        let ensemble = MemoryEnsemble::new();
+        let (old, _) = node(&ensemble, "");
         // This process, before it was restarted.
         crate::tree::create_all(&old, PATH, "host:7", Mode::Ephemeral).await.unwrap();
-        let (_, node) = node(&quorum, "host:7");
+        let (_, node) = node(&ensemble, "host:7");
         let mut holding = Box::pin(node.hold());
         let late = tokio::time::timeout(Duration::from_millis(100), &mut holding).await;
         assert!(late.is_err(), "it adopted the old node");
-        quorum.expire(old.session("/").await.unwrap().id());
+        ensemble.expire(old.session("/").await.unwrap().id());
         assert_eq!(holding.await.unwrap().state(), PidState::Held);
     }
 
     #[tokio::test]
     async fn a_waiter_gets_the_free_path() {
-        let quorum = MemoryQuorum::new();
-        let (_, first) = node(&quorum, "one");
-        let (_, second) = node(&quorum, "two");
+        let ensemble = MemoryEnsemble::new();
+        let (_, first) = node(&ensemble, "one");
+        let (_, second) = node(&ensemble, "two");
         let second = second.with_policy(PidPolicy::Wait);
         let guard = first.hold().await.unwrap();
         let err = second.hold().within(Duration::from_millis(10)).await.unwrap_err();
@@ -430,9 +430,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_replaced_process_gives_up() {
-        let quorum = MemoryQuorum::new();
-        let (_, first) = node(&quorum, "one");
-        let (conn, second) = node(&quorum, "two");
+        let ensemble = MemoryEnsemble::new();
+        let (_, first) = node(&ensemble, "one");
+        let (conn, second) = node(&ensemble, "two");
         let displaced = first.with_policy(PidPolicy::Replace).hold().await.unwrap();
         let guard = second.with_policy(PidPolicy::Replace).hold().await.unwrap();
         let PidLoss::Taken(by) = displaced.lost().await else { panic!() };
@@ -445,11 +445,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_deleted_by_another_client_is_created_again() {
-        let quorum = MemoryQuorum::new();
-        let (conn, node) = node(&quorum, "one");
+        let ensemble = MemoryEnsemble::new();
+        let (conn, node) = node(&ensemble, "one");
         let mut guard = node.hold().await.unwrap();
         let before = guard.token();
-        quorum.connect().delete(PATH, Version::Any).await.unwrap();
+        ensemble.connect().delete(PATH, Version::Any).await.unwrap();
         while guard.token().is_none() || guard.token() == before {
             guard.changed().await;
         }
@@ -458,8 +458,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_create_with_a_lost_reply_is_recognized() {
-        let quorum = MemoryQuorum::new();
-        let (conn, node) = node(&quorum, "one");
+        let ensemble = MemoryEnsemble::new();
+        let (conn, node) = node(&ensemble, "one");
         conn.create("/app", "", Mode::Persistent).await.unwrap();
         conn.swallow_reply(OpKind::Create);
         let guard = node.hold().await.unwrap();
@@ -471,10 +471,10 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_it_deletes_the_node() {
-        let quorum = MemoryQuorum::new();
-        let (_, node) = node(&quorum, "one");
+        let ensemble = MemoryEnsemble::new();
+        let (_, node) = node(&ensemble, "one");
         let guard = node.hold().await.unwrap();
-        let (_, gone) = quorum
+        let (_, gone) = ensemble
             .connect()
             .exists_watch(PATH)
             .await
@@ -489,8 +489,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_create_in_doubt_removes_no_sibling_with_the_same_contents() {
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         let of = |path: &str| PidNode::new(conn.clone(), path).with_contents("host:7");
         let guard = of("/svc/100").hold().await.unwrap();
         let token = guard.token();
@@ -499,8 +499,8 @@ mod tests {
         let late = of("/svc/101").hold().within(Duration::from_millis(50)).await;
         assert_eq!(late.unwrap_err().kind(), ErrorKind::Timeout);
         // Another client changed the directory, so the outcome cannot be determined.
-        quorum.connect().create("/svc/other", "", Mode::Persistent).await.unwrap();
-        conn.join();
+        ensemble.connect().create("/svc/other", "", Mode::Persistent).await.unwrap();
+        conn.accept();
         for _ in 0..100 {
             conn.sync("/").await.unwrap();
             tokio::task::yield_now().await;
@@ -509,8 +509,8 @@ mod tests {
     }
 
     /// The node of a process `pid` of this host, in a session of its own.
-    async fn left_by(quorum: &MemoryQuorum, pid: u32) -> MemoryConn {
-        let old = quorum.connect();
+    async fn left_by(ensemble: &MemoryEnsemble, pid: u32) -> MemoryConn {
+        let old = ensemble.connect();
         let owner = Owner { pid, ..Owner::here("before") };
         crate::tree::create_all(&old, PATH, owner.to_json(), Mode::Ephemeral).await.unwrap();
         old
@@ -520,29 +520,29 @@ mod tests {
     async fn a_restarted_process_waits_for_the_end_of_its_old_session() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        let quorum = MemoryQuorum::new();
-        let old = left_by(&quorum, child.id()).await;
-        let node = PidNode::new(quorum.connect(), PATH);
+        let ensemble = MemoryEnsemble::new();
+        let old = left_by(&ensemble, child.id()).await;
+        let node = PidNode::new(ensemble.connect(), PATH);
         let mut holding = Box::pin(node.hold().within(Duration::from_secs(20)));
         let early = tokio::time::timeout(Duration::from_millis(50), &mut holding).await;
         assert!(early.is_err(), "the old session still lives");
-        quorum.expire(old.session("/").await.unwrap().id());
+        ensemble.expire(old.session("/").await.unwrap().id());
         assert_eq!(holding.await.unwrap().state(), PidState::Held);
     }
 
     #[tokio::test]
     async fn a_running_process_is_named_at_once() {
-        let quorum = MemoryQuorum::new();
-        let _old = left_by(&quorum, std::process::id()).await;
-        let err = PidNode::new(quorum.connect(), PATH).hold().await.unwrap_err();
+        let ensemble = MemoryEnsemble::new();
+        let _old = left_by(&ensemble, std::process::id()).await;
+        let err = PidNode::new(ensemble.connect(), PATH).hold().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NodeExists);
         assert!(err.to_string().contains(&format!("process {}", std::process::id())), "{err}");
     }
 
     #[tokio::test]
     async fn data_that_was_written_to_the_node_survives_a_new_session() {
-        let quorum = MemoryQuorum::new();
-        let conn = Arc::new(Spy::new(quorum.connect()));
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(Spy::new(ensemble.connect()));
         let node = PidNode::new(conn.clone(), PATH).with_jitter(Duration::ZERO);
         let mut guard = node.hold().await.unwrap();
         let before = guard.token().unwrap();
@@ -554,7 +554,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         }
-        quorum.expire(conn.session("/").await.unwrap().id());
+        ensemble.expire(conn.session("/").await.unwrap().id());
         while guard.token().is_none_or(|token| token <= before) {
             guard.changed().await;
         }
@@ -563,9 +563,9 @@ mod tests {
 
     #[tokio::test]
     async fn each_change_is_returned_once() {
-        let quorum = MemoryQuorum::new();
-        let (_, first) = node(&quorum, "one");
-        let (_, second) = node(&quorum, "two");
+        let ensemble = MemoryEnsemble::new();
+        let (_, first) = node(&ensemble, "one");
+        let (_, second) = node(&ensemble, "two");
         let mut displaced = first.hold().await.unwrap();
         let _guard = second.with_policy(PidPolicy::Replace).hold().await.unwrap();
         while displaced.changed().await != PidState::Lost {}
@@ -575,10 +575,10 @@ mod tests {
     #[tokio::test]
     async fn each_stale_node_gets_the_full_time_to_expire() {
         const TIMEOUT: Duration = Duration::from_secs(1);
-        let quorum = MemoryQuorum::new();
-        let other = quorum.connect();
+        let ensemble = MemoryEnsemble::new();
+        let other = ensemble.connect();
         crate::tree::create_all(&other, PATH, "same", Mode::Ephemeral).await.unwrap();
-        let conn = quorum.connect_with(SessionOptions::default().with_session_timeout(TIMEOUT));
+        let conn = ensemble.connect_with(SessionOptions::default().with_session_timeout(TIMEOUT));
         // The first stale node is deleted when it is watched.
         let mut is_first = true;
         let spy = Spy::meddling(conn, move |request, other| {

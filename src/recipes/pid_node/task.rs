@@ -12,7 +12,7 @@ use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Multi, Node, Session, Version, ZkPath,
+    CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Multi, Node, Session, Version, ZkPath,
     if_exists,
 };
 use crate::recipes::common::{
@@ -49,7 +49,7 @@ pub(super) struct PidTask {
     /// Whether another node was waited for.
     waited: bool,
     /// When the node of a dead process must have expired. A node that lasts longer is in use.
-    stale_node_deadline: Option<Deadline>,
+    stale_node_deadline: Option<Moment>,
 }
 
 impl PidTask {
@@ -167,7 +167,7 @@ impl PidTask {
             }
             PidPolicy::Fail if self.may_be_stale(&session, &node) => {
                 // Servers expire a session within its timeout and two ticks.
-                let max_lifetime = || Deadline::after(session.timeout() * 3 / 2);
+                let max_lifetime = || Moment::after(session.timeout() * 3 / 2);
                 Some(*self.stale_node_deadline.get_or_insert_with(max_lifetime))
             }
             PidPolicy::Fail | PidPolicy::Replace => return Err(PidLoss::Taken(node.data)),

@@ -20,7 +20,7 @@ use super::Queue;
 use super::layout::{Dirs, ItemName, earlier_attempts, is_delayed};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Deadline, Error, ErrorKind, Lease, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
+    Error, ErrorKind, Lease, Moment, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
 };
 use crate::recipes::common::watched_read::{self, Hint};
 use crate::runtime::background::{or_pending, sleep};
@@ -43,7 +43,7 @@ const SHORT_LANE: usize = 256;
 pub(super) type Stale = Shared<BoxFuture<'static, ()>>;
 
 fn stale(hint: Option<Hint>) -> Stale {
-    let recheck = Deadline::after(backoff::about(RECHECK_AFTER));
+    let recheck = Moment::after(backoff::about(RECHECK_AFTER));
     let due = async move {
         tokio::select! {
             _ = or_pending(hint.map(Hint::due)) => {}
@@ -149,7 +149,7 @@ pub(super) struct Backlog {
     lanes: Vec<Lane>,
     lanes_listing: Option<Stale>,
     /// When the layout was last checked, and missing directories were created.
-    prepared: Option<Deadline>,
+    prepared: Option<Moment>,
     /// Whether the last claim or probe met another worker.
     is_shared: bool,
     /// Among how many free items, or batches, to choose. It grows while workers race.
@@ -166,7 +166,7 @@ struct Lane {
     dir: ZkPath,
     names: BTreeSet<ItemName>,
     listing: Option<Stale>,
-    listed: Deadline,
+    listed: Moment,
     /// How many items it had ever got at its last watched listing.
     arrivals: u32,
 }
@@ -269,7 +269,7 @@ impl Backlog {
     async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<(), Error> {
         if self.prepared.is_none_or(|prepared| prepared.elapsed() > RECHECK_AFTER / 2) {
             dirs.prepare(&queue.primary, &queue.acl).await?;
-            self.prepared = Some(Deadline::now());
+            self.prepared = Some(Moment::now());
         }
         let (paths, hint) = if dirs.is_native() {
             let (lanes, hint) = watched_read::children(&queue.primary, dirs.items.clone()).await?;
@@ -284,7 +284,7 @@ impl Backlog {
                 dir: dir.clone(),
                 names: BTreeSet::new(),
                 listing: None,
-                listed: Deadline::now(),
+                listed: Moment::now(),
                 arrivals: 0,
             };
             self.lanes.push(known.remove(&dir).unwrap_or_else(new));
@@ -391,7 +391,7 @@ impl Lane {
         open.take(count).map(|name| self.dir.child(name)).collect()
     }
 
-    fn relist_at(&self) -> Deadline {
+    fn relist_at(&self) -> Moment {
         self.listed.plus(RELIST_PAUSE_PER_ITEM * self.names.len().try_into().unwrap_or(u32::MAX))
     }
 
@@ -404,7 +404,7 @@ impl Lane {
         let (children, hint) = watched_read::children(conn, self.dir.clone()).await?;
         self.set_names(dirs, children.names)?;
         self.arrivals = children.stat.next_sequence();
-        (self.listing, self.listed) = (Some(stale(Some(hint))), Deadline::now());
+        (self.listing, self.listed) = (Some(stale(Some(hint))), Moment::now());
         Ok(true)
     }
 

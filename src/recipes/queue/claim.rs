@@ -34,7 +34,7 @@ use crate::runtime::background::{BACKGROUND, or_pending};
 /// worker dies, the item is free when its session expires.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::recipes::Queue;
 /// use zkcells::{MemoryConn, Mode, Multi};
 /// let queue = Queue::new(MemoryConn::new(), "/app/jobs");
@@ -182,7 +182,7 @@ impl Claim {
     /// Like [`retry_after`](Self::retry_after), but this attempt does not count. Use it if the item is not to blame.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// # use {std::time::Duration, zkcells::{MemoryConn, recipes::Queue}};
     /// let queue = Queue::new(MemoryConn::new(), "/app/jobs").with_max_attempts(2);
     /// queue.put("send mail").await?;

@@ -30,6 +30,7 @@ pub struct QueueItem {
 
 /// The state of a [`QueueItem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum ItemState {
     /// It waits for a worker.
     Ready,

@@ -46,7 +46,7 @@ pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::{PrimaryAckConn, Wait, WaitLimit, pause_or_reopen, wait_for_session};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Deadline, Error, ErrorKind, IntoPath, Session, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Session, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -62,7 +62,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// A work queue: each item is stored exactly once, and stays until one worker acknowledges it.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{NewItem, Queue};
 /// let queue = Queue::new(MemoryConn::new(), "/app/jobs").with_max_attempts(5);
@@ -126,7 +126,7 @@ struct SharedState {
     /// Set once a put has checked the layout.
     prepared: OnceCell<()>,
     /// When a put has last seen plenty of sequence numbers in each lane.
-    checked_lanes: parking_lot::Mutex<HashMap<ZkPath, Deadline>>,
+    checked_lanes: parking_lot::Mutex<HashMap<ZkPath, Moment>>,
     /// The session of the last successful claim. Asking the connection would cost a switch of threads.
     session: parking_lot::Mutex<Option<Session>>,
 }
@@ -209,7 +209,7 @@ impl Queue {
     /// Like [`put`](Self::put), with `value` as JSON. For a priority, a delay or a batch, use [`NewItem::json`].
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/resize");
     /// queue.put_json(&[640, 480]).await?;
     /// let (size, claim) = queue.take_json::<[u32; 2]>().await?;
@@ -267,7 +267,7 @@ impl Queue {
     /// Errors and cancel safety are the same as for [`take`](Self::take).
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
     /// queue.put_all(["a", "b", "c"]).await?;
     /// let claims = queue.take_batch(100).await?;
@@ -282,7 +282,7 @@ impl Queue {
     /// Like [`take`](Self::take), and decodes the item as JSON. Items that are not a valid `T` are set aside.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
     /// queue.put_all(["not JSON", "[1, 2]"]).await?;
     /// let (numbers, claim) = queue.take_json::<Vec<u32>>().await?;
@@ -323,7 +323,7 @@ impl Queue {
     /// count of attempts.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// # use zkcells::{MemoryConn, recipes::Queue};
     /// let queue = Queue::new(MemoryConn::new(), "/app/jobs");
     /// queue.put("send mail").await?;
@@ -543,7 +543,7 @@ impl Take<'_> {
     async fn wait(&mut self, reasons: Vec<BoxFuture<'static, ()>>) {
         let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
         let pause = sleep(backoff::between(*pause / 2, *pause));
-        let quiet = Deadline::after(2 * MAX_IDLE_PAUSE);
+        let quiet = Moment::after(2 * MAX_IDLE_PAUSE);
         let changed = join(pause, select_all(reasons));
         match &mut self.standing {
             Standing::Inside(place) => {

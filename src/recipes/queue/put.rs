@@ -11,7 +11,8 @@ use super::layout::{Dirs, create_dir};
 use super::{MAX_BATCH, Queue};
 use crate::conn::ConnExt;
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, wall_clock,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Version, ZkPath,
+    wall_clock,
 };
 use crate::recipes::common::receipt::{Receipt, sweep, write_once};
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
@@ -193,7 +194,7 @@ async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<(), Error> {
     for _ in 0..MAX_CREATE_ATTEMPTS {
         let stat = queue.primary.exists(lane).await?;
         let Some(stat) = stat.filter(|stat| stat.sequences_left() < FEW_NUMBERS) else {
-            checked_lanes.lock().insert(lane.clone(), Deadline::now());
+            checked_lanes.lock().insert(lane.clone(), Moment::now());
             return Ok(());
         };
         let reset = match stat.num_children {
@@ -220,7 +221,7 @@ async fn wait_for_room(
     conflicts: u32,
     limit: &WaitLimit,
 ) -> Result<Option<MultiOp>, Error> {
-    backoff::after_conflicts(conflicts, Deadline::DEFAULT).await;
+    backoff::after_conflicts(conflicts, DEFAULT_TIMEOUT).await;
     let prepare = async || {
         dirs.prepare(&queue.primary, &queue.acl).await?;
         sweep(&queue.primary, &dirs.receipts).await;
@@ -245,7 +246,7 @@ async fn wait_for_room(
                 limit.set_wait_reason(format!(
                     "the queue is full: its length is {len}, and the limit {max_len}"
                 ));
-                backoff::after_conflicts(has_waited, Deadline::DEFAULT).await;
+                backoff::after_conflicts(has_waited, DEFAULT_TIMEOUT).await;
                 wait_for_change(&conn.session(&dirs.root).await?, [hint]).await;
             }
             Ok::<_, Error>(None)
@@ -257,7 +258,7 @@ async fn wait_for_room(
             }
             Ok(None) => {}
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                backoff::after_conflicts(has_waited, Deadline::DEFAULT).await;
+                backoff::after_conflicts(has_waited, DEFAULT_TIMEOUT).await;
                 dirs.prepare(conn, &queue.acl).await?;
             }
             Err(err) if has_waited == 0 => return Err(err),

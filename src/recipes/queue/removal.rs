@@ -6,7 +6,7 @@
 use super::claim::Claim;
 use super::layout::create_dir;
 use crate::conn::ConnExt as _;
-use crate::model::{Ack, Deadline, Error, ErrorKind, Mode, Multi, MultiOp, Stat, Version};
+use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Stat, Version};
 use crate::recipes::common::receipt::Receipt;
 use crate::recipes::common::{loss_error, pause_after, random_id};
 
@@ -120,7 +120,7 @@ fn mark_removed(claim: &mut Claim) {
 async fn settle(claims: &mut [Claim]) -> Result<bool, Error> {
     let Some(first) = claims.first() else { return Ok(false) };
     let Removal::InDoubt(receipt) = &first.guard.removal else { return Ok(false) };
-    let give_up = Deadline::after(first.session().timeout() * 2);
+    let give_up = Moment::after(first.session().timeout() * 2);
     let applied = loop {
         match was_applied(first, receipt.as_ref()).await {
             Err(err) if err.kind() != ErrorKind::NotReplicated => {

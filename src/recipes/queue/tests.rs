@@ -18,7 +18,7 @@ fn layouts() -> [QueueLayout; 3] {
 fn pair(layout: &QueueLayout) -> (Arc<MemoryConn>, Queue, Queue) {
     let conn = Arc::new(MemoryConn::new());
     let queue = Queue::new(conn.clone(), "/q").with_layout(layout.clone());
-    (conn.clone(), queue, Queue::new(conn.quorum().connect(), "/q").with_layout(layout.clone()))
+    (conn.clone(), queue, Queue::new(conn.ensemble().connect(), "/q").with_layout(layout.clone()))
 }
 
 async fn drain(queue: &Queue) -> Vec<String> {
@@ -69,7 +69,7 @@ async fn an_item_that_is_given_back_keeps_its_position_and_wakes_a_waiting_worke
 #[tokio::test]
 async fn a_put_is_not_repeated_if_its_item_is_consumed_before_the_lost_reply_is_noticed() {
     let conn = MemoryConn::new();
-    let worker = Queue::new(conn.quorum().connect(), "/q");
+    let worker = Queue::new(conn.ensemble().connect(), "/q");
     worker.put("first").await.unwrap();
     let mut is_lost = false;
     let producer = Spy::meddling(conn, move |request, other| {
@@ -148,7 +148,7 @@ async fn a_delayed_item_is_taken_when_it_is_due_and_not_before() {
 #[tokio::test]
 async fn racing_producers_keep_the_length_limit_and_an_ack_makes_room() {
     let conn = MemoryConn::new();
-    let queue = || Queue::new(Spy::slow(conn.quorum().connect()), "/q").with_max_len(3);
+    let queue = || Queue::new(Spy::slow(conn.ensemble().connect()), "/q").with_max_len(3);
     let producers: Vec<Queue> = (0..8).map(|_| queue()).collect();
     let puts = producers.iter().map(|queue| queue.put("x").within(Duration::ZERO));
     let stored = futures::future::join_all(puts).await.into_iter().flatten().count();
@@ -174,9 +174,9 @@ async fn an_item_costs_three_requests_and_no_listing() {
 async fn racing_workers_acknowledge_each_item_once() {
     let conn = MemoryConn::new();
     let items: Vec<String> = (0..1000).map(|number| format!("{number:04}")).collect();
-    Queue::new(conn.quorum().connect(), "/q").put_all(&items).await.unwrap();
+    Queue::new(conn.ensemble().connect(), "/q").put_all(&items).await.unwrap();
     let workers: Vec<Queue> =
-        (0..10).map(|_| Queue::new(Spy::slow(conn.quorum().connect()), "/q")).collect();
+        (0..10).map(|_| Queue::new(Spy::slow(conn.ensemble().connect()), "/q")).collect();
     let mut taken = futures::future::join_all(workers.iter().map(drain)).await.concat();
     taken.sort();
     assert_eq!(taken, items);
@@ -343,7 +343,7 @@ async fn an_item_is_requeued_once_with_its_priority() {
 #[tokio::test(start_paused = true)]
 async fn a_put_wakes_few_of_many_idle_workers_and_a_backlog_wakes_all() {
     let (conn, producer, _) = pair(&QueueLayout::Native);
-    let spies: Vec<_> = (0..20).map(|_| Arc::new(Spy::new(conn.quorum().connect()))).collect();
+    let spies: Vec<_> = (0..20).map(|_| Arc::new(Spy::new(conn.ensemble().connect()))).collect();
     for spy in &spies {
         let queue = Queue::new(spy.clone(), "/q");
         tokio::spawn(async move {

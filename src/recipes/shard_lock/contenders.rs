@@ -50,7 +50,7 @@ impl ShardContender {
 /// Lists the workers of the shard lock at `path`: holders by range, then waiters in queue order.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{ShardLock, shard_contenders};

@@ -8,7 +8,7 @@ use crate::recipes::common::{Grant, Guard, Json, Owner, Released, grant_methods,
 /// The guard of a range. The range is held until it is released, acknowledged, dropped or lost.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{Released, ShardLock};
 /// let shard = ShardLock::new(MemoryConn::new(), "/table").acquire().await?;

@@ -23,7 +23,7 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Deadline, Error, ErrorKind, Mode, Multi, Session, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, Session, Version, ZkPath,
 };
 use crate::recipes::common::{
     Json, Owner, PrimaryAckConn, WaitLimit, Waiter, node_names, wait_for_session,
@@ -87,7 +87,7 @@ impl ShardLock {
     /// Creates this worker's node in a group that awaits members.
     pub(super) async fn join(&self, limit: &WaitLimit) -> Result<GroupMember<'_>, Error> {
         let base = &limit.path;
-        let retry_until = Deadline::after(Deadline::DEFAULT);
+        let retry_until = Moment::after(DEFAULT_TIMEOUT);
         let mut tried_count = None;
         for attempt in 0..MAX_JOIN_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;

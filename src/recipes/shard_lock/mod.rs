@@ -96,12 +96,12 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// A lock that divides [0, 1) into equal ranges, one for each worker that uses its path.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::time::Duration;
-/// use zkcells::MemoryQuorum;
+/// use zkcells::MemoryEnsemble;
 /// use zkcells::recipes::ShardLock;
-/// let quorum = MemoryQuorum::new();
-/// let worker = || ShardLock::new(quorum.connect(), "/table").with_wait_time(Duration::from_millis(500));
+/// let ensemble = MemoryEnsemble::new();
+/// let worker = || ShardLock::new(ensemble.connect(), "/table").with_wait_time(Duration::from_millis(500));
 /// let (one, two) = (worker(), worker());
 /// let (a, b) = tokio::try_join!(one.acquire(), two.acquire())?;
 /// let first = if a.index() == 0 { &a } else { &b };
@@ -161,7 +161,7 @@ impl ShardLock {
     /// must be longer than that.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::sync::Arc;
     /// use std::time::Duration;
     /// use zkcells::recipes::ShardLock;

@@ -39,7 +39,7 @@ impl ShardLock {
     /// done.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::future::pending;
     /// use std::ops::ControlFlow;
     /// use std::sync::Mutex;

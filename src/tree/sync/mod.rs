@@ -93,7 +93,7 @@ pub enum Step {
 /// ACL, or [`SyncOptions::open_temporarily`] is set.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::{self, Subtree, SyncOptions};
 /// use zkcells::{ConnExt, MemoryConn, Mode, Version};
 /// let (old, new) = (MemoryConn::new(), MemoryConn::new());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::CyclicBarrier;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MemoryQuorum, Mode, Version, tree};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MemoryEnsemble, Mode, Version, tree};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::{Backend, until_children};
@@ -320,8 +320,8 @@ async fn a_thousand_generations_in_a_row() {
 async fn a_lost_reply_counts_a_party_once() {
     for part in [Part::Reply, Part::Request] {
         for (op, last) in [(OpKind::Multi, false), (OpKind::Multi, true), (OpKind::Read, false)] {
-            let quorum = MemoryQuorum::new();
-            let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+            let ensemble = MemoryEnsemble::new();
+            let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
             let (ours, theirs) = (
                 CyclicBarrier::new(conn.clone(), "/phase", 2),
                 CyclicBarrier::new(other.clone(), "/phase", 2),
@@ -359,7 +359,7 @@ async fn missing_parents_are_created_despite_lost_messages() {
     for part in [Part::Reply, Part::Request] {
         for op in [OpKind::Create, OpKind::Multi, OpKind::Read] {
             for n in 0..3 {
-                let conn = connect(&MemoryQuorum::new(), MINUTE);
+                let conn = connect(&MemoryEnsemble::new(), MINUTE);
                 for _ in 0..=n {
                     lose(&conn, part, op);
                 }
@@ -377,8 +377,8 @@ async fn missing_parents_are_created_despite_lost_messages() {
 #[tokio::test]
 async fn an_arrival_of_unknown_outcome_counts_once() {
     for (applied, last) in [(true, true), (true, false), (false, true), (false, false)] {
-        let quorum = MemoryQuorum::new();
-        let (inner, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        let ensemble = MemoryEnsemble::new();
+        let (inner, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
         let (conn, left) = forget_outcomes(inner, 1, applied);
         let ours = CyclicBarrier::new(conn, "/phase", 2);
         let theirs = CyclicBarrier::new(other.clone(), "/phase", 2);
@@ -406,8 +406,8 @@ async fn an_arrival_of_unknown_outcome_counts_once() {
 /// The reply to the arrival is lost, and the generation is over at the reconnect.
 #[tokio::test]
 async fn a_lost_reply_does_not_hide_the_opening() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let party = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     conn.create("/phase", "", Mode::Persistent).await.unwrap();
     conn.refuse();
@@ -416,7 +416,7 @@ async fn a_lost_reply_does_not_hide_the_opening() {
     let waiting = spawned(async move { ours.wait().await });
     until_children(&*other, "/phase", |names| names.len() == 1).await;
     assert_eq!(party(&other).wait().await.unwrap(), 0);
-    conn.join();
+    conn.accept();
     assert_eq!(end("the opening", waiting).await, Ok(1));
     assert_eq!(conn.fault_counts().swallowed, 1);
 }
@@ -427,8 +427,9 @@ async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
     for tolerant in [false, true] {
         let (mut opened, mut failed, mut most) = (0, 0, 0);
         for polls in 0..20 {
-            let quorum = MemoryQuorum::new();
-            let (conn, other) = (connect(&quorum, 100 * MINUTE), connect(&quorum, 100 * MINUTE));
+            let ensemble = MemoryEnsemble::new();
+            let (conn, other) =
+                (connect(&ensemble, 100 * MINUTE), connect(&ensemble, 100 * MINUTE));
             let party = |conn: &Arc<zkcells::MemoryConn>| {
                 let barrier = CyclicBarrier::new(conn.clone(), "/phase", 2);
                 if tolerant { barrier.with_tolerated_failures() } else { barrier }
@@ -441,7 +442,7 @@ async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
                 waiting = Some(arrived(&theirs, &*other, "/phase", 1).await);
             }
             let ours = party(&conn);
-            let ended = drop_after(polls, ours.wait(), &conn, &quorum).await.is_some();
+            let ended = drop_after(polls, ours.wait(), &conn, &ensemble).await.is_some();
             most = most.max(polls);
             // The other party waits for one more, or has got an error.
             let end = match waiting {
@@ -480,8 +481,8 @@ async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
 
 #[tokio::test]
 async fn a_tolerant_party_counts_after_its_session() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let strict = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     let first = arrived(&strict(&conn), &*other, "/phase", 1).await;
     conn.expire();
@@ -498,8 +499,9 @@ async fn a_tolerant_party_counts_after_its_session() {
 
 #[tokio::test]
 async fn a_lost_event_costs_at_most_a_session_timeout() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, Duration::from_millis(300)), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) =
+        (connect(&ensemble, Duration::from_millis(300)), connect(&ensemble, MINUTE));
     let party = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     let first = arrived(&party(&conn), &*other, "/phase", 1).await;
     settled(&*other, "/").await;

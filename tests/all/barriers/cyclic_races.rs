@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::CyclicBarrier;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryQuorum, Mode, Pending,
+    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode, Pending,
     Version, tree,
 };
 
@@ -48,8 +48,8 @@ fn deafen(conn: &MemoryConn) {
 #[tokio::test]
 async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
     for is_unavailable in [false, true] {
-        let quorum = MemoryQuorum::new();
-        let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        let ensemble = MemoryEnsemble::new();
+        let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
         let (waiting, stop) = arrived(&conn, 3).await;
         if is_unavailable {
             conn.lose_connection()
@@ -60,7 +60,7 @@ async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
         generation(&other, 3).await;
         stop.send(()).unwrap();
         settled(&*other, "/").await;
-        conn.join();
+        conn.accept();
         assert_eq!(
             end("the end", waiting).await,
             Err(ErrorKind::Cancelled),
@@ -73,8 +73,8 @@ async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
 #[tokio::test]
 async fn an_overwritten_arrival_is_revoked() {
     for is_older in [false, true] {
-        let quorum = MemoryQuorum::new();
-        let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        let ensemble = MemoryEnsemble::new();
+        let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
         generation(&other, 2).await;
         let before = other.get("/phase").await.unwrap().data;
         let (waiting, _stop) = arrived(&conn, 2).await;
@@ -93,9 +93,9 @@ async fn an_overwritten_arrival_counts_in_no_later_generation() {
     for generations in 0..3 {
         for gives_up in [false, true] {
             let case = format!("{generations} generations, gives up {gives_up}");
-            let quorum = MemoryQuorum::new();
+            let ensemble = MemoryEnsemble::new();
             let timeout = if gives_up { MINUTE } else { Duration::from_millis(200) };
-            let (conn, other) = (connect(&quorum, timeout), connect(&quorum, MINUTE));
+            let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
             let (waiting, stop) = arrived(&conn, 2).await;
             deafen(&conn);
             other.set("/phase", "", Version::Any).await.unwrap();
@@ -118,8 +118,8 @@ async fn an_overwritten_arrival_counts_in_no_later_generation() {
 /// All parties that wait for three have expired. Two new ones must not wait for them forever.
 #[tokio::test]
 async fn expired_parties_cause_no_disagreement() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let (waiting, _stop) = arrived(&conn, 3).await;
     let two = CyclicBarrier::new(other.clone(), "/phase", 2);
     assert_eq!(two.wait().await.unwrap_err().kind(), ErrorKind::Disagreement);
@@ -147,8 +147,8 @@ async fn expired_parties_cause_no_disagreement() {
 /// Deletes the node before the first list of its children.
 ///
 /// The last party to arrive reads that list, and so does a party that breaks or resets the barrier.
-fn deleted_meanwhile(quorum: &MemoryQuorum) -> Arc<dyn Conn> {
-    let (conn, mut other) = (connect(quorum, MINUTE), Some(connect(quorum, MINUTE)));
+fn deleted_meanwhile(ensemble: &MemoryEnsemble) -> Arc<dyn Conn> {
+    let (conn, mut other) = (connect(ensemble, MINUTE), Some(connect(ensemble, MINUTE)));
     Intercept::new(conn.clone()).on(move |request| {
         let other = other.take_if(|_| matches!(request.op, Op::Children(_)))?;
         let (conn, request) = (conn.clone(), request.clone());
@@ -161,26 +161,26 @@ fn deleted_meanwhile(quorum: &MemoryQuorum) -> Arc<dyn Conn> {
 
 #[tokio::test]
 async fn a_node_that_is_deleted_meanwhile_counts_as_missing() {
-    let quorum = MemoryQuorum::new();
-    let other = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let other = connect(&ensemble, MINUTE);
     other.create("/phase", "", Mode::Persistent).await.unwrap();
-    let conn: Arc<dyn Conn> = deleted_meanwhile(&quorum);
+    let conn: Arc<dyn Conn> = deleted_meanwhile(&ensemble);
     CyclicBarrier::new(conn, "/phase", 2).reset().await.unwrap();
     assert!(other.exists("/phase").await.unwrap().is_none());
     // The last party creates the node again.
     let first = CyclicBarrier::new(other.clone(), "/phase", 1).with_tolerated_failures();
     first.wait().await.unwrap();
-    let alone = CyclicBarrier::new(deleted_meanwhile(&quorum), "/phase", 1);
+    let alone = CyclicBarrier::new(deleted_meanwhile(&ensemble), "/phase", 1);
     let alone = alone.with_tolerated_failures();
     assert_eq!(soon("the last", alone.wait()).await.unwrap(), 0);
 }
 
 #[tokio::test]
 async fn breaking_a_deleted_barrier_is_revoked() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let (before, _stop) = arrived(&conn, 3).await;
-    let ours = CyclicBarrier::new(deleted_meanwhile(&quorum), "/phase", 3);
+    let ours = CyclicBarrier::new(deleted_meanwhile(&ensemble), "/phase", 3);
     let waiting = spawned(async move { ours.wait().await });
     until_children(&*other, "/phase", |names| names.len() == 2).await;
     settled(&*other, "/").await;
@@ -193,7 +193,7 @@ async fn breaking_a_deleted_barrier_is_revoked() {
 /// Only an overwritten state can have this number.
 #[tokio::test]
 async fn the_last_possible_generation_is_refused() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let barrier = CyclicBarrier::new(conn.clone(), "/phase", 1);
     barrier.wait().await.unwrap();
     let state = String::from_utf8(conn.get("/phase").await.unwrap().data.to_vec()).unwrap();

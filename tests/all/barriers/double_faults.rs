@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
 use zkcells::recipes::DoubleBarrier;
-use zkcells::{Conn as _, ConnExt as _, ErrorKind, Intercept, Loss, MemoryQuorum, Mode, Pending};
+use zkcells::{Conn as _, ConnExt as _, ErrorKind, Intercept, Loss, MemoryEnsemble, Mode, Pending};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;
@@ -22,8 +22,8 @@ async fn enter_and_exit_survive_lost_messages() {
     for part in [Part::Reply, Part::Request] {
         for op in [OpKind::Create, OpKind::Multi, OpKind::Check, OpKind::Delete, OpKind::Read] {
             for n in 0..3 {
-                let quorum = MemoryQuorum::new();
-                let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+                let ensemble = MemoryEnsemble::new();
+                let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
                 conn.create("/step", "", Mode::Persistent).await.unwrap();
                 let theirs = DoubleBarrier::new(other, "/step", "a", 2);
                 let theirs = spawned(async move { theirs.enter().await?.exit().await });
@@ -52,7 +52,7 @@ async fn missing_parents_are_created_despite_lost_messages() {
     for part in [Part::Reply, Part::Request] {
         for op in [OpKind::Create, OpKind::Multi, OpKind::Read] {
             for n in 0..3 {
-                let conn = connect(&MemoryQuorum::new(), MINUTE);
+                let conn = connect(&MemoryEnsemble::new(), MINUTE);
                 for _ in 0..=n {
                     lose(&conn, part, op);
                 }
@@ -71,7 +71,7 @@ async fn missing_parents_are_created_despite_lost_messages() {
 #[tokio::test]
 async fn unknown_outcomes_for_ready_are_resolved() {
     for applied in [true, false] {
-        let inner = connect(&MemoryQuorum::new(), MINUTE);
+        let inner = connect(&MemoryEnsemble::new(), MINUTE);
         inner.create("/step", "", Mode::Persistent).await.unwrap();
         // The first outcome is for the start of a round, and the second for its end.
         let (conn, left) = forget_outcomes(inner.clone(), 1, applied);
@@ -95,9 +95,9 @@ async fn one_enter_counts_for_one_round_at_most() {
     for (expires, expected) in
         [(true, ErrorKind::SessionExpired), (false, ErrorKind::OutcomeUnknown)]
     {
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let timeout = if expires { MINUTE } else { Duration::from_millis(200) };
-        let (conn, other) = (connect(&quorum, timeout), connect(&quorum, MINUTE));
+        let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
         other.create("/step", "", Mode::Persistent).await.unwrap();
         let (inner, reply) = (conn.clone(), Held::default());
         let mut first = Some(reply.clone());
@@ -134,9 +134,9 @@ async fn one_enter_counts_for_one_round_at_most() {
 
 #[tokio::test]
 async fn a_lost_event_costs_at_most_a_session_timeout() {
-    let quorum = MemoryQuorum::new();
-    let short = connect(&quorum, Duration::from_millis(300));
-    let other = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let short = connect(&ensemble, Duration::from_millis(300));
+    let other = connect(&ensemble, MINUTE);
     let waiting = DoubleBarrier::new(short.clone(), "/step", "z", 3);
     let waiting = spawned(async move { waiting.enter().await });
     until_children(&*other, "/step", |names| names.len() == 1).await;
@@ -151,8 +151,8 @@ async fn a_lost_event_costs_at_most_a_session_timeout() {
 
 #[tokio::test]
 async fn an_expired_party_gets_an_error_while_entering_and_inside() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let waiting = DoubleBarrier::new(conn.clone(), "/step", "a", 2);
     let again = waiting.clone();
     let waiting = spawned(async move { waiting.enter().await });
@@ -175,8 +175,9 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
     for is_exit in [false, true] {
         let mut most = 0;
         for polls in 0..15 {
-            let quorum = MemoryQuorum::new();
-            let (conn, other) = (connect(&quorum, 100 * MINUTE), connect(&quorum, 100 * MINUTE));
+            let ensemble = MemoryEnsemble::new();
+            let (conn, other) =
+                (connect(&ensemble, 100 * MINUTE), connect(&ensemble, 100 * MINUTE));
             other.create("/step", "", Mode::Persistent).await.unwrap();
             let theirs = DoubleBarrier::new(other.clone(), "/step", "b", 2);
             let theirs = tokio::spawn(async move { theirs.enter().await });
@@ -188,11 +189,11 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
             } else {
                 async move { drop(ours.enter().await) }.boxed()
             };
-            let ended = drop_after(polls, future, &conn, &quorum).await.is_some();
+            let ended = drop_after(polls, future, &conn, &ensemble).await.is_some();
             theirs.abort();
             let gone = async {
                 while !conn.ephemerals("/").await.unwrap().is_empty() {
-                    quorum.advance(LATE);
+                    ensemble.advance(LATE);
                     tokio::task::yield_now().await;
                 }
             };
@@ -219,8 +220,8 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
 /// The node of the dropped attempt may still exist when the next one starts.
 #[tokio::test]
 async fn a_party_can_enter_again_right_after_a_drop() {
-    let quorum = MemoryQuorum::new();
-    let conn = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let conn = connect(&ensemble, MINUTE);
     conn.create("/step", "", Mode::Persistent).await.unwrap();
     let party = DoubleBarrier::new(conn.clone(), "/step", "a", 1);
     for polls in 1..10 {
@@ -230,7 +231,7 @@ async fn a_party_can_enter_again_right_after_a_drop() {
             if futures::poll!(&mut dropped).is_ready() {
                 break;
             }
-            quorum.advance(Duration::from_millis(5));
+            ensemble.advance(Duration::from_millis(5));
         }
         drop(dropped);
         soon("the next one", party.enter()).await.unwrap().exit().await.unwrap();

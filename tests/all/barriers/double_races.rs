@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::join;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{DoubleBarrier, Inside};
-use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryQuorum, Mode, Perms, Version};
+use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryEnsemble, Mode, Perms, Version};
 
 use crate::barriers::{connect, creates, deletes, end, settled, spawned};
 use crate::support::backends::until_children;
@@ -16,7 +16,7 @@ use crate::support::soon;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-type Entering = tokio::task::JoinHandle<Result<Inside, zkcells::Error>>;
+type Entering = tokio::task::JoinHandle<zkcells::Result<Inside>>;
 
 fn entering(conn: Arc<dyn Conn>, id: &str, parties: usize) -> Entering {
     let party = DoubleBarrier::new(conn, "/step", id, parties);
@@ -32,8 +32,8 @@ async fn all_exit<const N: usize>(inside: [Inside; N]) {
 /// when the third one arrives, which waits for four, too.
 #[tokio::test]
 async fn all_parties_with_a_wrong_number_get_an_error() {
-    let quorum = MemoryQuorum::new();
-    let conn = || connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let conn = || connect(&ensemble, MINUTE);
     let other = conn();
     let first = entering(conn(), "b", 3);
     until_children(&*other, "/step", |names| names.len() == 1).await;
@@ -59,8 +59,8 @@ async fn all_parties_with_a_wrong_number_get_an_error() {
 async fn a_withdrawal_of_unknown_outcome_waits_for_the_next_round() {
     for (applied, over) in [(true, false), (true, true), (false, false), (false, true)] {
         let case = format!("applied {applied}, round over {over}");
-        let quorum = MemoryQuorum::new();
-        let conn = || connect(&quorum, MINUTE);
+        let ensemble = MemoryEnsemble::new();
+        let conn = || connect(&ensemble, MINUTE);
         let other = conn();
         let (a, b) = (entering(conn(), "a", 2), entering(conn(), "b", 2));
         let (a, b) = (end("a", a).await.unwrap(), end("b", b).await.unwrap());
@@ -89,18 +89,18 @@ async fn a_withdrawal_of_unknown_outcome_waits_for_the_next_round() {
 /// one reads again, that round is over.
 #[tokio::test]
 async fn a_deleted_ready_node_of_other_parties_opens_nothing() {
-    let quorum = MemoryQuorum::new();
-    let other = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let other = connect(&ensemble, MINUTE);
     let makes_ready = |request: &zkcells::conn::plumbing::Request| creates(request, "/step/ready");
     let card = |id: &str| format!(r#"{{"hostname": "h", "pid": 1, "id": "{id}", "parties": 2}}"#);
     other.create("/step", "", Mode::Persistent).await.unwrap();
     other.create("/step/m", card("1"), Mode::Ephemeral).await.unwrap();
-    let (slow, a_makes) = hold(connect(&quorum, MINUTE), Part::Request, makes_ready);
+    let (slow, a_makes) = hold(connect(&ensemble, MINUTE), Part::Request, makes_ready);
     let a = entering(slow, "a", 2);
     a_makes.reached("the first `ready`").await;
     // One party gives up, and another one arrives and counts two.
     other.delete("/step/m", Version::Any).await.unwrap();
-    let (late, c_knows) = hold(connect(&quorum, MINUTE), Part::Reply, makes_ready);
+    let (late, c_knows) = hold(connect(&ensemble, MINUTE), Part::Reply, makes_ready);
     let (slow, c_makes) = hold(late, Part::Request, makes_ready);
     let c = entering(slow, "c", 2);
     c_makes.reached("the second `ready`").await;
@@ -123,23 +123,23 @@ async fn a_deleted_ready_node_of_other_parties_opens_nothing() {
 /// A client of another library deletes `ready` at once, which a client of this crate has created.
 #[tokio::test]
 async fn a_ready_node_that_another_library_deleted_opens_the_barrier() {
-    let quorum = MemoryQuorum::new();
-    let theirs = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let theirs = connect(&ensemble, MINUTE);
     theirs.create("/step", "", Mode::Persistent).await.unwrap();
     theirs.create("/step/a", "", Mode::Ephemeral).await.unwrap();
-    let waits = connect(&quorum, MINUTE);
+    let waits = connect(&ensemble, MINUTE);
     let b = entering(waits.clone(), "b", 3);
     until_children(&*theirs, "/step", |names| names.len() == 2).await;
     settled(&*theirs, "/step").await;
     // The waiter learns of `ready` after its deletion.
     waits.late_event(Duration::from_secs(1));
     let (late, made) =
-        hold(connect(&quorum, MINUTE), Part::Reply, |request| creates(request, "/step/ready"));
+        hold(connect(&ensemble, MINUTE), Part::Reply, |request| creates(request, "/step/ready"));
     let c = entering(late, "c", 3);
     made.reached("the creation of `ready`").await;
     theirs.delete("/step/ready", Version::Any).await.unwrap();
     made.release();
-    quorum.advance(Duration::from_secs(1));
+    ensemble.advance(Duration::from_secs(1));
     assert_eq!(waits.fault_counts().late, 1);
     let (b, c) = (end("b", b).await.unwrap(), end("c", c).await.unwrap());
     theirs.delete("/step/a", Version::Any).await.unwrap();
@@ -149,8 +149,8 @@ async fn a_ready_node_that_another_library_deleted_opens_the_barrier() {
 /// The error comes at once, not at the end of the session.
 #[tokio::test]
 async fn an_exit_without_permission_is_an_error() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let (a, b) = (entering(other.clone(), "a", 2), entering(conn.clone(), "b", 2));
     let (a, b) = (end("a", a).await.unwrap(), end("b", b).await.unwrap());
     let all_but = |perms| vec![Acl { perms, ..Acl::open().remove(0) }];
@@ -167,11 +167,11 @@ async fn an_exit_without_permission_is_an_error() {
 /// The last party is a client of another library. It deletes the nodes one after the other.
 #[tokio::test]
 async fn another_library_may_delete_ready_at_the_end() {
-    let quorum = MemoryQuorum::new();
-    let theirs = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let theirs = connect(&ensemble, MINUTE);
     theirs.create("/step", "", Mode::Persistent).await.unwrap();
     theirs.create("/step/a", "", Mode::Ephemeral).await.unwrap();
-    let b = end("b", entering(connect(&quorum, MINUTE), "b", 2)).await.unwrap();
+    let b = end("b", entering(connect(&ensemble, MINUTE), "b", 2)).await.unwrap();
     let out = spawned(b.exit());
     until_children(&*theirs, "/step", |names| names == ["a", "ready"]).await;
     theirs.delete("/step/a", Version::Any).await.unwrap();
@@ -184,11 +184,11 @@ async fn another_library_may_delete_ready_at_the_end() {
 /// Another client writes to the directory before `ready` is created.
 #[tokio::test]
 async fn creating_ready_keeps_the_data_of_the_directory() {
-    let quorum = MemoryQuorum::new();
-    let other = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let other = connect(&ensemble, MINUTE);
     other.create("/step", "old", Mode::Persistent).await.unwrap();
     let is_ready = |request: &zkcells::conn::plumbing::Request| creates(request, "/step/ready");
-    let (slow, making) = hold(connect(&quorum, MINUTE), Part::Request, is_ready);
+    let (slow, making) = hold(connect(&ensemble, MINUTE), Part::Request, is_ready);
     let only = entering(slow, "a", 1);
     making.reached("`ready`").await;
     other.set("/step", "new", Version::Any).await.unwrap();

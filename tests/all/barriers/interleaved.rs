@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, MultiReply, Pending, Version,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MultiReply, Pending, Version,
     WithTimeout,
 };
 
@@ -24,13 +24,13 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The delete of a stale `ready` node is delayed until the next round has begun.
 #[tokio::test]
 async fn a_late_delete_does_not_affect_the_next_round() {
-    let quorum = MemoryQuorum::new();
-    let healthy = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let healthy = connect(&ensemble, MINUTE);
     let left = r#"{"parties": 3, "members": ["a", "b", "c"], "id": "left"}"#;
     healthy.create("/step", "", Mode::Persistent).await.unwrap();
     healthy.create("/step/ready", left, Mode::Persistent).await.unwrap();
     let (slow, removal) =
-        hold(connect(&quorum, MINUTE), Part::Request, |request| deletes(request, "/step/ready"));
+        hold(connect(&ensemble, MINUTE), Part::Request, |request| deletes(request, "/step/ready"));
     let enter = |conn: Arc<dyn Conn>, id: &str| {
         let barrier = DoubleBarrier::new(conn, "/step", id, 3);
         spawned(async move { barrier.enter().await })
@@ -39,7 +39,7 @@ async fn a_late_delete_does_not_affect_the_next_round() {
     removal.reached("the removal").await;
     // Another party deleted it, and a round began.
     healthy.delete("/step/ready", Version::Any).await.unwrap();
-    let (y, z) = (enter(connect(&quorum, MINUTE), "y"), enter(connect(&quorum, MINUTE), "z"));
+    let (y, z) = (enter(connect(&ensemble, MINUTE), "y"), enter(connect(&ensemble, MINUTE), "z"));
     let (y, z) = (end("y", y).await.unwrap(), end("z", z).await.unwrap());
     removal.release();
     let x = end("x", x).await.unwrap();
@@ -52,13 +52,13 @@ async fn a_late_delete_does_not_affect_the_next_round() {
 /// A client of another library creates `ready` right after a read, and deletes it before the next read.
 #[tokio::test]
 async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
-    let quorum = MemoryQuorum::new();
-    let theirs = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let theirs = connect(&ensemble, MINUTE);
     theirs.create("/step", "", Mode::Persistent).await.unwrap();
     theirs.create("/step/k", "", Mode::Ephemeral).await.unwrap();
     let other: Arc<dyn Conn> = theirs.clone();
     let made = AtomicUsize::new(0);
-    let conn = Intercept::new(connect(&quorum, MINUTE)).on(move |request| {
+    let conn = Intercept::new(connect(&ensemble, MINUTE)).on(move |request| {
         let at_once = |asked: Pending<_>| asked.now_or_never().unwrap().unwrap();
         if creates(request, "/step/ready") {
             let made = made.fetch_add(1, Ordering::SeqCst);
@@ -82,8 +82,8 @@ async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
 #[tokio::test]
 async fn an_exit_of_unknown_outcome_ends_with_the_session() {
     for applied in [true, false] {
-        let quorum = MemoryQuorum::new();
-        let (inner, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+        let ensemble = MemoryEnsemble::new();
+        let (inner, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
         inner.create("/step", "", Mode::Persistent).await.unwrap();
         let lost = Arc::new(Notify::new());
         let conn = Intercept::new(inner.clone()).on({
@@ -114,8 +114,8 @@ async fn an_exit_of_unknown_outcome_ends_with_the_session() {
 /// The party waits in a second session, and is cancelled while no server can be reached.
 #[tokio::test]
 async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let barrier =
         |conn: Arc<dyn Conn>| CyclicBarrier::new(conn, "/phase", 2).with_tolerated_failures();
     let tries = Arc::new(AtomicUsize::new(0));
@@ -138,7 +138,7 @@ async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
     // It tries to withdraw its arrival until that succeeds.
     let before = tries.load(Ordering::SeqCst);
     until("another try", || async { tries.load(Ordering::SeqCst) >= before + 2 }).await;
-    conn.join();
+    conn.accept();
     let theirs = barrier(other);
     until("the break", || async { theirs.is_broken().await.unwrap() }).await;
     let err = soon("the other one", theirs.wait()).await.unwrap_err();
@@ -149,7 +149,7 @@ async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
 #[tokio::test]
 async fn a_set_without_a_stat_is_recognized_later() {
     let can_read = Arc::new(AtomicBool::new(false));
-    let inner = connect(&MemoryQuorum::new(), MINUTE);
+    let inner = connect(&MemoryEnsemble::new(), MINUTE);
     let old = Intercept::new(inner.clone()).on({
         let can_read = can_read.clone();
         move |request| {
@@ -181,9 +181,9 @@ async fn a_set_without_a_stat_is_recognized_later() {
 /// Parties pause when they collide with many others. That works on each runtime.
 #[test]
 fn parties_need_no_tokio_runtime() {
-    let quorum = MemoryQuorum::new();
+    let ensemble = MemoryEnsemble::new();
     let wait = |_| {
-        let barrier = CyclicBarrier::new(quorum.connect(), "/phase", 12);
+        let barrier = CyclicBarrier::new(ensemble.connect(), "/phase", 12);
         async move { barrier.wait().await }
     };
     let indexes = futures::executor::block_on(join_all((0..12).map(wait)));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::{Conn, Error, ErrorKind, MemoryConn, MemoryQuorum, MultiOp, SessionOptions};
+use zkcells::{Conn, Error, ErrorKind, MemoryConn, MemoryEnsemble, MultiOp, SessionOptions};
 
 use crate::support::soon;
 
@@ -36,8 +36,8 @@ async fn end<T>(
     soon(what, task).await.unwrap().map_err(|err| err.kind())
 }
 
-fn connect(quorum: &MemoryQuorum, timeout: Duration) -> Arc<MemoryConn> {
-    Arc::new(quorum.connect_with(SessionOptions::default().with_session_timeout(timeout)))
+fn connect(ensemble: &MemoryEnsemble, timeout: Duration) -> Arc<MemoryConn> {
+    Arc::new(ensemble.connect_with(SessionOptions::default().with_session_timeout(timeout)))
 }
 
 /// Runs other tasks until they wait for each other.

@@ -26,7 +26,7 @@ async fn counted(b: &Backend) -> (Vec<Arc<dyn Conn>>, Arc<AtomicUsize>) {
 
 #[tokio::test]
 async fn a_double_barrier_costs_each_party_the_same() {
-    let b = Backend::quorum();
+    let b = Backend::ensemble();
     let (path, (conns, count)) = (b.at("step"), counted(&b).await);
     let barriers: Vec<_> = (0..PARTIES)
         .map(|n| {
@@ -46,7 +46,7 @@ async fn a_double_barrier_costs_each_party_the_same() {
 
 #[tokio::test]
 async fn a_cyclic_barrier_costs_each_party_the_same() {
-    let b = Backend::quorum();
+    let b = Backend::ensemble();
     let (path, (conns, count)) = (b.at("phase"), counted(&b).await);
     let barriers: Vec<_> = (0..PARTIES)
         .map(|n| CyclicBarrier::new(conns[n % conns.len()].clone(), &path, PARTIES))

@@ -7,8 +7,8 @@ use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
 use zkcells::fault::OpKind;
 use zkcells::recipes::Barrier;
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, Pending, SessionOptions, Version,
-    WithTimeout, ZkConn,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, SessionOptions,
+    Version, WithTimeout, ZkConn,
 };
 
 use crate::barriers::{connect, end, settled, spawned};
@@ -99,8 +99,8 @@ async fn a_wait_can_be_limited(b: Backend) {
 
 #[tokio::test]
 async fn a_set_with_a_lost_reply_is_recognized() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     // The outcome is resolved within the call.
     let barrier = Barrier::new(conn.clone(), "/barrier");
     conn.swallow_reply(OpKind::Create);
@@ -112,7 +112,7 @@ async fn a_set_with_a_lost_reply_is_recognized() {
     conn.refuse();
     conn.swallow_reply(OpKind::Create);
     assert_eq!(barrier.set().await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    conn.join();
+    conn.accept();
     assert_eq!(conn.fault_counts().swallowed, 2);
     let theirs = Barrier::new(other, "/barrier").set().await.unwrap_err();
     assert_eq!(theirs.kind(), ErrorKind::NodeExists);
@@ -123,17 +123,17 @@ async fn a_set_with_a_lost_reply_is_recognized() {
 
 #[tokio::test]
 async fn a_dropped_set_is_recognized() {
-    let quorum = MemoryQuorum::new();
-    let conn = connect(&quorum, MINUTE);
+    let ensemble = MemoryEnsemble::new();
+    let conn = connect(&ensemble, MINUTE);
     let barrier = Barrier::new(conn.clone(), "/barrier");
     conn.delay(Duration::from_secs(1));
     let mut set = Box::pin(barrier.set());
     assert!(futures::poll!(&mut set).is_pending());
     drop(set);
     conn.delay(Duration::ZERO);
-    quorum.advance(Duration::from_secs(2));
+    ensemble.advance(Duration::from_secs(2));
     assert!(
-        quorum.connect().exists("/barrier").await.unwrap().is_some(),
+        ensemble.connect().exists("/barrier").await.unwrap().is_some(),
         "the node was not created"
     );
     barrier.set().await.unwrap();
@@ -141,7 +141,7 @@ async fn a_dropped_set_is_recognized() {
 
 #[tokio::test]
 async fn an_unset_survives_lost_messages() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let barrier = Barrier::new(conn.clone(), "/barrier");
     for part in [Part::Reply, Part::Request] {
         barrier.set().await.unwrap();
@@ -169,7 +169,7 @@ fn lagging(conn: Arc<dyn Conn>) -> Arc<dyn Conn> {
 
 #[tokio::test]
 async fn an_unset_works_on_a_stale_server() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     Barrier::new(conn.clone(), "/barrier").set().await.unwrap();
     let late = Barrier::new(lagging(conn.clone()), "/barrier");
     late.unset().await.unwrap();
@@ -180,7 +180,7 @@ async fn an_unset_works_on_a_stale_server() {
 /// The server is stale, the reply is lost, and the barrier is set again before the outcome is resolved.
 #[tokio::test]
 async fn an_unset_does_not_undo_a_later_set() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let theirs = Barrier::new(conn.clone(), "/barrier");
     theirs.set().await.unwrap();
     let (inner, mut again) = (conn.clone(), Some(theirs.clone()));
@@ -202,7 +202,7 @@ async fn an_unset_does_not_undo_a_later_set() {
 /// The other one gets an error, as if they came one after the other.
 #[tokio::test]
 async fn of_two_concurrent_unsets_one_succeeds() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let theirs = Barrier::new(conn.clone(), "/barrier");
     theirs.set().await.unwrap();
     let (slow, deletion) =
@@ -217,7 +217,7 @@ async fn of_two_concurrent_unsets_one_succeeds() {
 /// A read takes longer than zero, but one is always sent.
 #[tokio::test]
 async fn a_wait_of_zero_reads_once() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let inner = conn.clone();
     let slow = Intercept::new(conn.clone()).on(move |request| {
         let (inner, request) = (inner.clone(), request.clone());
@@ -236,7 +236,7 @@ async fn a_wait_of_zero_reads_once() {
 /// The outcome cannot be resolved, so the error says that it is unknown.
 #[tokio::test]
 async fn an_unset_may_have_an_unknown_outcome() {
-    let conn = connect(&MemoryQuorum::new(), MINUTE);
+    let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let hasty = WithTimeout::new(conn.clone(), Duration::from_millis(100));
     let barrier = Barrier::new(hasty, "/barrier");
     barrier.set().await.unwrap();
@@ -245,15 +245,15 @@ async fn an_unset_may_have_an_unknown_outcome() {
     let err = barrier.unset().await.unwrap_err();
     assert_eq!((err.kind(), err.op()), (ErrorKind::OutcomeUnknown, "unset"), "{err}");
     assert_eq!(conn.fault_counts().swallowed, 1);
-    conn.join();
+    conn.accept();
     assert_eq!(barrier.unset().await.unwrap_err().kind(), ErrorKind::NoNode);
 }
 
 /// zksync read again after the event, found the next barrier, and continued to wait.
 #[tokio::test]
 async fn an_opening_is_noticed_even_if_the_barrier_is_set_again() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -263,14 +263,15 @@ async fn an_opening_is_noticed_even_if_the_barrier_is_set_again() {
     theirs.unset().await.unwrap();
     theirs.set().await.unwrap();
     assert_eq!(conn.fault_counts().late, 1);
-    quorum.advance(Duration::from_secs(5));
+    ensemble.advance(Duration::from_secs(5));
     assert_eq!(end("the opening", waiting).await, Ok(()));
 }
 
 #[tokio::test]
 async fn a_lost_event_costs_at_most_a_session_timeout() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, Duration::from_millis(300)), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) =
+        (connect(&ensemble, Duration::from_millis(300)), connect(&ensemble, MINUTE));
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -284,8 +285,8 @@ async fn a_lost_event_costs_at_most_a_session_timeout() {
 
 #[tokio::test]
 async fn a_wait_survives_outages_and_session_expiry() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -299,7 +300,7 @@ async fn a_wait_survives_outages_and_session_expiry() {
     settled(&*other, "/").await;
     assert!(!waiting.is_finished());
     theirs.unset().await.unwrap();
-    conn.join();
+    conn.accept();
     assert_eq!(end("the opening", waiting).await, Ok(()));
     soon("the end", conn_closed(conn)).await;
 }
@@ -334,8 +335,8 @@ async fn a_wait_fails_if_no_server_was_ever_reached() {
 
 #[tokio::test]
 async fn a_wait_survives_an_unreachable_cell() {
-    let quorum = MemoryQuorum::new();
-    let (conn, other) = (connect(&quorum, MINUTE), connect(&quorum, MINUTE));
+    let ensemble = MemoryEnsemble::new();
+    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
     Barrier::new(other.clone(), "/barrier").set().await.unwrap();
     let session = conn.session("/").await.unwrap();
     let (watching, watch) = hold(conn.clone(), Part::Reply, |request| {
@@ -355,7 +356,7 @@ async fn a_wait_survives_an_unreachable_cell() {
     let err = barrier.wait().within(Duration::from_millis(250)).await.unwrap_err();
     assert_ne!(err.kind(), ErrorKind::Timeout, "{err}");
     assert!(!waiting.is_finished());
-    conn.join();
+    conn.accept();
     // After the reconnect it is known.
     let err = barrier.wait().within(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout, "{err}");
@@ -365,9 +366,9 @@ async fn a_wait_survives_an_unreachable_cell() {
 
 #[tokio::test]
 async fn a_timeout_reports_the_last_known_state() {
-    let quorum = MemoryQuorum::new();
+    let ensemble = MemoryEnsemble::new();
     let timeout = Duration::from_millis(200);
-    let (conn, other) = (connect(&quorum, timeout), connect(&quorum, MINUTE));
+    let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
     Barrier::new(other, "/barrier").set().await.unwrap();
     let (mut was_read, faulty) = (false, conn.clone());
     // The connection breaks after the first read.

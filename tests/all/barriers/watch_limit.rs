@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
-use zkcells::{Conn, ErrorKind, Intercept, MemoryQuorum, Pending};
+use zkcells::{Conn, ErrorKind, Intercept, MemoryEnsemble, Pending};
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;
@@ -16,10 +16,10 @@ use crate::support::soon;
 const LONG: Duration = Duration::from_secs(600);
 
 /// A connection whose session refuses the watches that `wants` selects.
-fn limited(quorum: &MemoryQuorum, wants: fn(&Op) -> bool) -> (Arc<dyn Conn>, Arc<AtomicUsize>) {
+fn limited(ensemble: &MemoryEnsemble, wants: fn(&Op) -> bool) -> (Arc<dyn Conn>, Arc<AtomicUsize>) {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
-    let conn = Intercept::new(connect(quorum, LONG)).on(move |request| {
+    let conn = Intercept::new(connect(ensemble, LONG)).on(move |request| {
         count.fetch_add(1, Ordering::SeqCst);
         wants(&request.op).then(|| Pending::ready(Err(request.error(ErrorKind::TooManyWatches))))
     });
@@ -33,8 +33,8 @@ fn any(op: &Op) -> bool {
 
 #[tokio::test]
 async fn a_barrier_opens() {
-    let quorum = MemoryQuorum::new();
-    let ((conn, _), other) = (limited(&quorum, any), connect(&quorum, LONG));
+    let ensemble = MemoryEnsemble::new();
+    let ((conn, _), other) = (limited(&ensemble, any), connect(&ensemble, LONG));
     let (ours, theirs) = (Barrier::new(conn, "/gate"), Barrier::new(other.clone(), "/gate"));
     soon("a barrier that is not set", ours.wait()).await.unwrap();
     theirs.set().await.unwrap();
@@ -47,10 +47,10 @@ async fn a_barrier_opens() {
 
 #[tokio::test]
 async fn a_double_barrier_can_be_entered_and_left() {
-    let quorum = MemoryQuorum::new();
-    let other = connect(&quorum, LONG);
+    let ensemble = MemoryEnsemble::new();
+    let other = connect(&ensemble, LONG);
     let theirs = |id: &str| DoubleBarrier::new(other.clone(), "/step", id, 2);
-    let ours = |id: &str| DoubleBarrier::new(limited(&quorum, any).0, "/step", id, 2);
+    let ours = |id: &str| DoubleBarrier::new(limited(&ensemble, any).0, "/step", id, 2);
     let (z, a) = (ours("z"), theirs("a"));
     let entering = spawned(async move { z.enter().await });
     until_children(&*other, "/step", |names| names.len() == 1).await;
@@ -75,8 +75,8 @@ async fn a_double_barrier_can_be_entered_and_left() {
 #[tokio::test]
 async fn a_cyclic_barrier_opens() {
     for tolerant in [false, true] {
-        let quorum = MemoryQuorum::new();
-        let other: Arc<dyn Conn> = connect(&quorum, LONG);
+        let ensemble = MemoryEnsemble::new();
+        let other: Arc<dyn Conn> = connect(&ensemble, LONG);
         let party = |conn: Arc<dyn Conn>| {
             let barrier = CyclicBarrier::new(conn, "/phase", 3);
             if tolerant { barrier.with_tolerated_failures() } else { barrier }
@@ -84,7 +84,7 @@ async fn a_cyclic_barrier_opens() {
         let mut waiting = Vec::new();
         // The first party watches the state, the second one also the first.
         for count in 1..3 {
-            let ours = party(limited(&quorum, any).0);
+            let ours = party(limited(&ensemble, any).0);
             waiting.push(spawned(async move { ours.wait().await }));
             until_children(&*other, "/phase", |names| names.len() == count).await;
         }
@@ -99,9 +99,9 @@ async fn a_cyclic_barrier_opens() {
 /// The party can watch `ready`, but not the list.
 #[tokio::test]
 async fn polling_pauses_between_reads() {
-    let quorum = MemoryQuorum::new();
-    let other = connect(&quorum, LONG);
-    let (conn, asked) = limited(&quorum, |op| matches!(op, Op::Children(LeaveWatch::Yes)));
+    let ensemble = MemoryEnsemble::new();
+    let other = connect(&ensemble, LONG);
+    let (conn, asked) = limited(&ensemble, |op| matches!(op, Op::Children(LeaveWatch::Yes)));
     let ours = DoubleBarrier::new(conn, "/step", "a", 2);
     let entering = spawned(async move { ours.enter().await });
     until_children(&*other, "/step", |names| names.len() == 1).await;

@@ -13,7 +13,7 @@ async fn the_caches_of_all_cells_share_one_budget() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build().unwrap();
     let direct = zkcells::MetaConn::new(cells.clone());
     let cache = CacheOptions::default().with_max_bytes(4 * LARGE as u64).with_acl_bound(LIMIT * 10);
-    let running = Running::start(Gateway::to(cells).with_cache(cache)).await;
+    let running = Running::start(Gateway::builder(cells).with_cache(cache)).await;
     let mut client = RawClient::connect(&running.main).await;
     for path in (0..8).flat_map(|n| [format!("/zk/nyc/{n}"), format!("/zk/sjc/{n}")]) {
         direct.create(&path, vec![0; LARGE], Mode::Persistent).await.unwrap();
@@ -126,7 +126,9 @@ async fn an_address_has_only_so_many_connections() {
 
 /// A server for `connections` clients. Like ZooKeeper at `maxClientCnxns`, it closes further ones at once.
 async fn small_server(connections: usize) -> Server {
-    let server = Server::memory().with_limits(Limits { connections, ..Limits::default() });
+    let mut limits = Limits::default();
+    limits.connections = connections;
+    let server = Server::memory().with_limits(limits);
     server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap()
 }
 
@@ -148,7 +150,7 @@ async fn fill(running: &Running, direct: &MemoryConn) -> Vec<RawClient> {
 async fn a_full_server_fails_new_writers_and_is_named_by_the_check() {
     let server = small_server(4).await;
     let options = gateway_to(whole(&server.address().to_string()));
-    let (running, direct) = (Running::start(options.clone()).await, server.quorum().connect());
+    let (running, direct) = (Running::start(options.clone()).await, server.ensemble().connect());
     let _writers = soon("three writers", fill(&running, &direct)).await;
     let [write, read] =
         RawClient::connect(&running.main).await.pipeline([set("/", ""), get("/")]).await;
@@ -175,9 +177,9 @@ async fn the_log_names_the_limit_of_a_full_server() {
 async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full() {
     let server = small_server(4).await;
     let address = server.address().to_string();
-    let proxy = FaultProxy::to(&address).await.unwrap();
+    let proxy = FaultProxy::start(&address).await.unwrap();
     let (running, direct) =
-        (Running::start(gateway_to(whole(&proxy.addr()))).await, server.quorum().connect());
+        (Running::start(gateway_to(whole(&proxy.addr()))).await, server.ensemble().connect());
     let shared = *proxy.sessions().last().unwrap();
     let _writers = soon("three writers", fill(&running, &direct)).await;
     // Another process takes the place of the shared link.
@@ -187,7 +189,7 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     fresh.session_id = 0;
     let _other = RawClient::resume(&address, &fresh).await.unwrap();
     running.until_isro("ro").await;
-    proxy.join();
+    proxy.accept();
     running.until_isro("rw").await;
     assert!(running.metric("zkcells_gateway_client_links").await < 3);
 }
@@ -201,7 +203,7 @@ mod real_time {
         let (server, proxy, _direct) = cell().await;
         let config = json!({ "nyc": "memory:", "sjc": whole(&proxy.addr()) });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let running = Running::start(Gateway::to(cells)).await;
+        let running = Running::start(Gateway::builder(cells)).await;
         let mut client =
             RawClient::connect_with_timeout(&running.main, Duration::from_secs(6)).await;
         client.call_all([create("/zk/sjc/b"), create("/zk/nyc/b")]).await;

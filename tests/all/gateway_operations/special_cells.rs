@@ -19,9 +19,11 @@ fn alice() -> Auth {
 }
 
 /// Returns the options of a gateway to `nyc` at `address`, with credentials in its configuration.
-fn gateway_with_credentials(address: &str) -> GatewayOptions {
+fn gateway_with_credentials(address: &str) -> GatewayBuilder {
     let cells = Cells::builder().config_json(json!({ "nyc": whole(address) }).to_string());
-    Gateway::to(cells.auth(alice()).build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10)
+    Gateway::builder(cells.auth(alice()).build().unwrap())
+        .with_root(nyc_name())
+        .with_tick(LIMIT / 10)
 }
 
 #[tokio::test]
@@ -70,7 +72,7 @@ async fn a_session_whose_record_is_refused_resumes_only_at_its_gateway() {
 #[tokio::test]
 async fn a_client_that_lost_all_replies_finds_its_sessions_from_any_cell() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build().unwrap();
-    let running = Running::start(Gateway::to(cells)).await;
+    let running = Running::start(Gateway::builder(cells)).await;
     for (first, second) in [("nyc", "sjc"), ("sjc", "nyc")] {
         let mut client = RawClient::connect(&running.main).await;
         client.call(get("/zk")).await.unwrap();
@@ -186,7 +188,7 @@ impl Replicated {
         };
         let servers = [empty().await, empty().await];
         let connect = |server: &Server| {
-            server.quorum().connect_with(SessionOptions::default().with_auth(alice()))
+            server.ensemble().connect_with(SessionOptions::default().with_auth(alice()))
         };
         let conns = servers.iter().map(|it| Arc::new(connect(&it.0)) as Arc<dyn zkcells::Conn>);
         let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
@@ -197,7 +199,7 @@ impl Replicated {
         let nyc = json!({ "replicas": servers.each_ref().map(|it| it.1.addr()), "root": "/" });
         let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
         let options =
-            Gateway::to(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
+            Gateway::builder(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
         Replicated { servers, admin, running: Running::start(options).await }
     }
 }
@@ -206,7 +208,7 @@ impl Replicated {
 async fn replicas_have_a_write_before_its_reply() {
     let Replicated { servers: [_primary, (replica, proxy, _)], running, .. } =
         Replicated::start().await;
-    let replica = replica.quorum().connect_with(SessionOptions::default().with_auth(alice()));
+    let replica = replica.ensemble().connect_with(SessionOptions::default().with_auth(alice()));
     // An anonymous reader must not become the replicator, which could not copy private nodes.
     fetch(&running.http, "/v1/zk/nyc").await;
     proxy.delay(Duration::from_millis(20));

@@ -102,7 +102,7 @@ async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
     let dir = TempDir::new().unwrap();
     let (file, rotated) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let running = Running::start(Gateway::to(cells).with_audit_log(&file)).await;
+    let running = Running::start(Gateway::builder(cells).with_audit_log(&file)).await;
     std::fs::rename(&file, &rotated).unwrap();
     running.gateway.reload().unwrap();
     let code = RawClient::connect(&running.main).await.call(create("/outside")).await.unwrap_err();
@@ -115,7 +115,8 @@ async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
 async fn a_client_without_permissions_cannot_inflate_the_audit_log() {
     let dir = TempDir::new().unwrap();
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let running = Running::start(Gateway::to(cells).with_audit_log(dir.path().join("audit"))).await;
+    let running =
+        Running::start(Gateway::builder(cells).with_audit_log(dir.path().join("audit"))).await;
     let mut client = RawClient::connect(&running.main).await;
     for number in 0..10 {
         client.call(add_auth(&format!("{}{number}:x", "n".repeat(200)))).await.unwrap();
@@ -312,6 +313,6 @@ async fn the_log_has_lost_cells_refusals_and_slow_requests() {
     assert!(next("client refused").await["reason"].as_str().unwrap().contains("--max-frame"));
     proxy.down();
     assert_eq!(next("cell lost").await["cell"], "server");
-    proxy.join();
+    proxy.accept();
     assert!(next("cell back").await["away_ms"].is_u64());
 }

@@ -101,7 +101,7 @@ async fn a_client_that_reconnects_during_an_outage_learns_what_changed() {
         client = RawClient::resume(&rig.addr(), &client.session).await.unwrap();
         client.send(&[set_data_watches(&client.session, vec!["/zk/nyc/a".into()])]).await;
         client.reply().await;
-        rig.nyc.proxy.join();
+        rig.nyc.proxy.accept();
         if client.events.is_empty()
             && let Some(ServerFrame::Event { event, .. }) = client.frame().await
         {
@@ -172,7 +172,7 @@ async fn a_client_can_release_its_lock_after_add_auth() {
 #[tokio::test]
 async fn our_own_client_recovers_from_a_lost_reply() {
     let rig = Rig::new().await;
-    let front = FaultProxy::to(&rig.addr()).await.unwrap();
+    let front = FaultProxy::start(&rig.addr()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(LIMIT);
     let conn = ZkConn::connect(&front.addr(), options).await.unwrap();
     conn.create("/zk/nyc/first", "", Mode::Ephemeral).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::timeout;
 use zkcells::{CacheOptions, Cells, Stat};
-use zkcells_server::{Gateway, GatewayOptions, Server};
+use zkcells_server::{Gateway, GatewayBuilder, Server};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 
@@ -28,7 +28,7 @@ pub struct Cell {
 impl Cell {
     pub async fn start(tick: Duration) -> Cell {
         let server = Server::memory().with_tick(tick).bind("127.0.0.1:0").await.unwrap();
-        let proxy = FaultProxy::to(&server.address().to_string()).await.unwrap();
+        let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
         let cell = Cell { server, proxy, tick };
         for path in ["/a", "/b"] {
             cell.call(create(path)).await.unwrap();
@@ -107,13 +107,13 @@ impl Rig {
     }
 }
 
-fn options(nyc: &Cell, sjc: &Cell, broken_rule: Option<u8>) -> GatewayOptions {
+fn options(nyc: &Cell, sjc: &Cell, broken_rule: Option<u8>) -> GatewayBuilder {
     let entry = |cell: &Cell| json!({ "addrs": cell.proxy.addr(), "root": "/" });
     let config = json!({ "nyc": entry(nyc), "sjc": entry(sjc) });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc").build().unwrap();
     // Entries that expire would hide missing events.
     let cache = CacheOptions::default().with_max_stale(FOREVER).with_acl_bound(FOREVER);
-    let options = Gateway::to(cells).with_cache(cache).with_tick(nyc.tick);
+    let options = Gateway::builder(cells).with_cache(cache).with_tick(nyc.tick);
     match broken_rule {
         Some(rule) => options.without_rule(rule),
         None => options,
@@ -121,7 +121,7 @@ fn options(nyc: &Cell, sjc: &Cell, broken_rule: Option<u8>) -> GatewayOptions {
 }
 
 /// Starts a gateway, and waits until it has reached both cells.
-async fn start(options: GatewayOptions) -> Gateway {
+async fn start(options: GatewayBuilder) -> Gateway {
     let gateway = options.bind("127.0.0.1:0").await.unwrap();
     until_up(&gateway.address().to_string()).await;
     gateway

@@ -180,7 +180,7 @@ async fn a_real_server_keeps_the_rules() {
 
 /// Returns the verdict on direct clients behind a proxy that has `fault` for 100 events.
 async fn verdict_with(fault: impl Fn(&FaultProxy)) -> Result<(), String> {
-    let proxy = FaultProxy::to(&nyc()).await.unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
     (0..100).for_each(|_| fault(&proxy));
     check(&record(Port::Direct, &proxy.addr(), 2_000, &mut random("faulty events")).await)
 }

@@ -69,7 +69,8 @@ impl Site {
             |(cell, addrs): &Cell| (cell.to_string(), json!({ "addrs": addrs, "root": self.root }));
         let config = serde_json::Value::Object(self.cells.iter().map(entry).collect());
         let cells = Cells::builder().config_json(config.to_string()).local_cell(self.cells[0].0);
-        let mut options = Gateway::to(cells.build().unwrap()).with_tick(Duration::from_secs(3));
+        let mut options =
+            Gateway::builder(cells.build().unwrap()).with_tick(Duration::from_secs(3));
         if self.port == Port::Rooted {
             options = options.with_root(first.clone());
         }

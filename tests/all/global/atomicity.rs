@@ -108,7 +108,7 @@ async fn fail_over(
     let ledgers: Vec<_> = (0..LEDGERS).map(|n| (format!("{top}/{n}"), Cell::new(0))).collect();
     join_all(ledgers.iter().map(|(ledger, _)| create_ledger(&direct[0], ledger))).await;
     let lines = [0, 1, 2].map(|index| Intercept::new(connect(index)));
-    let old = GlobalConn::new(lines.clone().map(|line| line as Arc<dyn Conn>), options.clone());
+    let old = GlobalConn::new(lines.clone(), options.clone());
     old.init().await.unwrap();
 
     // The primary is cut off, or its whole site freezes, with the replicator.
@@ -149,7 +149,7 @@ async fn fail_over(
     });
     let conns = [unreachable as Arc<dyn Conn>, second, third];
     let operator = GlobalConn::new(conns, options.with_replicate(Replicate::Never));
-    let outcome = match operator.promote(FAILOVER).await {
+    let outcome = match operator.promote(failover()).await {
         Ok(number) => {
             let new = &direct[number - 1];
             let mut outcome =
@@ -199,7 +199,7 @@ async fn breaks_without_cuts(connect: Connect<'_>) {
 }
 
 fn in_memory() -> impl Fn(usize) -> Arc<dyn Conn> {
-    let ensembles = [(); 3].map(|()| MemoryQuorum::new());
+    let ensembles = [(); 3].map(|()| MemoryEnsemble::new());
     move |index| Arc::new(ensembles[index].connect())
 }
 
@@ -217,14 +217,14 @@ async fn failovers_without_cuts_break_an_invariant() {
 ///
 /// The multi deletes the directory `/a/0`, whose ACL is `acl`, and changes the other children of `/a`.
 async fn with_half_a_multi(acl: Vec<Acl>) -> (Client, MemoryConn) {
-    let ensembles = [(); 4].map(|()| MemoryQuorum::new());
+    let ensembles = [(); 4].map(|()| MemoryEnsemble::new());
     let [tool, before] = [0, 3].map(|index| ensembles[index].connect_as_superuser());
     for conn in [&tool, &before] {
         let nodes = (1..10).map(|n| (format!("/a/{n}"), "old"));
         tree::create_many(conn, nodes, Mode::Persistent).await.unwrap();
         let options = CreateOptions::default().with_acl(acl.clone());
         conn.create("/a/0", null::data(), options).await.unwrap();
-        conn.quorum().set_sequence("/a/0", 1200).unwrap();
+        conn.ensemble().set_sequence("/a/0", 1200).unwrap();
     }
     let mut options = requiring(1);
     options.max_request = Some(MAX_REQUEST);
@@ -266,7 +266,7 @@ async fn half_a_multi_is_undone_even_if_a_promotion_stops_at_any_write() {
                 fails.then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
             });
         }
-        let second = Promotion { quorum: Some(2), ..FAILOVER };
+        let second = failover_to(2);
         let is_done = first.conn.promote(second).await.is_ok();
         if !is_done {
             operator(&client).conn.promote(second).await.unwrap();
@@ -285,8 +285,8 @@ async fn an_operator_who_may_not_read_a_saved_node_gets_the_paths_in_doubt() {
     let (client, _) = with_half_a_multi(vec![Acl::digest(Perms::ALL, "ann", "secret")]).await;
     let operator = operator(&client);
     let paths = "in doubt: /a/0, /a/00, /a/1, /a/2,";
-    assert_fails(operator.conn.promote(FAILOVER).await, ErrorKind::WrongQuorum, paths);
-    operator.conn.promote(Promotion { accept_loss: true, ..FAILOVER }).await.unwrap();
+    assert_fails(operator.conn.promote(failover()).await, ErrorKind::WrongEnsemble, paths);
+    operator.conn.promote(lossy_failover()).await.unwrap();
 }
 
 #[tokio::test]
@@ -306,14 +306,18 @@ async fn a_tree_that_is_too_busy_for_a_cut_confirms_writes_and_is_in_doubt() {
     });
     client.set("confirmed").await.unwrap();
     let operator = operator(&client);
-    assert_fails(operator.conn.promote(FAILOVER).await, ErrorKind::WrongQuorum, "in doubt: /busy");
+    assert_fails(
+        operator.conn.promote(failover()).await,
+        ErrorKind::WrongEnsemble,
+        "in doubt: /busy",
+    );
 
     client.lines[0].on(|_| None);
     // A round that has begun under load may still confirm the first write.
     for _ in 0..2 {
         client.set("calm").await.unwrap();
     }
-    operator.conn.promote(FAILOVER).await.unwrap();
+    operator.conn.promote(failover()).await.unwrap();
 }
 
 #[tokio::test]

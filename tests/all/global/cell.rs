@@ -46,7 +46,7 @@ async fn connections_by_one_configuration_find_the_same_ensembles_in_memory() {
 
 #[tokio::test]
 async fn without_a_quorum_every_call_says_so() {
-    let conn = GlobalConn::new([], GlobalOptions::default());
+    let conn = GlobalConn::new(Vec::<zkcells::MemoryConn>::new(), GlobalOptions::default());
     for err in [
         conn.get("/a").await.unwrap_err(),
         conn.create("/a", "", Mode::Persistent).await.unwrap_err(),

@@ -16,15 +16,30 @@ use zkcells::replication::{Existing, Promotion, Replicate};
 use zkcells::tree::Subtree;
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, Intercept,
-    MemoryConn, MemoryQuorum, MetaConn, Mode, Multi, Pending, Perms, Require, Version, WithTimeout,
-    tree,
+    MemoryConn, MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Require, Version,
+    WithTimeout, tree,
 };
 
 use crate::support::{soon, until};
 
 /// The promotion after the loss of the primary.
-const FAILOVER: Promotion =
-    Promotion { quorum: None, old_primary_is_off: true, accept_loss: false };
+fn failover() -> Promotion {
+    let mut promotion = Promotion::default();
+    promotion.old_primary_is_off = true;
+    promotion
+}
+
+fn failover_to(ensemble: usize) -> Promotion {
+    let mut promotion = failover();
+    promotion.ensemble = Some(ensemble);
+    promotion
+}
+
+fn lossy_failover() -> Promotion {
+    let mut promotion = failover();
+    promotion.accept_loss = true;
+    promotion
+}
 
 fn requiring(replicas: usize) -> GlobalOptions {
     let mut options = GlobalOptions::default().with_require(Require::AtLeast(replicas));
@@ -64,7 +79,7 @@ impl Client {
 
     /// Connects to one ensemble, as other tools do.
     fn direct(&self, index: usize) -> MemoryConn {
-        self.line(index).quorum().connect()
+        self.line(index).ensemble().connect()
     }
 
     /// Puts another ensemble at the address of `index`.

@@ -9,10 +9,6 @@ use zkcells::{CreateOptions, EventKind, MultiOp, Stat, ZkPath};
 use super::replication::hold_batches;
 use super::*;
 
-fn to(quorum: usize) -> Promotion {
-    Promotion { quorum: Some(quorum), ..FAILOVER }
-}
-
 #[tokio::test]
 async fn clients_follow_a_planned_promotion_in_new_sessions() {
     let client = Client::new(requiring(2)).await;
@@ -22,7 +18,7 @@ async fn clients_follow_a_planned_promotion_in_new_sessions() {
     let (first, _) = client.conn.create("/a/", "", Mode::PersistentSequential).await.unwrap();
     client.conn.delete(first, Version::Any).await.unwrap();
 
-    assert_eq!(client.another(requiring(2)).conn.promote(to(3)).await.unwrap(), 3);
+    assert_eq!(client.another(requiring(2)).conn.promote(failover_to(3)).await.unwrap(), 3);
     soon("the loss", guard.lost()).await;
     assert_eq!(soon("the watch", watch).await.kind, EventKind::SessionEnded);
     let next = soon("the lock", lock.acquire()).await.unwrap();
@@ -41,22 +37,26 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     client.set("confirmed").await.unwrap();
     client.replace(0, MemoryConn::new());
     let operator = client.another(requiring(1));
-    let refused = ErrorKind::WrongQuorum;
+    let refused = ErrorKind::WrongEnsemble;
     assert_fails(
         operator.conn.promote(Promotion::default()).await,
         refused,
         "--old-primary-is-off",
     );
-    assert_fails(operator.conn.promote(to(2)).await, refused, "run `zk global promote global 3`");
+    assert_fails(
+        operator.conn.promote(failover_to(2)).await,
+        refused,
+        "run `zk global promote global 3`",
+    );
     operator.line(2).lose_connection();
     assert_fails(
-        operator.conn.promote(FAILOVER).await,
+        operator.conn.promote(failover()).await,
         refused,
         "2 complete ensembles must be reachable, not 1",
     );
-    operator.line(2).join();
+    operator.line(2).accept();
 
-    assert_eq!(operator.conn.promote(FAILOVER).await.unwrap(), 3);
+    assert_eq!(operator.conn.promote(failover()).await.unwrap(), 3);
     operator.conn.init().await.unwrap();
     assert_eq!(operator.data(0).await, "confirmed");
     operator.assert_equal(2).await;
@@ -74,7 +74,7 @@ async fn the_replica_with_the_newest_writes_of_other_tools_is_chosen() {
     })
     .await;
     operator.line(0).lose_connection();
-    assert_eq!(operator.conn.promote(FAILOVER).await.unwrap(), 3);
+    assert_eq!(operator.conn.promote(failover()).await.unwrap(), 3);
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn an_old_primary_gets_no_write_confirmed_and_waits_for_the_operator() {
     let late = soon("the batch", batches.recv()).await.unwrap();
     let operator = old.another(requiring(1).with_replicate(Replicate::Never));
     operator.line(0).lose_connection();
-    operator.conn.promote(to(2)).await.unwrap();
+    operator.conn.promote(failover_to(2)).await.unwrap();
     assert_fails(
         old.direct(1).call(late.with_timeout(Duration::MAX)).await,
         ErrorKind::BadVersion,
@@ -97,7 +97,7 @@ async fn an_old_primary_gets_no_write_confirmed_and_waits_for_the_operator() {
     let new = old.another(requiring(1));
     new.set("new").await.unwrap();
     assert_eq!(new.data(0).await, "late");
-    assert_fails(new.conn.init().await, ErrorKind::WrongQuorum, "ensemble 1 is an old primary");
+    assert_fails(new.conn.init().await, ErrorKind::WrongEnsemble, "ensemble 1 is an old primary");
     new.conn.init_with(Existing::Overwrite).await.unwrap();
     new.assert_equal(1).await;
 }
@@ -112,7 +112,7 @@ async fn a_version_of_the_old_primary_is_not_used_on_the_new_one() {
         client.conn.set("/a", "1", Version::Exact(0)),
         client.conn.create("/b", "", Mode::Persistent),
     );
-    operator.conn.promote(FAILOVER).await.unwrap();
+    operator.conn.promote(failover()).await.unwrap();
     assert_fails(conditional.await, ErrorKind::BadVersion, "read again");
     plain.await.unwrap();
 }
@@ -132,9 +132,9 @@ async fn a_promotion_that_stops_at_any_write_is_finished_by_the_next() {
                 fails.then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
             });
         }
-        let first = operator.conn.promote(to(2)).await;
+        let first = operator.conn.promote(failover_to(2)).await;
         assert!(first.is_ok() || writes < 8, "{first:?}");
-        client.conn.promote(to(2)).await.unwrap();
+        client.conn.promote(failover_to(2)).await.unwrap();
         client.set("1").await.unwrap();
         client.assert_equal(1).await;
     }
@@ -166,14 +166,18 @@ async fn status_counts_the_writes_of_other_tools_that_no_replicator_has_seen() {
 async fn a_failover_without_a_replicator_needs_accept_loss() {
     let operator = after_unreplicated_writes(Replicate::Never).await;
     operator.replace(0, MemoryConn::new());
-    assert_fails(operator.conn.promote(FAILOVER).await, ErrorKind::WrongQuorum, "--accept-loss");
-    operator.conn.promote(Promotion { accept_loss: true, ..FAILOVER }).await.unwrap();
+    assert_fails(
+        operator.conn.promote(failover()).await,
+        ErrorKind::WrongEnsemble,
+        "--accept-loss",
+    );
+    operator.conn.promote(lossy_failover()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_planned_promotion_first_copies_the_writes_of_other_tools() {
     let operator = after_unreplicated_writes(Replicate::IfNeeded).await;
-    assert_eq!(operator.conn.promote(to(2)).await.unwrap(), 2);
+    assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap(), 2);
     assert_eq!(operator.direct(1).children("/a").await.unwrap().names.len(), 100);
 }
 
@@ -205,7 +209,7 @@ async fn a_planned_promotion_copies_an_acl_that_another_tool_has_set() {
         } else {
             client.direct(0).set_acl("/a", other_acl(), Version::Any).await.unwrap();
         }
-        assert_eq!(operator.conn.promote(to(2)).await.unwrap(), 2);
+        assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap(), 2);
         assert_eq!(client.direct(1).acl("/a").await.unwrap().0, other_acl());
     }
 }
@@ -236,7 +240,7 @@ async fn an_unreadable_node_is_reported_and_stops_a_promotion_before_the_seal() 
         let problem = operator.conn.status().await.remove(1).problem.unwrap();
         assert!(problem.to_string().contains("/p"), "{problem}");
         let identity = client.direct(0).exists(&home).await.unwrap().unwrap();
-        assert_fails(operator.conn.promote(to(2)).await, ErrorKind::WrongQuorum, "/p");
+        assert_fails(operator.conn.promote(failover_to(2)).await, ErrorKind::WrongEnsemble, "/p");
         assert_eq!(client.direct(0).get(&home).await.unwrap().stat.version, identity.version);
         operator.set("1").await.unwrap();
     }
@@ -247,7 +251,7 @@ async fn a_promotion_that_is_refused_after_the_seal_unseals_the_primary() {
     let client = Client::new(requiring(2)).await;
     let operator = client.another(requiring(2).with_replicate(Replicate::Never));
     at_the_seal(&operator, |tool| drop(create_private(tool)));
-    assert_fails(operator.conn.promote(to(2)).await, ErrorKind::WrongQuorum, "/p");
+    assert_fails(operator.conn.promote(failover_to(2)).await, ErrorKind::WrongEnsemble, "/p");
     client.set("1").await.unwrap();
 }
 
@@ -261,10 +265,14 @@ async fn a_repeated_promotion_compares_the_trees_and_names_the_command_that_reco
             is_seal.then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
         });
     }
-    assert_fails(interrupted.conn.promote(to(2)).await, ErrorKind::NotSent, "was not sealed");
+    assert_fails(
+        interrupted.conn.promote(failover_to(2)).await,
+        ErrorKind::NotSent,
+        "was not sealed",
+    );
     create_private(&client.direct(0)).await.unwrap();
     let advice = "`zk global promote global 1`";
-    assert_fails(client.conn.promote(to(2)).await, ErrorKind::WrongQuorum, advice);
-    assert_eq!(client.conn.promote(to(1)).await.unwrap(), 1);
+    assert_fails(client.conn.promote(failover_to(2)).await, ErrorKind::WrongEnsemble, advice);
+    assert_eq!(client.conn.promote(failover_to(1)).await.unwrap(), 1);
     client.set("1").await.unwrap();
 }

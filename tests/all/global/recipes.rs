@@ -10,7 +10,7 @@ use zkcells::recipes::{
 use super::*;
 
 /// Uses each recipe once, below `top`.
-async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryQuorum) {
+async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryEnsemble) {
     let at = |path: &str| format!("{top}{path}");
     for lock in [
         Lock::new(conn.clone(), at("/locks/one")),
@@ -83,8 +83,8 @@ async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_down() {
     let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build().unwrap();
     let whole =
         MetaConn::with_dialers(cells, vec![Arc::new(crate::contract::Given(client.conn.clone()))]);
-    all_recipes(Arc::new(whole), "/zk/nyc", client.line(0).quorum()).await;
-    (1..3).for_each(|index| client.line(index).join());
+    all_recipes(Arc::new(whole), "/zk/nyc", client.line(0).ensemble()).await;
+    (1..3).for_each(|index| client.line(index).accept());
     // The shard lock deletes its last group in the background.
     let groups = async || client.conn.children("/zk/nyc/shards").await.unwrap().names;
     until("the cleanup", || async { groups().await.is_empty() }).await;

@@ -54,7 +54,7 @@ async fn a_replica_that_is_down_shows_its_lag_and_catches_up_by_itself() {
         lag.changes >= 5 && lag.time > Duration::ZERO && status[2].problem.is_some(),
         "{status:?}"
     );
-    client.line(2).join();
+    client.line(2).accept();
     until("the copy", || async {
         differences(&client.direct(0), &client.direct(2), "/").await.is_empty()
     })
@@ -91,7 +91,7 @@ async fn only_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_repli
 #[tokio::test]
 async fn a_high_sequence_counter_is_copied_before_replicas_count_as_complete() {
     let client = Client::new(requiring(2)).await;
-    client.line(0).quorum().set_sequence("/a", 5000).unwrap();
+    client.line(0).ensemble().set_sequence("/a", 5000).unwrap();
     client.set("1").await.unwrap();
     client.conn.settled().await.unwrap();
     client.assert_equal(0).await;
@@ -186,13 +186,13 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
         for conn in [client.conn.clone(), client.another(requiring(1)).conn] {
             assert_fails(
                 conn.create("/b", "", Mode::Persistent).await,
-                ErrorKind::WrongQuorum,
+                ErrorKind::WrongEnsemble,
                 "zk global promote",
             );
-            assert_fails(conn.get("/a").await, ErrorKind::WrongQuorum, "lost its data");
+            assert_fails(conn.get("/a").await, ErrorKind::WrongEnsemble, "lost its data");
             assert_fails(
                 conn.init_with(Existing::Overwrite).await,
-                ErrorKind::WrongQuorum,
+                ErrorKind::WrongEnsemble,
                 "lost its data",
             );
         }
@@ -204,11 +204,11 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
 #[tokio::test]
 async fn a_new_cell_needs_init_which_overwrites_nothing_by_itself() {
     let client = Client::of([(); 3].map(|()| MemoryConn::new()), requiring(1));
-    assert_fails(client.set("1").await, ErrorKind::WrongQuorum, "zk global init");
+    assert_fails(client.set("1").await, ErrorKind::WrongEnsemble, "zk global init");
     client.direct(2).create("/precious", "", Mode::Persistent).await.unwrap();
     assert_fails(
         client.conn.init().await,
-        ErrorKind::WrongQuorum,
+        ErrorKind::WrongEnsemble,
         "ensemble 3 has nodes, such as /precious",
     );
     assert_eq!(client.direct(0).exists("/zkcells").await.unwrap(), None);
@@ -237,11 +237,11 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     client.set("1").await.unwrap();
     assert_fails(
         client.conn.promote(Promotion::default()).await,
-        ErrorKind::WrongQuorum,
+        ErrorKind::WrongEnsemble,
         "cannot copy /p",
     );
 
-    let lines = [0, 1, 2].map(|index| client.line(index).quorum().connect_as_superuser());
+    let lines = [0, 1, 2].map(|index| client.line(index).ensemble().connect_as_superuser());
     let follower = Client::of(lines, requiring(2).with_replicate(Replicate::Preferred));
     follower.conn.session("/").await.unwrap();
     until("no problem", || async {
@@ -308,5 +308,5 @@ async fn an_acl_is_confirmed_while_the_identity_of_the_primary_changes() {
 async fn messages_show_paths_unchanged() {
     let client = Client::of([(); 3].map(|()| MemoryConn::new()), requiring(0));
     client.direct(1).create("/CANCELLED", "", Mode::Persistent).await.unwrap();
-    assert_fails(client.conn.init().await, ErrorKind::WrongQuorum, "such as /CANCELLED;");
+    assert_fails(client.conn.init().await, ErrorKind::WrongEnsemble, "such as /CANCELLED;");
 }

@@ -36,9 +36,10 @@ impl Sites {
             async || join_all((0..3).map(|_| async { Ensemble::start(1).await.unwrap() })).await;
         let (servers, name) = (SHARED.take(start).await, fresh_root());
         join_all(servers.iter().map(Ensemble::mend)).await;
-        let proxies =
-            join_all(servers.iter().map(|it| async { FaultProxy::to(it.addr(1)).await.unwrap() }))
-                .await;
+        let proxies = join_all(
+            servers.iter().map(|it| async { FaultProxy::start(it.addr(1)).await.unwrap() }),
+        )
+        .await;
         let replicas: Vec<_> = proxies.iter().map(FaultProxy::addr).collect();
         let zk = Workdir::new(
             &serde_json::json!({ &name: {"replicas": replicas, "require": 1} }).to_string(),
@@ -83,11 +84,10 @@ impl Sites {
             let conns = [primary, index].map(|index| self.direct(index));
             let [source, target] =
                 conns.each_ref().map(|conn| Subtree::at(conn, &self.top).unwrap());
-            let found = tree::diff(
-                &source,
-                &target,
-                tree::Aspects { acl: !is_promoted, counters: !is_promoted, ..Default::default() },
-            );
+            let mut aspects = tree::Aspects::default();
+            aspects.acl = !is_promoted;
+            aspects.counters = !is_promoted;
+            let found = tree::diff(&source, &target, aspects);
             assert_eq!(found.try_collect::<Vec<_>>().await.unwrap(), []);
             // A promoted replica may have higher counters, and a sealed primary may have taken an access
             // list. The next comparison of the replicator corrects both.
@@ -190,7 +190,7 @@ mod real_time {
                 sites.servers[lost].until_serving(1).await;
                 let operator = sites.client(Replicate::Never);
                 let next = if lost == primary {
-                    operator.promote(FAILOVER).await.unwrap() - 1
+                    operator.promote(failover()).await.unwrap() - 1
                 } else {
                     primary
                 };
@@ -244,7 +244,7 @@ mod real_time {
                 for conn in [conn.clone(), sites.client(Replicate::IfNeeded)] {
                     assert_fails(
                         conn.set(&sites.top, "x", Version::Any).await,
-                        ErrorKind::WrongQuorum,
+                        ErrorKind::WrongEnsemble,
                         "old backup",
                     );
                 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Queue;
 use zkcells::{
-    ConnExt as _, Deadline, ErrorKind, MemoryConn, Mode, SessionOptions, WithTimeout, ZkConn,
+    ConnExt as _, ErrorKind, MemoryConn, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
 };
 use zkcells_server::Server;
 
@@ -77,7 +77,7 @@ async fn with_timeout_replaces_only_the_default_deadline() {
         let timeout = Duration::from_secs(wait);
         assert_eq!(seconds(WithTimeout::new(conn.clone(), timeout).get("/")).await, wait);
         let limited =
-            BoundConn::new(conn.clone(), &session).with_deadline(Some(Deadline::after(timeout)));
+            BoundConn::new(conn.clone(), &session).with_deadline(Some(Moment::after(timeout)));
         assert_eq!(seconds(limited.get("/")).await, bound);
     }
 }

@@ -42,9 +42,9 @@ async fn zxids_of_another_cell_behind_a_gateway_do_not_repeat_a_write() {
 async fn zxids_from_before_a_restore_do_not_repeat_a_write_in_memory() {
     let conn = MemoryConn::new();
     conn.create("/a", "", Mode::Persistent).await.unwrap();
-    let snapshot = conn.quorum().snapshot();
+    let snapshot = conn.ensemble().snapshot();
     raise_zxid(&conn).await;
-    conn.quorum().restore(&snapshot);
+    conn.ensemble().restore(&snapshot);
     conn.swallow_reply(OpKind::Set);
     assert_set_once(&conn, "/a").await;
 }
@@ -53,7 +53,7 @@ async fn zxids_from_before_a_restore_do_not_repeat_a_write_in_memory() {
 #[tokio::test]
 async fn zxids_from_before_a_restore_do_not_repeat_a_write() {
     let ensemble = Ensemble::start(1).await.unwrap();
-    let proxy = FaultProxy::to(ensemble.addr(1)).await.unwrap();
+    let proxy = FaultProxy::start(ensemble.addr(1)).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
     let session = conn.session("/").await.unwrap();
     conn.create("/a", "", Mode::Persistent).await.unwrap();

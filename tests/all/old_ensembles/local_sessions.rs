@@ -6,7 +6,7 @@ use zkcells::fault::OpKind;
 use zkcells::recipes::{Counter, Lock, Queue};
 use zkcells::{ConnExt as _, ErrorKind, LocalSessions, MemoryConn, Mode, Version, ZkConn};
 use zkcells_server::Server;
-use zkcells_testkit::cells::aged_quorum;
+use zkcells_testkit::cells::aged_ensemble;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
@@ -16,8 +16,9 @@ use crate::support::{soon, until};
 
 /// Returns a connection with a local session, and one whose session was upgraded.
 async fn local_and_upgraded() -> [Arc<MemoryConn>; 2] {
-    let conns = [(); 2]
-        .map(|()| Arc::new(aged_quorum().with_local_sessions(LocalSessions::Upgrading).connect()));
+    let conns = [(); 2].map(|()| {
+        Arc::new(aged_ensemble().with_local_sessions(LocalSessions::Upgrading).connect())
+    });
     conns[1].create("/member", "", Mode::Ephemeral).await.unwrap();
     conns
 }
@@ -62,7 +63,7 @@ async fn a_write_is_not_repeated_if_its_session_may_be_upgraded() {
     let options = Server::memory().with_members(3).with_local_sessions(LocalSessions::Upgrading);
     let (server, _) = serve(options.with_tree(r#"{"/zk/nyc/a": ""}"#).unwrap()).await;
     let set_after_loss = async |address: String, mode: Mode| {
-        let proxy = FaultProxy::to(&address).await.unwrap();
+        let proxy = FaultProxy::start(&address).await.unwrap();
         let conn = connect(&proxy.addr(), PATIENT).await;
         conn.create("/zk/nyc/n-", "", mode).await.unwrap();
         proxy.drop_request(OpKind::Set);
@@ -112,8 +113,8 @@ async fn a_real_follower_that_forwards_a_put_late_stores_no_second_item() {
     assert_setting_is_named(witness.clone()).await;
     assert_setting_is_named(connect(ensemble.addr(leader), PATIENT).await).await;
 
-    let near = FaultProxy::to(ensemble.addr(follower)).await.unwrap();
-    let far = FaultProxy::to(ensemble.addr(leader)).await.unwrap();
+    let near = FaultProxy::start(ensemble.addr(follower)).await.unwrap();
+    let far = FaultProxy::start(ensemble.addr(leader)).await.unwrap();
     far.refuse();
     let conn = connect(&format!("{},{}", near.addr(), far.addr()), PATIENT).await;
     let queue = Queue::new(conn.clone(), "/q");
@@ -129,7 +130,7 @@ async fn a_real_follower_that_forwards_a_put_late_stores_no_second_item() {
         })
         .await;
         near.down();
-        far.join();
+        far.accept();
     };
     let (put, ()) = tokio::join!(queue.put("second"), move_away);
     put.unwrap();

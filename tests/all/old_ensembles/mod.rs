@@ -10,12 +10,12 @@ mod versions;
 use std::sync::Arc;
 
 use zkcells::{Cells, ZkConn};
-use zkcells_server::{Gateway, Server, ServerOptions};
+use zkcells_server::{Gateway, Server, ServerBuilder};
 
 use crate::support::clients::{PATIENT, connect};
 
 /// Starts a test server, and connects to it.
-async fn serve(options: ServerOptions) -> (Server, Arc<ZkConn>) {
+async fn serve(options: ServerBuilder) -> (Server, Arc<ZkConn>) {
     let server = options.bind("127.0.0.1:0").await.unwrap();
     let conn = connect(&server.connect_string(), PATIENT).await;
     (server, conn)
@@ -27,7 +27,7 @@ async fn gateway(cells: &[(&str, String)]) -> (Gateway, Arc<ZkConn>) {
     for (name, address) in cells {
         builder = builder.cell(*name, address.clone());
     }
-    let gateway = Gateway::to(builder.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::builder(builder.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
     let conn = connect(&gateway.address().to_string(), PATIENT).await;
     (gateway, conn)
 }

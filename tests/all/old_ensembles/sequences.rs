@@ -11,7 +11,7 @@ use zkcells::recipes::{
     Lock, LockNames, Queue, QueueLayout, QueueLock, RwLock, Semaphore, SemaphoreLayout,
 };
 use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
-use zkcells_testkit::cells::{aged_quorum, next_age};
+use zkcells_testkit::cells::{aged_ensemble, next_age};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::clients::{PATIENT, connect};
@@ -20,9 +20,9 @@ use crate::support::soon;
 
 /// Returns a connection to an ensemble in which `/d` has no numbers left.
 async fn exhausted() -> Arc<MemoryConn> {
-    let conn = aged_quorum().connect();
+    let conn = aged_ensemble().connect();
     conn.create("/d", "", Mode::Persistent).await.unwrap();
-    conn.quorum().set_sequence("/d", i32::MAX).unwrap();
+    conn.ensemble().set_sequence("/d", i32::MAX).unwrap();
     Arc::new(conn)
 }
 
@@ -53,7 +53,7 @@ fn recipes() -> impl Iterator<Item = Arc<dyn Recipe>> {
 async fn each_recipe_has_one_holder_across_the_last_number() {
     for recipe in recipes() {
         for left in 0..4 {
-            let quorum = aged_quorum();
+            let quorum = aged_ensemble();
             let conns = [(); 5].map(|()| Arc::new(quorum.connect()) as Arc<dyn Conn>);
             let dir = recipe.dir("/app/r");
             recipe.prepare(conns[0].clone(), "/app/r").await;
@@ -92,11 +92,11 @@ async fn a_second_writer_is_not_admitted_with_any_names() {
 #[tokio::test]
 async fn semaphores_of_other_libraries_keep_their_limit() {
     for layout in [SemaphoreLayout::Curator, SemaphoreLayout::Kazoo] {
-        let conn = Arc::new(aged_quorum().connect());
+        let conn = Arc::new(aged_ensemble().connect());
         let semaphore = Semaphore::new(conn.clone(), "/app/s", 1).with_layout(layout);
         semaphore.acquire().await.unwrap().release().await;
         for path in tree::walk(&conn, "/app").await.unwrap() {
-            conn.quorum().set_sequence(path, i32::MAX).unwrap();
+            conn.ensemble().set_sequence(path, i32::MAX).unwrap();
         }
         let _held = semaphore.acquire().await.unwrap();
         assert!(semaphore.acquire().now_or_never().is_none(), "{layout}");
@@ -161,10 +161,10 @@ async fn a_queue_refuses_puts_until_it_is_empty_and_then_keeps_its_order() {
     for (layout, lane) in
         [(QueueLayout::Native, "/q/items/100"), (QueueLayout::Kazoo, "/q/entries")]
     {
-        let conn = Arc::new(aged_quorum().connect());
+        let conn = Arc::new(aged_ensemble().connect());
         let open = || Queue::new(conn.clone(), "/q").with_layout(layout.clone());
         open().put("old").await.unwrap();
-        conn.quorum().set_sequence(lane, i32::MAX - 2).unwrap();
+        conn.ensemble().set_sequence(lane, i32::MAX - 2).unwrap();
         let queue = open();
         let items: Vec<String> = (0..10).map(|number| number.to_string()).collect();
         let err = queue.put_all(&items).await.unwrap_err();
@@ -192,8 +192,8 @@ async fn a_restored_watch_reports_a_new_child() {
     let conn = exhausted().await;
     let (_, watch) = conn.children_watch("/d").await.unwrap();
     conn.lose_connection();
-    conn.quorum().connect().create("/d/a", "", Mode::Persistent).await.unwrap();
-    conn.join();
+    conn.ensemble().connect().create("/d/a", "", Mode::Persistent).await.unwrap();
+    conn.accept();
     assert!(watch.now_or_never().is_some());
 }
 
@@ -201,7 +201,7 @@ async fn a_restored_watch_reports_a_new_child() {
 #[tokio::test]
 async fn a_lock_that_is_free_near_the_limit_is_reset_early() {
     let conn = exhausted().await;
-    conn.quorum().set_sequence("/d", i32::MAX - 1000).unwrap();
+    conn.ensemble().set_sequence("/d", i32::MAX - 1000).unwrap();
     let held = Lock::new(conn, "/d").acquire().await.unwrap();
     assert_eq!(held.path().name(), "lock-0000000000");
 }

@@ -32,13 +32,13 @@ async fn pipelined_requests_see_a_throttled_write_before_them() {
 #[tokio::test]
 async fn a_throttled_write_is_never_applied_after_a_later_one() {
     let (server, _) = serve(Server::memory()).await;
-    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
     proxy.black_hole(Direction::ToClient);
     server.throttle_request(Some(OpCode::SetData), "/").unwrap();
     let first = conn.set("/", "1", Version::Any);
     let second = conn.set("/", "2", Version::Any);
-    let direct = server.quorum().connect();
+    let direct = server.ensemble().connect();
     until("the second write", || async { direct.get("/").await.unwrap().data == "2" }).await;
     proxy.heal();
     assert_eq!(first.await.unwrap_err().kind(), ErrorKind::NotSent);
@@ -49,7 +49,7 @@ async fn a_throttled_write_is_never_applied_after_a_later_one() {
 #[tokio::test]
 async fn a_server_that_throttles_everything_is_not_flooded() {
     let (server, _) = serve(Server::memory()).await;
-    let proxy = FaultProxy::to(&server.connect_string()).await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, Duration::from_secs(1));
     server.throttle(100);
     let results = join_all((0..100).map(|_| conn.get("/"))).await;

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use zkcells::recipes::Counter;
-use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryQuorum, Multi, MultiReply, Version, tree};
+use zkcells::{
+    Acl, Conn, ConnExt as _, ErrorKind, MemoryEnsemble, Multi, MultiReply, Version, tree,
+};
 use zkcells_server::Server;
 use zkcells_testkit::cells::next_age;
 use zkcells_testkit::servers::Ensemble;
@@ -52,11 +54,11 @@ async fn writes_stay_conditional_at_negative_versions() {
 
 #[tokio::test]
 async fn writes_stay_conditional_at_negative_versions_in_memory() {
-    let conn = MemoryQuorum::from_json(r#"{"/apps/old/0": ""}"#).unwrap().with_age(1).connect();
+    let conn = MemoryEnsemble::from_json(r#"{"/apps/old/0": ""}"#).unwrap().with_age(1).connect();
     for number in 0..4 {
         let path = format!("/apps/old/minus-two-{number}");
         tree::ensure_path(&conn, &path).await.unwrap();
-        conn.quorum().set_data_version(path, -2).unwrap();
+        conn.ensemble().set_data_version(path, -2).unwrap();
     }
     check_negative_versions(Arc::new(conn)).await;
 }
@@ -72,7 +74,7 @@ async fn the_command_sets_and_restores_nodes_with_negative_versions() {
     };
     run(&["backup", "/zk/nyc/app", "-o", "saved"]);
     for version in [i32::MIN, -2] {
-        server.quorum().set_data_version("/zk/nyc/app/a", version).unwrap();
+        server.ensemble().set_data_version("/zk/nyc/app/a", version).unwrap();
         run(&["set", "--version", &version.to_string(), "/zk/nyc/app/a", "bad"]);
         run(&["restore", "saved", "--yes"]);
         assert_eq!(conn.get("/zk/nyc/app/a").await.unwrap().data, "good");

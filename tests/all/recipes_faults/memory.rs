@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zkcells::recipes::Released;
 use zkcells::{
-    Acl, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryQuorum, Mode, Perms, SessionOptions,
+    Acl, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryEnsemble, Mode, Perms, SessionOptions,
     Version, ZkPath, tree,
 };
 use zkcells_testkit::cells::next_age;
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 /// A recipe, a client that meets faults, and one that does not.
 struct Rig {
     recipe: Arc<dyn Recipe>,
-    quorum: MemoryQuorum,
+    quorum: MemoryEnsemble,
     faulty: Arc<MemoryConn>,
     healthy: Arc<MemoryConn>,
     path: String,
@@ -31,7 +31,7 @@ impl Rig {
     async fn new(recipe: Arc<dyn Recipe>) -> Rig {
         println!("{}", recipe.name());
         let age = next_age();
-        let quorum = MemoryQuorum::new().with_age(age);
+        let quorum = MemoryEnsemble::new().with_age(age);
         let options = SessionOptions::default().with_session_timeout(TIMEOUT);
         let [faulty, healthy] = [(); 2].map(|()| Arc::new(quorum.connect_with(options.clone())));
         let path = format!("/app/{}", recipe.name());
@@ -114,7 +114,7 @@ async fn a_holder_survives_a_short_outage() {
         let next = rig.contend(&rig.healthy).await;
         rig.faulty.lose_connection();
         rig.quorum.advance(TIMEOUT / 4);
-        rig.faulty.join();
+        rig.faulty.accept();
         rig.hand_over(guard, next).await;
     }
 }
@@ -148,7 +148,7 @@ async fn a_waiter_keeps_its_turn_through_outages_and_faults_of_events() {
         let node = rig.nodes_of(&rig.faulty).await;
         fault(&rig.faulty);
         assert_eq!(guard.release().await, Released::Released);
-        rig.faulty.join();
+        rig.faulty.accept();
         assert_eq!([acquired(waiter).await.path().clone()], *node);
     }
 }

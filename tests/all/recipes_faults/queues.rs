@@ -61,7 +61,7 @@ async fn put_and_consumed(rig: Rig) {
     let consume = async {
         proxy.until(|counts| counts.swallowed == 1).await;
         assert_eq!(rig.drain().await, ["first", "a"]);
-        proxy.join();
+        proxy.accept();
     };
     let (stored, ()) = tokio::join!(soon("the put", rig.faulty.put("a")), consume);
     stored.unwrap();
@@ -118,7 +118,7 @@ async fn cut_while_waiting(rig: Rig) {
         proxy.down();
         proxy.until(|counts| counts.cut == 1).await;
         rig.healthy.put("a").await.unwrap();
-        proxy.join();
+        proxy.accept();
     };
     let (claim, ()) = tokio::join!(soon("the item", rig.faulty.take()), put);
     assert_eq!(claim.unwrap().data(), "a");
@@ -136,7 +136,7 @@ async fn add(clients: Clients, fault: RequestFault, rivals: i64) {
         for _ in 0..rivals {
             healthy.add(1).await.unwrap();
         }
-        clients.proxy.join();
+        clients.proxy.accept();
     };
     let (added, ()) = tokio::join!(soon("the add", faulty.add(1)), rival);
     clients.healthy.sync("/").await.unwrap();

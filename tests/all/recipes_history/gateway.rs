@@ -75,7 +75,7 @@ mod real_time {
         let (ensemble, mut rng) = (ensemble().await, random("gateway"));
         let config = json!({ "all": { "addrs": ensemble.addrs(), "root": "/" } });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let gateway = Gateway::to(cells).with_root(CellName::new("all").unwrap());
+        let gateway = Gateway::builder(cells).with_root(CellName::new("all").unwrap());
         let gateway =
             gateway.with_tick(Duration::from_millis(250)).bind("127.0.0.1:0").await.unwrap();
         let address = gateway.address().to_string();

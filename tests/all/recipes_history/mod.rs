@@ -55,7 +55,7 @@ impl Arena {
         recipe.prepare(setup, &path).await;
         let (mut proxies, mut conns) = (Vec::new(), Vec::new());
         for server in servers {
-            let proxy = FaultProxy::to(server).await.unwrap();
+            let proxy = FaultProxy::start(server).await.unwrap();
             conns.push(connect(&proxy.addr(), TIMEOUT).await);
             proxies.push(proxy);
         }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Claim, Counter, NewItem, Queue};
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode, Multi, SessionOptions,
+    Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions,
     Version, ZkConn, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -96,7 +96,7 @@ impl Client {
                     _ = tokio::time::timeout(Duration::from_millis(500), lost) => None,
                 };
                 self.expire().await;
-                on_link!(self, link => link.join());
+                on_link!(self, link => link.accept());
                 if let Some(done) = done {
                     return done;
                 }
@@ -120,9 +120,9 @@ struct Site {
 
 impl Site {
     fn memory() -> Site {
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(3600));
-        let connect = || Arc::new(quorum.connect_with(options.clone()));
+        let connect = || Arc::new(ensemble.connect_with(options.clone()));
         let clients = (0..CLIENTS).map(|_| Client::Memory(connect())).collect();
         let rng = RefCell::new(random("queues in memory"));
         Site { clients, healthy: connect(), root: "/app".into(), odds: 3, batch: 3, rng }
@@ -132,7 +132,7 @@ impl Site {
         let server = LocalCells::up().unwrap().addrs("nyc").unwrap();
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
-            let proxy = FaultProxy::to(&server).await.unwrap();
+            let proxy = FaultProxy::start(&server).await.unwrap();
             clients.push(Client::Real(connect(&proxy.addr(), PATIENT).await, proxy));
         }
         let (healthy, root) = (connect(&server, PATIENT).await, format!("/{}", fresh_root()));

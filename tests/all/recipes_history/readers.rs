@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{Instant, sleep};
 use zkcells::fault::OpKind;
-use zkcells::{Conn, ConnExt as _, MemoryConn, MemoryQuorum, SessionOptions};
+use zkcells::{Conn, ConnExt as _, MemoryConn, MemoryEnsemble, SessionOptions};
 
 use crate::support::contest::{Contest, Style};
 use crate::support::flawed::{Flaw, FlawedLock};
@@ -21,9 +21,9 @@ const PATH: &str = "/app/it";
 /// A guard is valid for half of it after the last renewal. A busy machine needs a part of that.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
-fn connect(quorum: &MemoryQuorum) -> Vec<Arc<MemoryConn>> {
+fn connect(ensemble: &MemoryEnsemble) -> Vec<Arc<MemoryConn>> {
     let options = || SessionOptions::default().with_session_timeout(TIMEOUT);
-    (0..3).map(|_| Arc::new(quorum.connect_with(options()))).collect()
+    (0..3).map(|_| Arc::new(ensemble.connect_with(options()))).collect()
 }
 
 /// Starts two clients for each session. The first client has its own style.
@@ -51,7 +51,7 @@ async fn inject_faults(
     let holder = &conns[contest.long_holder().await / 2];
     holder.lose_connection();
     sleep(TIMEOUT).await;
-    holder.join();
+    holder.accept();
     let until = Instant::now() + length;
     let has_felt_one = |conn: &Arc<MemoryConn>| {
         let counts = conn.fault_counts();
@@ -70,7 +70,7 @@ async fn inject_faults(
             _ => {
                 conn.lose_connection();
                 sleep(Duration::from_millis(rng.u64(1..100))).await;
-                conn.join();
+                conn.accept();
             }
         }
         sleep(Duration::from_millis(rng.u64(1..30))).await;
@@ -81,7 +81,7 @@ async fn inject_faults(
 async fn check(flaw: Flaw, most: Duration) -> Verdict {
     let mut rng = random("a simple lock");
     let recipe: Arc<dyn Recipe> = Arc::new(FlawedLock::with_readers(flaw, &mut rng));
-    let conns = connect(&MemoryQuorum::new());
+    let conns = connect(&MemoryEnsemble::new());
     let contest = contest(&recipe, &conns, (Style::Brief, Style::Brief), &mut rng).await;
     let end = Instant::now() + most;
     while Instant::now() < end && contest.grants.check().overlaps.is_empty() {
@@ -103,7 +103,7 @@ mod real_time {
         let mut rng = random("readers and writers in memory");
         for _ in 0..rounds(1, 60) {
             let recipe: Arc<dyn Recipe> = Arc::new(ReadersAndWriters::of(&mut rng));
-            let conns = connect(&MemoryQuorum::new());
+            let conns = connect(&MemoryEnsemble::new());
             // Only the first client holds its guard for long.
             let styles = (Style::Mixed, Style::Impatient);
             let contest = contest(&recipe, &conns, styles, &mut rng).await;

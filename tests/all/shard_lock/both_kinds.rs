@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::ShardLock;
-use zkcells::{Conn as _, Deadline};
+use zkcells::{Conn as _, Moment};
 
 use crate::shard_lock::{connect_healthy, on_servers, soon};
 use crate::support::original::Original;
@@ -48,11 +48,11 @@ impl Churn {
                     self.late.fetch_add(1, Ordering::Relaxed);
                     break;
                 };
-                let start = Deadline::now();
+                let start = Moment::now();
                 sleep(Duration::from_millis(rng.u64(..30))).await;
                 let (index, of, zxid) = (shard.index, shard.of, shard.zxid);
                 let (from, to) = (index as f64 / of as f64, (index + 1) as f64 / of as f64);
-                let (end, stored) = (Deadline::now(), None);
+                let (end, stored) = (Moment::now(), None);
                 self.ranges.held(Held { worker, zxid, index, of, from, to, start, end, stored });
                 match rng.u8(..20) {
                     0 => {
@@ -74,9 +74,9 @@ impl Churn {
             while self.is_running() {
                 let acquired = timeout(LONG, lock.acquire()).await;
                 let shard = acquired.expect("a worker waits forever").unwrap();
-                let mut held = Held::of(worker, &shard, Deadline::now());
+                let mut held = Held::of(worker, &shard, Moment::now());
                 sleep(Duration::from_millis(rng.u64(..30))).await;
-                let now = Deadline::now();
+                let now = Moment::now();
                 assert!(shard.is_valid(), "lost without a fault");
                 held.end = now;
                 self.ranges.held(held);

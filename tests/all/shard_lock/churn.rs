@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::recipes::{ShardLock, shard_contenders};
-use zkcells::{Conn as _, Deadline};
+use zkcells::{Conn as _, Moment};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::shard_lock::{GRACE, TICKS, TIMEOUT, connect, connect_healthy, on_servers, soon};
@@ -45,7 +45,7 @@ impl Churn {
     async fn worker(&self, number: usize, mut rng: Rng) {
         let mut last = Instant::now();
         'session: while !self.stop.load(Ordering::Relaxed) {
-            let proxy = FaultProxy::to(&self.addrs).await.unwrap();
+            let proxy = FaultProxy::start(&self.addrs).await.unwrap();
             let conn = connect(&proxy.addr()).await;
             let lock = ShardLock::new(conn.clone(), &self.path).with_wait_time(self.wait);
             while !self.stop.load(Ordering::Relaxed) {
@@ -54,7 +54,7 @@ impl Churn {
                     Ok(Err(err)) => panic!("worker {number}: {err}"),
                     Err(_) => panic!("worker {number} waited for a minute"),
                 };
-                let mut held = Held::of(number, &shard, Deadline::now());
+                let mut held = Held::of(number, &shard, Moment::now());
                 last = Instant::now();
                 self.grants.fetch_add(1, Ordering::Relaxed);
                 held = held.with_stored(&conn, &shard).await;
@@ -64,7 +64,7 @@ impl Churn {
                 let holds = async {
                     loop {
                         // The clock is read first, so the guard was valid at this time.
-                        let now = Deadline::now();
+                        let now = Moment::now();
                         if !seen.is_valid() {
                             break;
                         }

@@ -19,7 +19,7 @@ mod real_time {
     #[tokio::test]
     async fn a_lost_event_costs_at_most_a_session_timeout() {
         let (addrs, path) = on_servers("nyc").await;
-        let proxy = FaultProxy::to(&addrs).await.unwrap();
+        let proxy = FaultProxy::start(&addrs).await.unwrap();
         let (faulty, healthy) = (connect(&proxy.addr()).await, connect_healthy(&addrs).await);
         let shards = ShardLock::new(faulty.clone(), &path).with_wait_time(WAIT);
         let shard = shards.acquire().await.unwrap();
@@ -52,7 +52,7 @@ mod real_time {
     #[tokio::test]
     async fn an_ack_is_not_sent_after_the_end_of_the_guard() {
         let (addrs, path) = on_servers("nyc").await;
-        let proxy = FaultProxy::to(&addrs).await.unwrap();
+        let proxy = FaultProxy::start(&addrs).await.unwrap();
         // The session lasts much longer than the guard.
         let long = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
         let faulty =
@@ -68,7 +68,7 @@ mod real_time {
         proxy.until(|counts| counts.cut > 0 && counts.refused > 0).await;
         assert_eq!(soon("the end of the guard", shard.ack()).await, Released::Unconfirmed);
         assert!(deadline.is_past());
-        proxy.join();
+        proxy.accept();
         until("the end of its node", || async { healthy.exists(&node).await.unwrap().is_none() })
             .await;
         assert!(!session.state().is_over(), "the node was deleted by the end of its session");

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use zkcells::{ConnExt as _, Deadline, Error, Mode, Multi, Stat, Version, ZkConn};
+use zkcells::{ConnExt as _, Error, Mode, Moment, Multi, Stat, Version, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
@@ -133,7 +133,7 @@ impl Simple {
         };
         let Some(index) = list.iter().position(|other| *other == mine) else { return Ok(false) };
         let lease = self.conn.lease(own).await?;
-        let (of, zxid, start) = (list.len(), stored.zxid, Deadline::now());
+        let (of, zxid, start) = (list.len(), stored.zxid, Moment::now());
         let (from, to) = (index as f64 / of as f64, (index + 1) as f64 / of as f64);
         let stored = Some((mine, stored));
         let worker = self.number;
@@ -144,9 +144,9 @@ impl Simple {
             self.holds.notify_waiters();
             long = Duration::from_millis(100);
         }
-        let until = Deadline::after(long);
+        let until = Moment::after(long);
         loop {
-            let now = Deadline::now();
+            let now = Moment::now();
             if !lease.is_valid() {
                 break;
             }
@@ -159,7 +159,7 @@ impl Simple {
         if self.flaw == Flaw::BelievesForever {
             // Until a server replies.
             self.conn.exists(own).await.ok();
-            held.end = Deadline::now();
+            held.end = Moment::now();
         }
         self.ranges.held(held);
         Ok(true)
@@ -199,7 +199,7 @@ impl Simple {
 /// The result of four such workers.
 async fn check_flaw(flaw: Flaw, mut rng: Rng) -> (Verdict, usize) {
     let (addrs, path) = on_servers("nyc").await;
-    let proxy = FaultProxy::to(&addrs).await.unwrap();
+    let proxy = FaultProxy::start(&addrs).await.unwrap();
     let (ranges, stop) = (Ranges::default(), Arc::new(AtomicBool::new(false)));
     let (holds, failed) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
     let witness = connect_healthy(&addrs).await;

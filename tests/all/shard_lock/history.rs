@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{ShardLock, shard_contenders};
-use zkcells::{ConnExt as _, Deadline, Mode, ZkConn};
+use zkcells::{ConnExt as _, Mode, Moment, ZkConn};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
@@ -126,21 +126,21 @@ impl Worker {
                 sleep(Duration::from_millis(10)).await;
                 continue;
             };
-            let mut held = Held::of(self.number, &shard, Deadline::now());
+            let mut held = Held::of(self.number, &shard, Moment::now());
             let stored = held.clone().with_stored(&self.conn, &shard);
             if let Ok(stored) = timeout(Duration::from_millis(500), stored).await {
                 held = stored;
             }
             let long = rng.u8(..16) == 0;
             let until = if long { rng.u64(1600..2500) } else { rng.u64(..40) };
-            let until = Deadline::after(Duration::from_millis(until));
+            let until = Moment::after(Duration::from_millis(until));
             if long {
                 *self.long_holder.lock().unwrap() = Some(self.number);
             }
             let mut was_valid = false;
             loop {
                 // The clock is read first, so the guard was valid at this time.
-                let now = Deadline::now();
+                let now = Moment::now();
                 if !shard.is_valid() {
                     self.lost.fetch_add(1, Ordering::Relaxed);
                     break;
@@ -218,7 +218,7 @@ async fn trouble(crew: &Crew, proxies: &[FaultProxy], rng: &mut Rng) {
     }
     for proxy in proxies {
         proxy.heal();
-        proxy.join();
+        proxy.accept();
     }
 }
 
@@ -234,7 +234,7 @@ mod real_time {
             let servers: Vec<&str> = addrs.split(',').collect();
             let (mut proxies, mut conns) = (Vec::new(), Vec::new());
             for number in 0..5 {
-                let proxy = FaultProxy::to(servers[number % servers.len()]).await.unwrap();
+                let proxy = FaultProxy::start(servers[number % servers.len()]).await.unwrap();
                 conns.push(connect(&proxy.addr()).await);
                 proxies.push(proxy);
             }

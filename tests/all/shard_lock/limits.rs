@@ -25,7 +25,7 @@ async fn connect(addrs: &str) -> Arc<ZkConn> {
 #[tokio::test]
 async fn parallel_acquires_share_a_session() {
     let (addrs, path) = on_servers("nyc").await;
-    let proxy = FaultProxy::to(&addrs).await.unwrap();
+    let proxy = FaultProxy::start(&addrs).await.unwrap();
     let (conn, group) = (connect(&proxy.addr()).await, format!("{path}/group-0000000000"));
     let lock = ShardLock::new(waiting_for_members(conn, &group, 4), &path).with_wait_time(WAIT);
     let shards = try_join_all((0..4).map(|_| lock.acquire())).await.unwrap();
@@ -52,11 +52,11 @@ async fn waiting(
     addrs: &str,
     path: &str,
     count: usize,
-) -> (Vec<FaultProxy>, Vec<tokio::task::JoinHandle<Result<ShardGuard, zkcells::Error>>>) {
+) -> (Vec<FaultProxy>, Vec<tokio::task::JoinHandle<zkcells::Result<ShardGuard>>>) {
     let healthy = connect(addrs).await;
     let (mut proxies, mut tasks) = (Vec::new(), Vec::new());
     for number in 0..count {
-        let proxy = FaultProxy::to(addrs).await.unwrap();
+        let proxy = FaultProxy::start(addrs).await.unwrap();
         let conn: Arc<ZkConn> = connect(&proxy.addr()).await;
         let lock = ShardLock::new(conn, path).with_wait_time(WAIT);
         tasks.push(tokio::spawn(async move { lock.acquire().await }));
@@ -139,7 +139,7 @@ mod real_time {
     #[tokio::test]
     async fn an_unreachable_server_is_reported_in_time() {
         let (addrs, path) = on_servers("nyc").await;
-        let proxy = FaultProxy::to(&addrs).await.unwrap();
+        let proxy = FaultProxy::start(&addrs).await.unwrap();
         let conn = connect(&proxy.addr()).await;
         let lock = ShardLock::new(conn, &path).with_wait_time(WAIT);
         // The server refuses connections, or does not reply.
@@ -161,7 +161,7 @@ mod real_time {
             assert!(kinds.contains(&err.kind()), "{err}");
             proxy.cut();
             proxy.heal();
-            proxy.join();
+            proxy.accept();
         }
         assert!(soon("a range", lock.acquire()).await.unwrap().is_valid());
     }

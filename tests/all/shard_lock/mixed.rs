@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::{sleep, timeout};
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Released, ShardLock};
-use zkcells::{Conn, ConnExt as _, Deadline, Error, Intercept, Mode, MultiOp, Pending, Version};
+use zkcells::{Conn, ConnExt as _, Error, Intercept, Mode, Moment, MultiOp, Pending, Version};
 
 use crate::shard_lock::{WAIT, names, soon, system, worker};
 use crate::support::backends::{Backend, until_children};
@@ -37,12 +37,12 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
                 let mut original = Original::new(conn.clone(), &path, WAIT);
                 while done < turns {
                     let Ok(shard) = original.acquire().await else { break };
-                    let start = Deadline::now();
+                    let start = Moment::now();
                     sleep(Duration::from_millis(5)).await;
                     let (from, to) = (shard.index as f64, (shard.index + 1) as f64);
                     let (of, index) = (shard.of, shard.index);
                     let (from, to) = (from / of as f64, to / of as f64);
-                    let (zxid, end) = (shard.zxid, Deadline::now());
+                    let (zxid, end) = (shard.zxid, Moment::now());
                     let worker = n;
                     let stored = None;
                     ranges.held(Held { worker, zxid, index, of, from, to, start, end, stored });
@@ -62,9 +62,9 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
             let (conn, lock) = worker(backend).await;
             for turn in 0..turns {
                 let shard = lock.acquire().await.unwrap();
-                let mut held = Held::of(10 + n, &shard, Deadline::now());
+                let mut held = Held::of(10 + n, &shard, Moment::now());
                 sleep(Duration::from_millis(5)).await;
-                let now = Deadline::now();
+                let now = Moment::now();
                 assert!(shard.is_valid());
                 held.end = now;
                 ranges.held(held);
@@ -88,7 +88,7 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
 /// An original reads the members, and then sets the list if the data of the group has not changed.
 #[tokio::test]
 async fn an_original_leader_reads_again_if_a_new_worker_joined_meanwhile() {
-    for backend in [Backend::memory(), Backend::quorum()] {
+    for backend in [Backend::memory(), Backend::ensemble()] {
         let (_conn, path) = system(&backend).await;
         let mut original = Original::new(backend.conn().await, &path, WAIT);
         let ((_ours, lock), joined) = (worker(&backend).await, Arc::new(AtomicBool::new(false)));

@@ -23,8 +23,8 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::timeout;
 use zkcells::recipes::{ShardGuard, ShardLock};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, MemoryQuorum, Mode, Pending, SessionOptions, ZkConn,
-    tree,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, SessionOptions,
+    ZkConn, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
@@ -112,9 +112,9 @@ async fn the_example_processes_each_row_once_in_each_pass() {
 /// Replies are late, so workers learn of each other late.
 #[tokio::test]
 async fn the_example_works_with_slow_connections() {
-    let quorum = MemoryQuorum::new();
+    let ensemble = MemoryEnsemble::new();
     let connect: example::Connect = Box::new(move || {
-        let far = Arc::new(quorum.connect());
+        let far = Arc::new(ensemble.connect());
         let conn = Intercept::new(far.clone()).on(move |request| {
             let gone = request.error(ErrorKind::ConnectionLoss);
             let (give, pending) = Pending::channel(|| gone);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::{
-    Cells, Conn, ConnExt as _, MemoryQuorum, MetaConn, MountedConn, SessionOptions, ZkConn,
+    Cells, Conn, ConnExt as _, MemoryEnsemble, MetaConn, MountedConn, SessionOptions, ZkConn,
 };
-use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_quorum, fresh_root, next_age};
+use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_ensemble, fresh_root, next_age};
 
 /// A backend with a tree of its own.
 pub struct Backend {
@@ -15,24 +15,25 @@ pub struct Backend {
 }
 
 enum Place {
-    Memory(MemoryQuorum),
+    Memory(MemoryEnsemble),
     Quorum(String),
     Meta(String),
     /// A node of an in-memory ensemble, mounted as `/`.
-    Mounted(MemoryQuorum),
+    Mounted(MemoryEnsemble),
 }
 
 impl Backend {
     pub fn memory() -> Backend {
-        Backend { place: Place::Memory(aged_quorum()), root: format!("/{}", fresh_root()) }
+        Backend { place: Place::Memory(aged_ensemble()), root: format!("/{}", fresh_root()) }
     }
 
     pub fn mounted() -> Backend {
-        let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc": ""}"#).unwrap().with_age(next_age());
-        Backend { place: Place::Mounted(quorum), ..Backend::memory() }
+        let ensemble =
+            MemoryEnsemble::from_json(r#"{"/zk/nyc": ""}"#).unwrap().with_age(next_age());
+        Backend { place: Place::Mounted(ensemble), ..Backend::memory() }
     }
 
-    pub fn quorum() -> Backend {
+    pub fn ensemble() -> Backend {
         let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
         Backend { place: Place::Quorum(addrs + AGED_ROOT), root: format!("/{}", fresh_root()) }
     }
@@ -50,9 +51,9 @@ impl Backend {
         // So long that tests fail if a waiter depends on the timeout.
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(40));
         match &self.place {
-            Place::Memory(quorum) => Arc::new(quorum.connect_with(options)),
-            Place::Mounted(quorum) => {
-                Arc::new(MountedConn::new(quorum.connect_with(options), "/zk/nyc"))
+            Place::Memory(ensemble) => Arc::new(ensemble.connect_with(options)),
+            Place::Mounted(ensemble) => {
+                Arc::new(MountedConn::new(ensemble.connect_with(options), "/zk/nyc"))
             }
             Place::Quorum(addrs) => Arc::new(ZkConn::connect(addrs, options).await.unwrap()),
             Place::Meta(config) => {
@@ -108,9 +109,9 @@ macro_rules! on_each_backend {
             #[tokio::test]
             async fn $scenario() { super::$scenario($crate::support::backends::Backend::mounted()).await; }
         )* }
-        mod quorum { $(
+        mod ensemble { $(
             #[tokio::test]
-            async fn $scenario() { super::$scenario($crate::support::backends::Backend::quorum()).await; }
+            async fn $scenario() { super::$scenario($crate::support::backends::Backend::ensemble()).await; }
         )* }
         mod meta { $(
             #[tokio::test]

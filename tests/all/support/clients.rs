@@ -58,7 +58,7 @@ impl Clients {
         healthy: &str,
         session_timeout: Duration,
     ) -> Clients {
-        let proxy = FaultProxy::to(server).await.unwrap();
+        let proxy = FaultProxy::start(server).await.unwrap();
         let addr = proxy.addr();
         let (faulty, healthy, third) = tokio::join!(
             connect(&addr, session_timeout),

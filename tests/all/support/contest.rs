@@ -8,7 +8,7 @@ use fastrand::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{FencedRegister, Token};
-use zkcells::{Conn, Deadline, ErrorKind, WithTimeout};
+use zkcells::{Conn, ErrorKind, Moment, WithTimeout};
 
 use super::grants::{Grant, Grants, Verdict};
 use super::random::pace;
@@ -170,7 +170,7 @@ impl Client {
 
     /// Holds the guard for a while. Returns whether it is still valid then.
     async fn hold_for_a_while(&mut self, held: &dyn AnyGuard) -> bool {
-        let start = Deadline::now();
+        let start = Moment::now();
         let mut end = start;
         let long = match self.style {
             // At least one client of the contest holds a guard for long.
@@ -193,7 +193,7 @@ impl Client {
         let mut was_valid = false;
         while !self.is_over() {
             // The clock is read first, so the guard was valid at this time.
-            let now = Deadline::now();
+            let now = Moment::now();
             if !held.is_valid() {
                 break;
             }

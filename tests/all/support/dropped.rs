@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use zkcells::{MemoryConn, MemoryQuorum};
+use zkcells::{MemoryConn, MemoryEnsemble};
 
 /// The delay of replies, by the clock of the ensemble.
 pub const LATE: Duration = Duration::from_secs(1);
@@ -16,7 +16,7 @@ pub async fn drop_after<T>(
     polls: usize,
     future: impl Future<Output = T>,
     conn: &MemoryConn,
-    quorum: &MemoryQuorum,
+    ensemble: &MemoryEnsemble,
 ) -> Option<T> {
     conn.delay(LATE);
     let mut result = None;
@@ -27,11 +27,11 @@ pub async fn drop_after<T>(
                 result = Some(end);
                 break;
             }
-            quorum.advance(LATE);
+            ensemble.advance(LATE);
             tokio::task::yield_now().await;
         }
     }
     conn.delay(Duration::ZERO);
-    quorum.advance(LATE);
+    ensemble.advance(LATE);
     result
 }

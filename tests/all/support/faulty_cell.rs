@@ -69,7 +69,7 @@ impl FaultyCells {
             let addrs = local.addrs("global").unwrap();
             (None, addrs.split(',').next().unwrap().to_string())
         };
-        let proxy = FaultProxy::to(&server).await.unwrap();
+        let proxy = FaultProxy::start(&server).await.unwrap();
         let bad = proxy.addr();
         let config = format!(r#"{{"nyc": "{nyc}", "sjc": "{sjc}", "bad": "{bad}"}}"#);
         let cells = FaultyCells { ensemble, proxy, fault, config, root: fresh_root() };
@@ -116,7 +116,7 @@ impl FaultyCells {
         // This discards delayed bytes. They would be delivered late.
         self.proxy.cut();
         self.proxy.heal();
-        self.proxy.join();
+        self.proxy.accept();
     }
 
     /// Waits until the fault has affected a request. That cannot be observed for a stopped server.

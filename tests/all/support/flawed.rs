@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::{LockMode, Released, Token};
 use zkcells::{
-    Conn, ConnExt as _, CreateOptions, Deadline, Error, ErrorKind, Lease, Loss, Mode, Multi, Stat,
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Lease, Loss, Mode, Moment, Multi, Stat,
     Version, WithTimeout, ZkPath, tree,
 };
 
@@ -59,7 +59,7 @@ impl Drop for Own {
 enum Proof {
     Committed(Lease),
     /// The deadline by the last reply, and the task that reads.
-    Answered(Arc<Mutex<Deadline>>, JoinHandle<()>),
+    Answered(Arc<Mutex<Moment>>, JoinHandle<()>),
 }
 
 struct FlawedGuard {
@@ -77,7 +77,7 @@ impl AnyGuard for FlawedGuard {
             Proof::Answered(until, _) => !until.lock().unwrap().is_past(),
         }
     }
-    fn valid_until(&self) -> Deadline {
+    fn valid_until(&self) -> Moment {
         match &self.proof {
             Proof::Committed(lease) => lease.valid_until(),
             Proof::Answered(until, _) => *until.lock().unwrap(),
@@ -199,14 +199,14 @@ impl FlawedLock {
         if flaw != Flaw::ReadsProve {
             return Ok(Proof::Committed(own.conn.lease(&own.path).await?));
         }
-        let sent = Deadline::now();
+        let sent = Moment::now();
         own.conn.exists(&own.path).await?;
         let until = Arc::new(Mutex::new(sent.plus(half)));
         let (latest, path) = (until.clone(), own.path.clone());
         let conn = WithTimeout::new(own.conn.clone(), half);
         let reads = tokio::spawn(async move {
             loop {
-                let sent = Deadline::now();
+                let sent = Moment::now();
                 if let Ok(Some(_)) = conn.exists(&path).await {
                     *latest.lock().unwrap() = sent.plus(half);
                 }

@@ -211,7 +211,7 @@ async fn meet(library: &str, args: [&str; 2]) -> Contest {
     let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
     let config = json!({ "nyc": { "addrs": servers, "root": "/" } });
     let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-    let gateway = Gateway::to(cells).with_root(CellName::new("nyc").unwrap());
+    let gateway = Gateway::builder(cells).with_root(CellName::new("nyc").unwrap());
     let gateway = gateway.bind("127.0.0.1:0").await.unwrap();
     let through = gateway.address().to_string();
     let conns = [connect(&servers, LONG).await, connect(&through, LONG).await];

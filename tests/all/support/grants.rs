@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells::recipes::{LockMode, Token};
 
 /// A grant, with the times at which its guard was valid, on one clock.
@@ -12,9 +12,9 @@ use zkcells::recipes::{LockMode, Token};
 pub struct Grant {
     pub client: usize,
     /// After the grant, when the guard was valid.
-    pub start: Deadline,
+    pub start: Moment,
     /// Just before the last check that found the guard valid.
-    pub end: Deadline,
+    pub end: Moment,
     pub token: Token,
 }
 
@@ -144,7 +144,7 @@ impl Grants {
         grants.sort_by_key(|grant| grant.start);
         // Shared grants are compared with exclusive ones only.
         let (mut all_before, mut alone_before) = (Before::default(), Before::default());
-        let mut shared_until: Option<Deadline> = None;
+        let mut shared_until: Option<Moment> = None;
         for grant in grants {
             let before = if shares(&grant.token) { &alone_before } else { &all_before };
             if let Some(longest) = before.longest.filter(|longest| longest.end >= grant.start) {

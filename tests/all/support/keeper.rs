@@ -50,7 +50,7 @@ const ID_MASK: i64 = 0xffff;
 impl Keeper {
     pub async fn start(flags: &[Flag]) -> Keeper {
         let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
-        let admin = server.quorum().connect();
+        let admin = server.ensemble().connect();
         let bits = flags.iter().fold(0_u16, |bits, flag| bits | (0x8000 >> *flag as u16));
         for (path, data) in [
             ("/keeper", &b""[..]),
@@ -83,7 +83,7 @@ impl Keeper {
 
     /// A connection to the nodes that bypasses the imitation.
     pub fn direct(&self) -> MemoryConn {
-        self.server.quorum().connect()
+        self.server.ensemble().connect()
     }
 
     /// Returns the requests for which a connection was closed.

@@ -74,7 +74,7 @@ pub async fn broken(session: &Session) {
     until("the break", || async { session.state() != SessionState::Connected }).await;
 }
 
-/// Breaks all connections until `join`, and waits until `conn` has noticed.
+/// Breaks all connections until `accept`, and waits until `conn` has noticed.
 pub async fn disconnect(proxy: &FaultProxy, conn: &ZkConn) {
     let session = conn.session("/").await.unwrap();
     let before = proxy.fault_counts().cut;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use zkcells::recipes::ShardGuard;
-use zkcells::{Conn, ConnExt as _, Deadline};
+use zkcells::{Conn, ConnExt as _, Moment};
 
 /// A range, with the times at which its guard was valid, on one clock.
 #[derive(Clone, Debug)]
@@ -18,9 +18,9 @@ pub struct Held {
     pub of: usize,
     pub from: f64,
     pub to: f64,
-    pub start: Deadline,
+    pub start: Moment,
     /// Just before the last check that found the guard valid.
-    pub end: Deadline,
+    pub end: Moment,
     /// The number of the worker's node, and the list on the servers, if it could be read.
     pub stored: Option<(i32, Stored)>,
 }
@@ -44,7 +44,7 @@ impl Stored {
 
 impl Held {
     /// Returns the range of a guard that is valid since `start`.
-    pub fn of(worker: usize, shard: &ShardGuard, start: Deadline) -> Held {
+    pub fn of(worker: usize, shard: &ShardGuard, start: Moment) -> Held {
         Held {
             worker,
             zxid: shard.token().zxid(),

@@ -19,7 +19,7 @@ use zkcells::recipes::{
     Claim, Election, Group, Guard, Lock, Membership, PidGuard, PidNode, PidPolicy, PidState, Queue,
     QueueLock, Released, ShardGuard, ShardLock, Token,
 };
-use zkcells::{Conn, CreateOptions, Deadline, Error, ErrorKind, Loss, Mode, Pending, ZkPath, tree};
+use zkcells::{Conn, CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Pending, ZkPath, tree};
 
 use self::rw::TheWriter;
 use self::semaphore::TheSemaphore;
@@ -117,7 +117,7 @@ pub type TryAcquire = BoxFuture<'static, Result<Option<Box<dyn AnyGuard>>, Error
 /// The guard of any recipe.
 pub trait AnyGuard: Send + Sync {
     fn is_valid(&self) -> bool;
-    fn valid_until(&self) -> Deadline;
+    fn valid_until(&self) -> Moment;
     fn token(&self) -> &Token;
     /// The node of the guard.
     fn path(&self) -> &ZkPath;
@@ -394,8 +394,8 @@ impl<G: Renewing> AnyGuard for FirstPid<G> {
         guard.as_ref().is_some_and(|guard| guard.held().as_ref() == Some(&self.token))
     }
     /// A pid node has no deadline.
-    fn valid_until(&self) -> Deadline {
-        Deadline::now()
+    fn valid_until(&self) -> Moment {
+        Moment::now()
     }
     fn token(&self) -> &Token {
         &self.token

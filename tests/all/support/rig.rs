@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::Released;
-use zkcells::{ConnExt as _, Deadline, Error, ErrorKind, Loss, Mode, ZkConn};
+use zkcells::{ConnExt as _, Error, ErrorKind, Loss, Mode, Moment, ZkConn};
 use zkcells_testkit::proxy::OpKind;
 
 use super::clients::{Clients, GRACE, TIMEOUT};
@@ -141,7 +141,7 @@ impl Rig {
                         promised = promised.max(guard.valid_until());
                     }
                 }
-                assert!(promised.plus(LATE) > Deadline::now(), "the loss was reported late");
+                assert!(promised.plus(LATE) > Moment::now(), "the loss was reported late");
             };
             self.assert_loss(loss, reasons);
             assert!(!guard.is_valid() && guard.valid_until().is_past(), "a loss is final");

@@ -25,7 +25,12 @@ pub(super) fn scan_with_base<'a>(
     let mut saved = saved.filter_map(Result::ok).peekable();
     options.acl = false;
     let entries = scan_all(conn, roots, options)
-        .map(move |entry| entry.map(|entry| Entry { acl: saved_acl(&mut saved, &entry), ..entry }))
+        .map(move |entry| {
+            entry.map(|entry| {
+                let acl = saved_acl(&mut saved, &entry);
+                entry.with_acl(acl)
+            })
+        })
         .ready_chunks(CHUNK_NODES)
         .then(move |chunk| add_missing_acls(conn, chunk))
         .flat_map(stream::iter);
@@ -57,7 +62,7 @@ async fn add_missing_acls(
         let entry = match (entry, reply) {
             (Ok(entry), Some(reply)) => match reply.await {
                 Ok((acl, stat)) if is_same_acl_version(&stat, &entry.stat) => {
-                    Some(Ok(Entry { acl, ..entry }))
+                    Some(Ok(entry.with_acl(acl)))
                 }
                 Ok(_) => {
                     let options = ScanOptions::default().with_max_depth(0).including_acls();

@@ -52,11 +52,11 @@ pub struct CutOptions<'a> {
 /// Each cell has its own cut. The nodes are kept in a temporary file that only this process can open.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::archive::{Cut, CutOptions};
 /// use zkcells::tree::{self, Consistency, Source, Subtree, SyncOptions};
-/// use zkcells::{ConnExt, MemoryQuorum, Version};
-/// let conn = MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
+/// use zkcells::{ConnExt, MemoryEnsemble, Version};
+/// let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let live = Subtree::at(&conn, "/app")?;
 /// let cut = Cut::take(&live, CutOptions::default(), || {}).await?;
 /// assert!(matches!(cut.consistency(), Consistency::At(_)));

@@ -64,9 +64,9 @@ impl HeaderLine {
     pub(super) fn new(source: &dyn Source, options: BackupOptions) -> Self {
         let Scope { roots, excluded } = source.scope().clone();
         let (zxids, inconsistent) = match source.consistency() {
-            Consistency::Unknown => (Vec::new(), None),
             Consistency::At(zxids) => (zxids, None),
             Consistency::Inconsistent(why) => (Vec::new(), Some(why)),
+            _ => (Vec::new(), None),
         };
         let zkcells_backup = if source.has_stats() { VERSION } else { FIRST_VERSION };
         let no_acl = options.no_acl || !source.has_acls();
@@ -149,7 +149,10 @@ pub(super) struct NodeLine {
 }
 
 impl NodeLine {
-    pub(super) fn of(Entry { path, data, stat, acl, mode }: &Entry, header: &HeaderLine) -> Self {
+    pub(super) fn of(
+        Entry { path, data, stat, acl, mode, .. }: &Entry,
+        header: &HeaderLine,
+    ) -> Self {
         let Stat { czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, .. } = *stat;
         let fields =
             (czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, stat.num_children);
@@ -222,7 +225,7 @@ impl NodeLine {
         } else {
             self.acl.into_iter().map(entry).collect()
         };
-        Ok(Entry { path, data, stat, acl, mode })
+        Ok(Entry::new(path, data, stat).with_acl(acl).with_mode(mode))
     }
 }
 

@@ -9,8 +9,8 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use zkcells_data::archive::{self, Archive, BackupOptions};
 //! use zkcells::tree::{self, Subtree, SyncOptions};
-//! use zkcells::{ConnExt, MemoryQuorum};
-//! let conn = MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
+//! use zkcells::{ConnExt, MemoryEnsemble};
+//! let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 //! let file = tempfile::NamedTempFile::new()?;
 //! archive::backup(&Subtree::at(&conn, "/app")?, file.as_file(), BackupOptions::default(), |_| {}).await?;
 //!
@@ -245,11 +245,7 @@ fn select(
         {
             return None;
         }
-        Some(if options.acl {
-            entry
-        } else {
-            entry.map(|entry| Entry { acl: Vec::new(), ..entry })
-        })
+        Some(if options.acl { entry } else { entry.map(|entry| entry.with_acl(Vec::new())) })
     })
 }
 

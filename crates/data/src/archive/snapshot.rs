@@ -23,13 +23,15 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+
 use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{Consistency, Entry, PathFilter, ScanOptions, Source};
 use zkcells::unstable::tree::{hidden_acl, is_above_cells, scope_without_reserved};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
+use zkcells_wire::{JuteRecord, write_buffer};
 
 const OPERATION: &str = "restore";
 /// The magic number, the version, the database id, and the number of sessions.
@@ -91,7 +93,7 @@ pub struct WrittenSnapshot {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use zkcells_data::archive::{self, SnapshotOptions};
 /// use zkcells::tree::Subtree;
-/// let conn = zkcells::MemoryQuorum::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let (source, dir) = (Subtree::at(&conn, "/app")?, tempfile::tempdir()?);
 /// let written = archive::write_snapshot(&source, dir.path(), &SnapshotOptions::default(), |_| {}).await?;
 /// assert!(written.nodes == 2 && written.file.starts_with(dir.path().join("version-2")));
@@ -348,6 +350,8 @@ fn prepare(dir: &Path) -> io::Result<()> {
 struct Parts {
     acls: BufWriter<File>,
     nodes: BufWriter<File>,
+    /// The buffer in which a node is encoded.
+    record: BytesMut,
     /// The number of ACLs, which is also the last id.
     acl_count: i32,
     /// The ids of recent ACLs, by their encoding.
@@ -361,35 +365,43 @@ impl Parts {
         let part =
             || tempfile::tempfile_in(dir).map(|it| BufWriter::with_capacity(BUFFER_BYTES, it));
         let (acls, nodes, known) = (part()?, part()?, HashMap::new());
-        Ok(Parts { acls, nodes, acl_count: 0, known, known_bytes: 0, open: Acl::open() })
+        Ok(Parts {
+            acls,
+            nodes,
+            record: BytesMut::new(),
+            acl_count: 0,
+            known,
+            known_bytes: 0,
+            open: Acl::open(),
+        })
     }
 
     /// Appends a node. An empty `acl` is open, and `stat.cversion` is the sequence counter.
     fn add_node(&mut self, path: &ZkPath, data: &[u8], acl: &[Acl], stat: &Stat) -> io::Result<()> {
         let acl_id = self.acl_id(acl)?;
-        let to = &mut self.nodes;
-        write_buffer(to, if path.is_root() { "" } else { path.as_str() }.as_bytes())?;
-        write_buffer(to, data)?;
+        let to = &mut self.record;
+        to.clear();
+        let name = if path.is_root() { "" } else { path.as_str() };
+        write_buffer(Some(name.as_bytes()), to);
+        write_buffer((!null::is_null(data)).then_some(data), to);
         for long in [acl_id, stat.czxid, stat.mzxid, stat.ctime, stat.mtime] {
-            to.write_all(&long.to_be_bytes())?;
+            long.write(to);
         }
         for int in [stat.version, stat.cversion, stat.aversion] {
-            to.write_all(&int.to_be_bytes())?;
+            int.write(to);
         }
-        to.write_all(&stat.ephemeral_owner.to_be_bytes())?;
-        to.write_all(&stat.pzxid.to_be_bytes())
+        stat.ephemeral_owner.write(to);
+        stat.pzxid.write(to);
+        self.nodes.write_all(to)
     }
 
     fn acl_id(&mut self, acl: &[Acl]) -> io::Result<i64> {
         if acl.is_empty() || acl == self.open {
             return Ok(OPEN_ACL_ID);
         }
-        let mut encoded = length(acl.len())?.to_vec();
-        for entry in acl {
-            encoded.extend(entry.perms.bits().to_be_bytes());
-            write_buffer(&mut encoded, entry.scheme.as_bytes())?;
-            write_buffer(&mut encoded, entry.id.as_bytes())?;
-        }
+        let entries: Vec<zkcells_wire::Acl> = acl.iter().cloned().map(Into::into).collect();
+        let mut encoded = BytesMut::new();
+        JuteRecord::write(&entries, &mut encoded);
         if let Some(id) = self.known.get(&encoded[..]) {
             return Ok(*id);
         }
@@ -449,17 +461,4 @@ impl Parts {
 fn rewound(part: BufWriter<File>) -> io::Result<File> {
     let mut file = part.into_inner()?;
     file.rewind().map(|()| file)
-}
-
-fn length(length: usize) -> io::Result<[u8; 4]> {
-    i32::try_from(length).map(i32::to_be_bytes).map_err(io::Error::other)
-}
-
-fn write_buffer(to: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
-    to.write_all(&if null::is_null(bytes) {
-        (-1_i32).to_be_bytes()
-    } else {
-        length(bytes.len())?
-    })?;
-    to.write_all(bytes)
 }

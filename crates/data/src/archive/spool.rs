@@ -104,6 +104,6 @@ impl Spool {
         let data = Option::<Bytes>::read(from)?.unwrap_or_else(null::data);
         let node = Node { data, stat: JuteRecord::read(from)? };
         let acl = Vec::<zkcells_wire::Acl>::read(from)?.into_iter().map(Acl::from).collect();
-        Ok(Ok(Entry { acl, ..Entry::without_acl(path.clone(), node) }))
+        Ok(Ok(Entry::new(path.clone(), node.data, node.stat).with_acl(acl)))
     }
 }

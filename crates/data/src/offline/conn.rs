@@ -78,7 +78,7 @@ impl OfflineConn {
             }
         };
         let mode = tree.store.meta(id).mode();
-        Ok(Entry { path: path.clone(), data: tree.data(id), stat: tree.stat(id), acl, mode })
+        Ok(Entry::new(path.clone(), tree.data(id), tree.stat(id)).with_acl(acl).with_mode(mode))
     }
 
     /// Returns the subtree `root` in depth-first order.

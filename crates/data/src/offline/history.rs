@@ -9,7 +9,7 @@ use zkcells::{Error, Mode, ZkPath};
 use super::commits::{doubtful_after, epoch_of};
 use super::files::NumberedFile;
 use super::input::file_error;
-use super::log::{Change, Logs, Transaction};
+use super::log::{LoggedOp, Logs, Transaction};
 use super::{OfflineOptions, Point};
 
 /// The transactions in the logs of a data directory, oldest first.
@@ -18,11 +18,11 @@ use super::{OfflineOptions, Point};
 /// Logs can have transactions that were never committed: see [`Transaction::is_doubtful`].
 ///
 /// ```no_run
-/// use zkcells_data::offline::{Change, History, OfflineOptions};
+/// use zkcells_data::offline::{LoggedOp, History, OfflineOptions};
 /// for transaction in History::open("/var/lib/zookeeper", &OfflineOptions::default())? {
 ///     let transaction = transaction?;
 ///     for change in &transaction.changes {
-///         if let Change::Delete(path) = change {
+///         if let LoggedOp::Delete(path) = change {
 ///             println!("session {:#x} deleted {path}", transaction.session);
 ///         }
 ///     }
@@ -88,17 +88,17 @@ impl History {
     }
 
     /// Adds the ephemeral nodes that old servers do not log when a session ends.
-    fn track(&mut self, session: i64, change: &mut Change) {
+    fn track(&mut self, session: i64, change: &mut LoggedOp) {
         match change {
-            Change::Create { path, mode: Mode::Ephemeral, .. } => {
+            LoggedOp::Create { path, mode: Mode::Ephemeral, .. } => {
                 self.owners.insert(path.clone(), session);
                 self.owned.entry(session).or_default().insert(path.clone());
             }
-            Change::Delete(path) => {
+            LoggedOp::Delete(path) => {
                 let owned = self.owners.remove(path).and_then(|owner| self.owned.get_mut(&owner));
                 owned.map(|owned| owned.remove(path));
             }
-            Change::CloseSession(paths) => {
+            LoggedOp::CloseSession(paths) => {
                 let owned = self.owned.remove(&session).unwrap_or_default();
                 for path in &owned {
                     self.owners.remove(path);

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use adler2::Adler32;
 use zkcells::{Acl, Error, ErrorKind, Perms};
+use zkcells_wire::JuteInput;
 
 pub(super) const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 /// The start of snappy-java's own frame, which is not the standard Snappy frame.
@@ -37,39 +38,15 @@ pub(super) fn truncated() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the file is truncated")
 }
 
-/// A sequence of big-endian numbers and length-prefixed fields.
-pub(super) trait Fields {
-    /// Consumes the next `count` bytes.
-    fn bytes(&mut self, count: usize) -> io::Result<&[u8]>;
-
-    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
-        self.bytes(N)?.try_into().map_err(|_| truncated())
-    }
-
-    fn int(&mut self) -> io::Result<i32> {
-        self.array().map(i32::from_be_bytes)
-    }
-
-    fn long(&mut self) -> io::Result<i64> {
-        self.array().map(i64::from_be_bytes)
-    }
-
-    /// Reads a length or count; `None` is null.
-    fn length(&mut self) -> io::Result<Option<usize>> {
-        let length = self.int()?;
-        match usize::try_from(length) {
-            Ok(length) if length <= MAX_FIELD_BYTES => Ok(Some(length)),
-            _ if length == -1 => Ok(None),
-            _ => Err(invalid(format!("the length {length} is out of range"))),
-        }
-    }
-
+/// The fields of files. Their sizes are limited, and null counts as empty where servers write it so.
+pub(super) trait Fields: JuteInput<Error: Into<io::Error>> {
     fn count(&mut self) -> io::Result<usize> {
-        Ok(self.length()?.unwrap_or(0))
+        Ok(self.length(MAX_FIELD_BYTES).map_err(Into::into)?.unwrap_or(0))
     }
 
     fn buffer(&mut self) -> io::Result<Option<&[u8]>> {
-        self.length()?.map(|length| self.bytes(length)).transpose()
+        let length = self.length(MAX_FIELD_BYTES).map_err(Into::into)?;
+        length.map(|length| self.bytes(length)).transpose().map_err(Into::into)
     }
 
     fn text(&mut self) -> io::Result<&str> {
@@ -80,7 +57,7 @@ pub(super) trait Fields {
     fn acl(&mut self) -> io::Result<Vec<Acl>> {
         let mut acl = Vec::new();
         for _ in 0..self.count()? {
-            let perms = Perms::from_bits(self.int()?.cast_unsigned());
+            let perms = Perms::from_bits(self.int().map_err(Into::into)?.cast_unsigned());
             let scheme = self.text()?.to_owned();
             if scheme.is_empty() {
                 return Err(invalid("an ACL entry has no scheme"));
@@ -91,11 +68,8 @@ pub(super) trait Fields {
     }
 }
 
-impl Fields for &[u8] {
-    fn bytes(&mut self, count: usize) -> io::Result<&[u8]> {
-        self.split_off(..count).ok_or_else(|| invalid("a field is longer than its record"))
-    }
-}
+impl Fields for &[u8] {}
+impl Fields for Input {}
 
 /// A buffered stream that knows its offset, and the checksum of all consumed bytes.
 pub(super) struct Input {
@@ -183,7 +157,9 @@ impl Input {
     }
 }
 
-impl Fields for Input {
+impl JuteInput for Input {
+    type Error = io::Error;
+
     #[inline]
     fn bytes(&mut self, count: usize) -> io::Result<&[u8]> {
         if self.buffer.len() - self.consumed < count && self.peek(count)?.len() < count {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use adler2::Adler32;
 use bytes::Bytes;
 use zkcells::{Acl, Error, Mode, ZkPath, null};
+use zkcells_wire::JuteInput as _;
 
 use super::files::NumberedFile;
 use super::input::{Fields, Input, file_error, invalid, read_error};
@@ -43,7 +44,7 @@ pub struct Transaction {
     /// The session that sent it; 0 for the servers themselves.
     pub session: i64,
     /// What it changed: several things for a `multi`, and nothing if it failed.
-    pub changes: Vec<Change>,
+    pub changes: Vec<LoggedOp>,
     /// Whether it was perhaps never committed: the server's logs break off in its epoch, and no snapshot confirms it.
     ///
     /// The last transactions of the newest epoch may be uncommitted without this mark.
@@ -56,7 +57,7 @@ pub struct Transaction {
 
 /// One change of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum LoggedOp {
     /// A node was created.
     Create {
         /// The path, with the number of a sequential node.
@@ -124,13 +125,13 @@ impl Transaction {
 
     pub(super) fn keeps_tree(&self) -> bool {
         self.changes.iter().all(|change| match change {
-            Change::CloseSession(paths) => paths.is_empty(),
-            change => matches!(change, Change::OpenSession(_)),
+            LoggedOp::CloseSession(paths) => paths.is_empty(),
+            change => matches!(change, LoggedOp::OpenSession(_)),
         })
     }
 }
 
-fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<Change>> {
+fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<LoggedOp>> {
     let (mut changes, mut has_failed) = (Vec::new(), false);
     for _ in 0..Fields::count(from)? {
         let (code, mut fields) = (from.int()?, from.buffer()?.unwrap_or_default());
@@ -141,7 +142,7 @@ fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<Change>> {
     Ok(if has_failed { Vec::new() } else { changes })
 }
 
-fn parse_change(code: i32, from: &mut &[u8]) -> io::Result<Option<Change>> {
+fn parse_change(code: i32, from: &mut &[u8]) -> io::Result<Option<LoggedOp>> {
     Ok(Some(match code {
         1 | 15 | 19 | 21 => {
             let (path, data, acl) = (path(from)?, data(from)?, from.acl()?);
@@ -153,19 +154,19 @@ fn parse_change(code: i32, from: &mut &[u8]) -> io::Result<Option<Change>> {
                 _ if is_ephemeral => Mode::Ephemeral,
                 _ => Mode::Persistent,
             };
-            Change::Create { path, data, acl, mode, next_sequence }
+            LoggedOp::Create { path, data, acl, mode, next_sequence }
         }
-        2 => Change::Delete(path(from)?),
-        20 => Change::Expire(path(from)?),
+        2 => LoggedOp::Delete(path(from)?),
+        20 => LoggedOp::Expire(path(from)?),
         // 16 is a reconfiguration, which sets `/zookeeper/config`.
-        5 | 16 => Change::Set { path: path(from)?, data: data(from)?, version: from.int()? },
-        7 => Change::SetAcl { path: path(from)?, acl: from.acl()?, version: from.int()? },
-        -10 => Change::OpenSession(Duration::from_millis(from.int()?.unsigned_abs().into())),
+        5 | 16 => LoggedOp::Set { path: path(from)?, data: data(from)?, version: from.int()? },
+        7 => LoggedOp::SetAcl { path: path(from)?, acl: from.acl()?, version: from.int()? },
+        -10 => LoggedOp::OpenSession(Duration::from_millis(from.int()?.unsigned_abs().into())),
         -11 => {
             // A digest starts with its version, 2. A list of two paths would be longer.
             let is_digest = from.len() == DIGEST_BYTES && from.starts_with(&2_i32.to_be_bytes());
             let count = if from.is_empty() || is_digest { 0 } else { Fields::count(from)? };
-            Change::CloseSession((0..count).map(|_| path(from)).collect::<Result<_, _>>()?)
+            LoggedOp::CloseSession((0..count).map(|_| path(from)).collect::<Result<_, _>>()?)
         }
         // 13 is a version check.
         ERROR | 13 => return Ok(None),

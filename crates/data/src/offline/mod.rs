@@ -27,7 +27,7 @@ use zkcells::{Error, ErrorKind, Stat, ZkPath};
 use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
-pub use self::log::{Change, Transaction};
+pub use self::log::{LoggedOp, Transaction};
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
@@ -84,7 +84,7 @@ impl OfflineOptions {
 /// containers or have a TTL.
 ///
 /// ```no_run
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::ConnExt;
 /// use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
 /// let options = OfflineOptions::default().with_at(Point::Zxid(0x1_0000_002a));
@@ -234,7 +234,10 @@ fn count_children(store: &mut Store) {
     }
 }
 
-fn add_entry(store: &mut Store, Entry { path, data, stat, acl, mode }: &Entry) -> io::Result<()> {
+fn add_entry(
+    store: &mut Store,
+    Entry { path, data, stat, acl, mode, .. }: &Entry,
+) -> io::Result<()> {
     let id = add_path(store, path, nullable(data))?;
     *store.meta_mut(id) = Meta {
         czxid: stat.czxid,

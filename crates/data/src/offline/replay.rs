@@ -13,7 +13,7 @@ use zkcells::{Error, ZkPath};
 use super::commits::{describe_doubt, doubtful_after, epoch_of};
 use super::files::{NumberedFile, files_directory};
 use super::input::file_error;
-use super::log::{Change, Logs, Transaction, is_epoch_start};
+use super::log::{LoggedOp, Logs, Transaction, is_epoch_start};
 use super::snapshot::Snapshot;
 use super::store::{Meta, NodeId, Store, nullable};
 use super::{OfflineOptions, Point};
@@ -281,12 +281,12 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
             let is_gone =
                 |path: &ZkPath| !created.contains(path) && store.find(path.as_str()).is_none();
             let is_early = match change {
-                Change::Delete(path) | Change::Expire(path) => is_gone(&path),
-                Change::CloseSession(paths) => paths.iter().any(is_gone),
-                Change::SetAcl { path, version, .. } if !created.contains(&path) => {
+                LoggedOp::Delete(path) | LoggedOp::Expire(path) => is_gone(&path),
+                LoggedOp::CloseSession(paths) => paths.iter().any(is_gone),
+                LoggedOp::SetAcl { path, version, .. } if !created.contains(&path) => {
                     store.find(path.as_str()).is_some_and(|id| store.meta(id).aversion >= version)
                 }
-                Change::Create { path, .. } => {
+                LoggedOp::Create { path, .. } => {
                     created.insert(path);
                     false
                 }
@@ -307,10 +307,10 @@ struct Replay<'a> {
 
 impl Replay<'_> {
     /// Applies `change`. A node that is missing is skipped: a later transaction deletes it.
-    fn apply(&mut self, transaction: &Transaction, change: &Change) -> io::Result<()> {
+    fn apply(&mut self, transaction: &Transaction, change: &LoggedOp) -> io::Result<()> {
         let Transaction { zxid, time, session, .. } = *transaction;
         match change {
-            Change::Create { path, data, acl, mode, next_sequence } => {
+            LoggedOp::Create { path, data, acl, mode, next_sequence } => {
                 let Some(parent) = self.parent(path) else { return Ok(()) };
                 // Every later change of the node follows in the log, so it starts anew. That also provides
                 // an ACL that the snapshot lacks.
@@ -333,20 +333,20 @@ impl Replay<'_> {
                     (parent.creates, parent.pzxid) = (*next_sequence, zxid);
                 }
             }
-            Change::Set { path, data, version } => {
+            LoggedOp::Set { path, data, version } => {
                 let Some(id) = self.store.find(path.as_str()) else { return Ok(()) };
                 self.store.set_data(id, nullable(data))?;
                 let meta = self.store.meta_mut(id);
                 (meta.version, meta.mzxid, meta.mtime) = (*version, zxid, time);
             }
-            Change::SetAcl { path, acl, version } => {
+            LoggedOp::SetAcl { path, acl, version } => {
                 let Some(id) = self.store.find(path.as_str()) else { return Ok(()) };
                 let acl = self.store.acl_id(acl);
                 let meta = self.store.meta_mut(id);
                 (meta.aversion, meta.acl) = (*version, acl);
             }
-            Change::Delete(path) | Change::Expire(path) => self.delete(path, zxid),
-            Change::CloseSession(paths) => {
+            LoggedOp::Delete(path) | LoggedOp::Expire(path) => self.delete(path, zxid),
+            LoggedOp::CloseSession(paths) => {
                 paths.iter().for_each(|path| self.delete(path, zxid));
                 let owned = self.ephemerals.range((session, 0)..=(session, NodeId::MAX));
                 for (_, id) in owned.copied().collect::<Vec<_>>() {
@@ -354,7 +354,7 @@ impl Replay<'_> {
                     self.remove(id);
                 }
             }
-            Change::OpenSession(_) => {}
+            LoggedOp::OpenSession(_) => {}
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use zkcells::{Acl, Error};
+use zkcells_wire::JuteInput as _;
 
 use super::input::{Fields as _, Input, file_error, invalid, read_error};
 use super::store::{AclId, Meta, NodeId, ROOT, Store, UNKNOWN_ACL};

@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use zkcells::tree::Subtree;
-use zkcells::{Acl, ConnExt as _, MemoryQuorum, Mode, Perms, Version};
+use zkcells::{Acl, ConnExt as _, MemoryEnsemble, Mode, Perms, Version};
 
 use super::*;
 use crate::archive::{BackupOptions, backup};
@@ -172,7 +172,7 @@ fn a_closed_session_loses_its_nodes_with_or_without_a_list() {
         assert_eq!((nodes.len(), nodes[0].stat.pzxid, nodes[0].stat.cversion), (1, 2, 2));
         let last = History::open(dir.0.path(), &OfflineOptions::default()).unwrap().last();
         let paths = vec![ZkPath::new("/abc").unwrap()];
-        assert_eq!(last.unwrap().unwrap().changes, [Change::CloseSession(paths)]);
+        assert_eq!(last.unwrap().unwrap().changes, [LoggedOp::CloseSession(paths)]);
     }
 }
 
@@ -465,7 +465,7 @@ proptest! {
 
 #[tokio::test]
 async fn a_backup_is_served_read_only_and_invents_no_acl() {
-    let live = MemoryQuorum::from_json(r#"{"/top/app/motd": "hello"}"#).unwrap().connect();
+    let live = MemoryEnsemble::from_json(r#"{"/top/app/motd": "hello"}"#).unwrap().connect();
     let file = tempfile::NamedTempFile::new().unwrap();
     let subtree = Subtree::at(&live, "/top/app").unwrap();
     backup(&subtree, file.as_file(), BackupOptions::default(), |_| {}).await.unwrap();

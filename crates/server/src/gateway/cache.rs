@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use zkcells::{Deadline, EventKind, Stat, ZkPath};
+use zkcells::{EventKind, Moment, Stat, ZkPath};
 use zkcells_wire::ErrorCode;
 use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
@@ -67,7 +67,7 @@ pub(super) struct ReadResult {
 /// Which entries are new enough for a read.
 #[derive(Clone, Copy)]
 pub(super) struct Freshness {
-    pub(super) after: Deadline,
+    pub(super) after: Moment,
     /// The sequence number of the link's reply to the client's last `sync`.
     pub(super) after_reply: u64,
 }
@@ -78,7 +78,7 @@ struct CachedNode {
     stat: Option<Stat>,
     entry: Option<CachedParts>,
     /// The time and the sequence number of the last fetch's reply.
-    fetched: (Deadline, u64),
+    fetched: (Moment, u64),
     /// The link's own watches on the node.
     armed: Kinds,
     /// For each `Part` that is being fetched, the clients that wait for it.
@@ -218,7 +218,7 @@ impl LinkCache {
         let node = self.nodes.entry(path.clone()).or_insert_with(|| CachedNode {
             stat: None,
             entry: None,
-            fetched: (Deadline::now(), 0),
+            fetched: (Moment::now(), 0),
             armed: Kinds::NONE,
             fetches: Default::default(),
             kept: Kinds::NONE,
@@ -248,7 +248,7 @@ impl LinkCache {
         let Some(node) = self.nodes.get_mut(path) else { return };
         let (waiters, seen) = (node.fetch(part).take().unwrap_or_default(), node.stat);
         let mut entry = node.entry.take();
-        node.fetched = (Deadline::now(), number);
+        node.fetched = (Moment::now(), number);
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
             node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
             entry = entry.filter(|_| node.stat == seen).or_else(|| Some(CachedParts::default()));
@@ -297,7 +297,7 @@ impl LinkCache {
         if node.stat != stat {
             return false;
         }
-        let (_, before) = std::mem::replace(&mut node.fetched, (Deadline::now(), number));
+        let (_, before) = std::mem::replace(&mut node.fetched, (Moment::now(), number));
         if node.weight > 0 {
             self.by_age.remove(&before);
             self.by_age.insert(number, path.clone());
@@ -378,7 +378,7 @@ impl LinkCache {
 
     /// Returns the watched nodes that were fetched before `refresh`, and the unwatched nodes that are unused as of
     /// `expiry`.
-    pub(super) fn due(&self, refresh: Deadline, expiry: Deadline) -> [Vec<Arc<str>>; 2] {
+    pub(super) fn due(&self, refresh: Moment, expiry: Moment) -> [Vec<Arc<str>>; 2] {
         let (mut watched, mut unused) = (Vec::new(), Vec::new());
         for (path, node) in &self.nodes {
             let at = node.fetched.0;

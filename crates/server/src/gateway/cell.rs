@@ -12,7 +12,7 @@ use zkcells::unstable::servers::Servers;
 use zkcells::unstable::{Backoff, Primary, TopLevel, dialer, if_exists};
 use zkcells::{
     Acl, Address, CacheOptions, CellConfig, CellName, Cells, Conn, ConnExt as _, CreateOptions,
-    Deadline, Error, ErrorKind, Mode, Perms, ZkPath,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Perms, ZkPath,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
@@ -65,7 +65,7 @@ impl GatewaySettings {
 
     /// Evicts entries from the largest cache until all caches fit their budget.
     pub(super) fn trim_caches(&self) {
-        let fits = || self.cached_bytes.load(Ordering::Relaxed) <= self.cache.max_bytes;
+        let fits = || self.cached_bytes.load(Ordering::Relaxed) <= self.cache.max_bytes();
         while !fits() {
             let all: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
             let largest = all.iter().max_by_key(|it| it.shared.with_cache(|cache| cache.bytes()));
@@ -121,13 +121,13 @@ pub(super) struct Upstream {
     /// Set while the shared link finds all servers full. Clients then get no new links.
     is_reserved: AtomicBool,
     /// Since when opening a link for a client has failed.
-    refusing_since: Mutex<Option<Deadline>>,
+    refusing_since: Mutex<Option<Moment>>,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
     root_state: Mutex<RootState>,
     /// The last attempt to create the records' directory, and whether the cell was reachable.
-    directory: tokio::sync::Mutex<Option<(Deadline, bool)>>,
+    directory: tokio::sync::Mutex<Option<(Moment, bool)>>,
     /// A connection with the configured credentials. It reads records if the cell enforces authentication.
     authenticated: OnceCell<Arc<dyn Conn>>,
 }
@@ -164,11 +164,11 @@ impl Upstream {
                 hosts.chroot().as_str(),
             ),
             Address::Memory(file) => {
-                let quorum = dialer::memory_quorum(&config, file.as_deref())?;
+                let ensemble = dialer::memory_ensemble(&config, file.as_deref())?;
                 let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
                 (
                     LinkDialer::Memory(ServerState::new(
-                        quorum,
+                        ensemble,
                         Limits { frame, ..Limits::default() },
                     )),
                     "",
@@ -234,7 +234,7 @@ impl Upstream {
     /// Returns how long the cell has been unavailable to clients that need their own link.
     pub(super) fn down_for(&self) -> Duration {
         let since = [self.shared.status().down_since(), *self.refusing_since.lock()];
-        since.into_iter().flatten().min().map(Deadline::elapsed).unwrap_or_default()
+        since.into_iter().flatten().min().map(Moment::elapsed).unwrap_or_default()
     }
 
     pub(super) fn max_timeout(&self) -> Duration {
@@ -260,7 +260,7 @@ impl Upstream {
     pub(super) async fn open(
         &self,
         request: &ConnectRequest,
-        deadline: Deadline,
+        deadline: Moment,
     ) -> Result<(ServerLink, LinkPermit), Refusal> {
         if self.root_state() == RootState::Missing {
             return Err(Refusal { why: ErrorKind::NoCellRoot.to_string(), is_full: false });
@@ -276,7 +276,7 @@ impl Upstream {
             }
         };
         let mut since = self.refusing_since.lock();
-        *since = opened.is_err().then(|| since.unwrap_or_else(Deadline::now));
+        *since = opened.is_err().then(|| since.unwrap_or_else(Moment::now));
         let (link, _file) = opened?;
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
         Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
@@ -285,7 +285,7 @@ impl Upstream {
     async fn dial(
         &self,
         request: &ConnectRequest,
-        deadline: Deadline,
+        deadline: Moment,
     ) -> Result<ServerLink, Refusal> {
         self.dialer.open(request, deadline, |why| self.warn(why)).await
     }
@@ -329,7 +329,7 @@ impl Upstream {
                 }
                 Err(refusal) => {
                     self.shared.set_down();
-                    let since = self.shared.status().down_since().unwrap_or_else(Deadline::now);
+                    let since = self.shared.status().down_since().unwrap_or_else(Moment::now);
                     outage.unreachable(since, refusal.why);
                     if is_full {
                         self.shared.with_cache(|cache| cache.cut_one_link());
@@ -350,7 +350,7 @@ impl Upstream {
 
     /// Returns a link and its server's zxid after a `sync`, or `None` if the cell enforces authentication.
     async fn connect_shared_link(&self) -> Result<Option<(ServerLink, i64)>, Refusal> {
-        let deadline = Deadline::after(Deadline::DEFAULT);
+        let deadline = Moment::after(DEFAULT_TIMEOUT);
         if self.has_certificate() {
             *self.subjects.lock() = self.ask_subjects(deadline).await;
         }
@@ -387,21 +387,21 @@ impl Upstream {
         let list = Request::GetChildren { path: on_servers("/"), watch: false };
         let zk_exists = Request::Exists { path: on_servers(Cells::PREFIX), watch: false };
         while self.root_state() != RootState::Usable {
-            let found = timeout(Deadline::DEFAULT, link.call(&exists)).await.ok()?.ok()?;
+            let found = timeout(DEFAULT_TIMEOUT, link.call(&exists)).await.ok()?.ok()?;
             zxid = found.zxid;
             match found.code {
                 ErrorCode::OK | ErrorCode::NO_AUTH => break,
                 ErrorCode::NO_NODE => {}
                 _ => return None,
             }
-            let listed = timeout(Deadline::DEFAULT, link.call(&list)).await.ok()?.ok()?;
+            let listed = timeout(DEFAULT_TIMEOUT, link.call(&list)).await.ok()?.ok()?;
             let top_level = match listed.decode(OpCode::GetChildren) {
                 Ok(Response::GetChildren { children }) => TopLevel::Names(children),
                 Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
                 Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
                 _ => return None,
             };
-            let zk = timeout(Deadline::DEFAULT, link.call(&zk_exists)).await.ok()?.ok()?;
+            let zk = timeout(DEFAULT_TIMEOUT, link.call(&zk_exists)).await.ok()?.ok()?;
             let top_level = match zk.decode(OpCode::Exists) {
                 Ok(Response::Exists { stat }) => top_level.without_empty_zk(Some(stat)),
                 Err(ErrorCode::NO_AUTH | ErrorCode::NO_NODE) => top_level,
@@ -432,10 +432,10 @@ impl Upstream {
     async fn call_once(
         &self,
         requests: &[Request],
-        deadline: Deadline,
+        deadline: Moment,
     ) -> Option<Result<Response, ErrorCode>> {
         let calls = async {
-            let mut link = self.dial(&handshake(Deadline::DEFAULT, None), deadline).await.ok()?;
+            let mut link = self.dial(&handshake(DEFAULT_TIMEOUT, None), deadline).await.ok()?;
             let mut last = None;
             for request in requests {
                 last =
@@ -448,7 +448,7 @@ impl Upstream {
         timeout(deadline.remaining(), calls).await.ok()?
     }
 
-    async fn ask_subjects(&self, deadline: Deadline) -> Option<Vec<String>> {
+    async fn ask_subjects(&self, deadline: Moment) -> Option<Vec<String>> {
         let reply = self.call_once(&[Request::WhoAmI {}], deadline).await?;
         let Ok(Response::WhoAmI { identities }) = reply else { return None };
         let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
@@ -470,7 +470,7 @@ impl Upstream {
     }
 
     /// Creates the cell's root once, if it is missing and anyone may create it. Clients of a cell port cannot.
-    pub(super) async fn ensure_root(&self, deadline: Deadline) {
+    pub(super) async fn ensure_root(&self, deadline: Moment) {
         let ensure = async || {
             let creates = self.root_creates();
             let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
@@ -478,7 +478,7 @@ impl Upstream {
                 return Ok(());
             }
             let exists = Request::Exists { path: path.into(), watch: false };
-            let found = self.shared.call(&[exists], Deadline::now()).await.ok_or(Unavailable)?;
+            let found = self.shared.call(&[exists], Moment::now()).await.ok_or(Unavailable)?;
             if found.reply.code == ErrorCode::NO_NODE {
                 self.call_once(&creates, deadline).await.ok_or(Unavailable).map(drop)?;
             }
@@ -507,7 +507,7 @@ impl Upstream {
     pub(super) async fn find_record(
         &self,
         path: &str,
-        deadline: Deadline,
+        deadline: Moment,
     ) -> Result<RecordLookup, Unavailable> {
         let get = Request::GetData { path: self.below_chroot(path), watch: false };
         let Some(found) =
@@ -565,7 +565,7 @@ impl Upstream {
                 directory
             };
             let is_reachable = !created.await.is_err_and(|err| err.is_unavailable());
-            *last = Some((Deadline::now(), is_reachable));
+            *last = Some((Moment::now(), is_reachable));
         }
         last.filter(|(_, is_reachable)| *is_reachable).map(drop).ok_or(Unavailable)
     }
@@ -585,8 +585,8 @@ impl Upstream {
         };
         let (paths, upstream) = (paths.iter().filter_map(relative).collect(), self.clone());
         async move {
-            let primary = upstream.primary.clone().ok_or(ErrorKind::WrongQuorum)?;
-            let confirmed = primary.confirm(paths, Deadline::after(Deadline::DEFAULT)).await;
+            let primary = upstream.primary.clone().ok_or(ErrorKind::WrongEnsemble)?;
+            let confirmed = primary.confirm(paths, Moment::after(DEFAULT_TIMEOUT)).await;
             confirmed
                 .inspect_err(|err| upstream.warn(format_args!("a write was not confirmed: {err}")))
         }

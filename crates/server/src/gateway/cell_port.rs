@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 
 use super::auditor::Auditor;
@@ -51,7 +51,7 @@ pub(super) async fn serve(
 ) {
     *peer.kind.lock() = SessionKind::CellPort;
     let _subscription = upstream.subscribe(&peer, 0);
-    let deadline = Deadline::after(DIAL_TIMEOUT);
+    let deadline = Moment::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root(deadline)).await;
     if upstream.is_replicated() && request.last_zxid_seen > 0 {
         // After a promotion, servers would refuse a client that is ahead forever, and never report its session as
@@ -153,7 +153,7 @@ impl CellPortConnection {
     }
 
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        let (now, mut count, mut has_read) = (Deadline::now(), 0, false);
+        let (now, mut count, mut has_read) = (Moment::now(), 0, false);
         while !self.relay.is_full() && !self.meter.is_paused(cx) {
             let payload = self.socket.next_frame(self.core.options.limits.frame);
             let Some(payload) = payload.inspect_err(|_| self.meter.on_invalid_frame())? else {

@@ -11,8 +11,8 @@ use futures::stream::StreamExt as _;
 use zkcells::unstable::servers::Servers;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Deadline, Error, ErrorKind,
-    MetaConn, Mode, Perms, Tls, ZkPath, tree,
+    Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn,
+    Mode, Moment, Perms, Tls, ZkPath, tree,
 };
 use zkcells_wire::rules::in_network;
 
@@ -59,7 +59,7 @@ async fn check_cell(
 ) -> Result<(), Error> {
     let config = cells.cell(cell)?;
     let ensembles = match &config.address {
-        Address::Replicated(replicas) => replicas.quorums.clone(),
+        Address::Replicated(replicas) => replicas.ensembles.clone(),
         address => vec![address.clone()],
     };
     for address in &ensembles {
@@ -108,7 +108,7 @@ pub(super) async fn check_admission(cells: &Cells) -> Vec<Error> {
 /// Sends a request to the first ensemble of a cell, with `tls` and without credentials.
 async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
     let address = match &config.address {
-        Address::Replicated(replicas) => replicas.quorums.first().unwrap_or(&config.address),
+        Address::Replicated(replicas) => replicas.ensembles.first().unwrap_or(&config.address),
         address => address,
     };
     let (address, tls) = (address.clone(), Some(tls));
@@ -126,8 +126,7 @@ async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
 /// Fails if a server accepts no more connections from this machine.
 async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Error> {
     let Address::Zk(hosts) = address else { return Ok(()) };
-    let survey =
-        Servers::new(hosts, config.tls.clone()).survey(Deadline::now(), PROBE_TIMEOUT).await;
+    let survey = Servers::new(hosts, config.tls.clone()).survey(Moment::now(), PROBE_TIMEOUT).await;
     if survey.full.is_empty() {
         return Ok(());
     }
@@ -235,7 +234,7 @@ fn check_acl(
 async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
     let ensembles = match &config.address {
         Address::Zk(_) => std::slice::from_ref(&config.address),
-        Address::Replicated(set) => &set.quorums[..],
+        Address::Replicated(set) => &set.ensembles[..],
         _ => return vec![IpAddr::from([127, 0, 0, 1])],
     };
     let mut own = Vec::new();

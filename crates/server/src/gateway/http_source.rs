@@ -14,7 +14,7 @@ use tokio::sync::broadcast;
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
 use zkcells::unstable::{Notification, dialer};
-use zkcells::{Address, Auth, CachedConn, CellConfig, Cells, Deadline, Error, MetaConn, ZkPath};
+use zkcells::{Address, Auth, CachedConn, CellConfig, Cells, Error, MetaConn, Moment, ZkPath};
 
 use super::cell::GatewaySettings;
 
@@ -77,7 +77,7 @@ pub(super) enum HttpClient {
 /// A connection with the time of its last use.
 struct UsedSource {
     source: Arc<HttpSource>,
-    used: Deadline,
+    used: Moment,
     opened_by: HttpClient,
 }
 
@@ -117,10 +117,10 @@ impl HttpSources {
         }
         let entry = all.entry(key).or_insert_with(|| UsedSource {
             source: Arc::new(HttpSource::new(cells, auth, settings)),
-            used: Deadline::now(),
+            used: Moment::now(),
             opened_by: client,
         });
-        entry.used = Deadline::now();
+        entry.used = Moment::now();
         Some(entry.source.clone())
     }
 
@@ -143,7 +143,7 @@ impl HttpSource {
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
-        let max_bytes = settings.cache.max_bytes / BUDGET_SHARE / users;
+        let max_bytes = settings.cache.max_bytes() / BUDGET_SHARE / users;
         let changes = broadcast::Sender::new(MAX_BUFFERED_CHANGES);
         let sender = changes.clone();
         settings.cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
@@ -155,8 +155,7 @@ impl HttpSource {
             // Fails if no stream is open.
             let _ = sender.send(path.clone());
         });
-        let mut options = settings.cache.clone();
-        options.max_bytes = max_bytes;
+        let options = settings.cache.clone().with_max_bytes(max_bytes);
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
         let reserved = (max_bytes, settings.cached_bytes.clone());
         HttpSource { uncached, conn, user, changes, reserved }

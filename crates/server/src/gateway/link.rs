@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells::unstable::servers::{ProbedEnsemble, Servers, Stream};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
@@ -33,7 +33,7 @@ pub(super) struct ServerLink {
     /// The server's reply to the handshake.
     pub(super) greeting: Bytes,
     /// When the handshake was sent.
-    pub(super) opened: Deadline,
+    pub(super) opened: Moment,
     /// The server, unless the cell is in memory.
     pub(super) server: Option<SocketAddr>,
     /// Whether the server is known to answer `whoAmI`. Before 3.7, it closes the connection.
@@ -93,7 +93,7 @@ pub(super) fn explain_full(hosts: &[String]) -> String {
 
 impl ServerLink {
     async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
-        let (mut socket, opened) = (Socket::new(stream), Deadline::now());
+        let (mut socket, opened) = (Socket::new(stream), Moment::now());
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
@@ -124,7 +124,7 @@ impl LinkDialer {
     pub(super) async fn open(
         &self,
         request: &ConnectRequest,
-        deadline: Deadline,
+        deadline: Moment,
         on_full: impl Fn(String),
     ) -> Result<ServerLink, Refusal> {
         let refusal = |why: String| Refusal { why, is_full: false };
@@ -150,7 +150,7 @@ impl LinkDialer {
     /// Whether `server` does not answer a probe that another server answers.
     pub(super) async fn has_better_than(&self, server: Option<SocketAddr>) -> bool {
         let (LinkDialer::Servers(all), Some(server)) = (self, server) else { return false };
-        let survey = all.survey(Deadline::now(), PROBE_TIMEOUT).await;
+        let survey = all.survey(Moment::now(), PROBE_TIMEOUT).await;
         // A full server closes probes, and still serves its links.
         let is_absent =
             survey.full.is_empty() && survey.servers.iter().all(|it| it.address() != server);
@@ -160,7 +160,7 @@ impl LinkDialer {
     /// Whether a server says that it serves clients.
     pub(super) async fn is_serving(&self, wait: Duration) -> bool {
         match self {
-            LinkDialer::Servers(all) => !all.survey(Deadline::now(), wait).await.servers.is_empty(),
+            LinkDialer::Servers(all) => !all.survey(Moment::now(), wait).await.servers.is_empty(),
             LinkDialer::Memory(_) => true,
             LinkDialer::NoPrimary => false,
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{Level, debug, info, warn};
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells::unstable::reports;
 use zkcells_wire::{ErrorCode, OpCode};
 
@@ -21,18 +21,18 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const MAX_COUNT: usize = 256;
 
 /// The events of one kind that were logged within [`INTERVAL`], and when the oldest of them expires.
-struct Recent<K>(Mutex<(HashMap<K, Deadline>, Deadline)>);
+struct Recent<K>(Mutex<(HashMap<K, Moment>, Moment)>);
 
 impl<K> Default for Recent<K> {
     fn default() -> Self {
-        Recent(Mutex::new((HashMap::new(), Deadline::now())))
+        Recent(Mutex::new((HashMap::new(), Moment::now())))
     }
 }
 
 impl<K: Eq + Hash> Recent<K> {
     /// Whether the event `key` may be logged now.
     fn admits(&self, key: K) -> bool {
-        let (mut guard, now) = (self.0.lock(), Deadline::now());
+        let (mut guard, now) = (self.0.lock(), Moment::now());
         let (recent, first_expiry) = &mut *guard;
         if *first_expiry <= now {
             recent.retain(|_, until| *until > now);
@@ -124,7 +124,7 @@ impl ClientLog {
 /// Logs when a cell is lost, and when it is back.
 pub(super) struct OutageLog {
     cell: String,
-    lost: Option<Deadline>,
+    lost: Option<Moment>,
     reminders: Recent<()>,
 }
 
@@ -134,7 +134,7 @@ impl OutageLog {
     }
 
     /// Notes a failed attempt to reach the cell, which has been down `since`.
-    pub(super) fn unreachable(&mut self, since: Deadline, reason: String) {
+    pub(super) fn unreachable(&mut self, since: Moment, reason: String) {
         let (cell, is_due) = (self.cell.clone(), self.reminders.admits(()));
         if self.lost.is_none() {
             self.lost = Some(since);

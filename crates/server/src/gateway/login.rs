@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use ring::digest::{Digest, SHA256, digest};
 use serde_json::json;
+use subtle::ConstantTimeEq as _;
 use zkcells::{Error, ErrorKind, Secret};
 
 /// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
@@ -141,8 +142,7 @@ impl AccountFile {
         let (hash, accounts) = (digest(&SHA256, secret), self.accounts.lock());
         let mut found = None;
         for account in accounts.iter() {
-            let pairs = account.hash.as_ref().iter().zip(hash.as_ref());
-            if pairs.fold(0, |difference, (a, b)| std::hint::black_box(difference | (a ^ b))) == 0 {
+            if account.hash.as_ref().ct_eq(hash.as_ref()).into() {
                 found = Some(account);
             }
         }

@@ -12,7 +12,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
-use zkcells::{Cells, Deadline};
+use zkcells::{Cells, Moment};
 use zkcells_wire::{ErrorCode, OpCode, Request, xid};
 
 use super::metrics::RequestKind;
@@ -38,7 +38,7 @@ struct Pending {
     xid: i32,
     op: Option<OpCode>,
     kind: RequestKind,
-    arrived: Deadline,
+    arrived: Moment,
     bytes: usize,
     watches: usize,
     /// Where its path is in [`Paths`].
@@ -92,7 +92,7 @@ pub(super) struct Meter {
     /// Whether the reply to the handshake, which has no header, has passed.
     is_greeted: bool,
     budget: Option<Budget>,
-    last_ping: Option<Deadline>,
+    last_ping: Option<Moment>,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -171,7 +171,7 @@ impl Meter {
         xid: i32,
         request: Option<&Request>,
         bytes: usize,
-        now: Deadline,
+        now: Moment,
     ) {
         let (kind, operations, watches) = request.map_or((RequestKind::Other, 1, 0), classify);
         let op = request.map(Request::op);
@@ -220,7 +220,7 @@ impl Meter {
         if frames.is_empty() {
             return;
         }
-        let (now, slow) = (Deadline::now(), self.core.options.slow_request);
+        let (now, slow) = (Moment::now(), self.core.options.slow_request);
         let (mut guard, mut first_slow) = (self.core.traffic.lock(), None);
         let traffic = &mut *guard;
         let mut top = traffic.top.as_mut().map(|top| top.entry(self.peer.address, now));

@@ -55,10 +55,10 @@ use tokio::net::ToSocketAddrs;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
-use zkcells::{CellName, Cells, Deadline, Error};
+use zkcells::{CellName, Cells, Error, Moment};
 
 use self::cell::Upstream;
-pub use self::options::GatewayOptions;
+pub use self::options::GatewayBuilder;
 use self::shared_link::Phase;
 use self::state::{Core, PortKind};
 pub(super) use self::stream::SecurePort;
@@ -90,11 +90,11 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// resume them at another gateway.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_server::Gateway;
 /// use zkcells::{Cells, ConnExt, SessionOptions, ZkConn};
 /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
-/// let gateway = Gateway::to(cells).bind("127.0.0.1:0").await?;
+/// let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await?;
 /// let conn = ZkConn::connect(&gateway.address().to_string(), SessionOptions::default()).await?;
 /// assert_eq!(conn.children("/zk").await?.names, ["nyc", "sjc"]);
 /// # Ok(()) }
@@ -114,11 +114,11 @@ pub struct Gateway {
 
 impl Gateway {
     /// Returns the options for a gateway to `cells`.
-    pub fn to(cells: Cells) -> GatewayOptions {
-        GatewayOptions::new(cells)
+    pub fn builder(cells: Cells) -> GatewayBuilder {
+        GatewayBuilder::new(cells)
     }
 
-    async fn start(options: GatewayOptions, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
+    async fn start(options: GatewayBuilder, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let (port, core) = (PortKind::Main(options.root.clone()), Core::start(options)?);
         let tidied = core.clone();
@@ -135,7 +135,7 @@ impl Gateway {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
         }
         // The cells limit the session timeouts, which cannot change without a reconnect.
-        let deadline = Deadline::after(START_TIMEOUT);
+        let deadline = Moment::after(START_TIMEOUT);
         let is_starting =
             |upstream: &Arc<Upstream>| upstream.shared.status().phase == Phase::Starting;
         while core.upstreams().iter().any(is_starting) && !deadline.is_past() {
@@ -177,14 +177,14 @@ impl Gateway {
     ///
     /// Responses contain what an anonymous client may read, or a client with the digest credentials in the header
     /// `ZooKeeper-Digest`. The `Host` of a request must be
-    /// [allowed](GatewayOptions::with_allowed_host), except for `/healthz` and `/readyz`. The same holds for the
-    /// [login](GatewayOptions::with_http_token_file), if there is one; a request without it gets status 401 or 403.
+    /// [allowed](GatewayBuilder::with_allowed_host), except for `/healthz` and `/readyz`. The same holds for the
+    /// [login](GatewayBuilder::with_http_token_file), if there is one; a request without it gets status 401 or 403.
     ///
     /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
     /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](zkcells::CachedConn), and
     /// have its [limits](zkcells::CachedConn#limits).
     ///
-    /// With [`with_http_writes`](GatewayOptions::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
+    /// With [`with_http_writes`](GatewayBuilder::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
     /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node. With
     /// `&czxid=7`, both first check that the node was not deleted and created again. That check and the write
     /// are two requests, because ZooKeeper cannot combine them.
@@ -194,7 +194,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `AddressInUse` or `Io` if the address cannot be used.
-    pub async fn http(
+    pub async fn bind_http(
         &mut self,
         address: impl ToSocketAddrs,
         metrics: impl Fn() -> String + Send + Sync + 'static,
@@ -209,14 +209,14 @@ impl Gateway {
     /// Serves only `/metrics`, `/healthz` and `/readyz` at `address`. Returns the address.
     ///
     /// This port needs no login, and accepts any `Host`. It shows the names of cells, but no paths or clients.
-    /// The [HTTP port](Self::http) then has no `/metrics`.
+    /// The [HTTP port](Self::bind_http) then has no `/metrics`.
     ///
     /// `metrics` returns the metrics of this process, in Prometheus format.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
-    /// let mut gateway = zkcells_server::Gateway::to(cells).bind("127.0.0.1:0").await?;
+    /// let mut gateway = zkcells_server::Gateway::builder(cells).bind("127.0.0.1:0").await?;
     /// let address = gateway.bind_metrics("127.0.0.1:0", String::new).await?;
     /// println!("scrape http://{address}/metrics");
     /// # Ok(()) }
@@ -262,17 +262,17 @@ impl Gateway {
     /// flight, or after 5 s. Its session stays open, and it can resume the session at another gateway.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, ConnExt, Mode, SessionOptions, ZkConn};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
-    /// let old = Gateway::to(cells.clone()).bind("127.0.0.1:0").await?;
+    /// let old = Gateway::builder(cells.clone()).bind("127.0.0.1:0").await?;
     /// let address = old.address();
     /// let conn = ZkConn::connect(&address.to_string(), SessionOptions::default()).await?;
     /// conn.create("/zk/nyc/leader", "", Mode::Ephemeral).await?;
     ///
     /// old.shutdown().await;
-    /// let _new = Gateway::to(cells).bind(address).await?;
+    /// let _new = Gateway::builder(cells).bind(address).await?;
     /// assert_eq!(conn.ephemerals("/zk/nyc").await?.len(), 1);
     /// # Ok(()) }
     /// ```
@@ -300,7 +300,7 @@ impl Gateway {
 }
 
 async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {
-    let deadline = Deadline::after(limit);
+    let deadline = Moment::after(limit);
     loop {
         sleep(POLL_INTERVAL).await;
         if deadline.is_past() || is_done() {
@@ -309,7 +309,7 @@ async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {
     }
 }
 
-impl GatewayOptions {
+impl GatewayBuilder {
     /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
     /// while one is down.
     ///

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells::unstable::servers::{ProbedServer, Servers};
 use zkcells::unstable::{dialer, wall_clock};
-use zkcells::{Address, CellConfig, MemoryQuorum};
+use zkcells::{Address, CellConfig, MemoryEnsemble};
 use zkcells_wire::SrvrReply;
 
 use crate::four_letter_words;
@@ -184,7 +184,7 @@ impl CellMonitor {
     /// Starts to poll. Each change of a role is announced on `changed`.
     pub(super) fn start(config: &CellConfig, changed: &watch::Sender<()>) -> CellMonitor {
         let addresses = match &config.address {
-            Address::Replicated(replicas) => replicas.quorums.clone(),
+            Address::Replicated(replicas) => replicas.ensembles.clone(),
             address => vec![address.clone()],
         };
         let (looked, mut tasks) = (watch::Sender::new(Instant::now()), JoinSet::new());
@@ -224,7 +224,7 @@ impl CellMonitor {
 /// Where a poll goes.
 enum PollTarget {
     Server(Box<ProbedServer>),
-    Memory(MemoryQuorum),
+    Memory(MemoryEnsemble),
     /// A host without an address, and why.
     Missing(String),
     #[cfg(test)]
@@ -267,7 +267,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
                 .collect(),
             Err(why) => missing(why),
         },
-        (Address::Memory(file), _) => match dialer::memory_quorum(config, file.as_deref()) {
+        (Address::Memory(file), _) => match dialer::memory_ensemble(config, file.as_deref()) {
             Ok(quorum) => vec![("memory".into(), PollTarget::Memory(quorum))],
             Err(err) => missing(err.to_string()),
         },

@@ -1,4 +1,4 @@
-//! `GatewayOptions`: the builder that configures and starts a gateway.
+//! `GatewayBuilder`: the builder that configures and starts a gateway.
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -31,7 +31,7 @@ pub(super) enum GatewayRule {
 /// The options of a [`Gateway`](super::Gateway).
 #[derive(Clone, Debug)]
 #[must_use = "call `bind` to start the gateway"]
-pub struct GatewayOptions {
+pub struct GatewayBuilder {
     pub(super) cells: Cells,
     pub(super) cache: CacheOptions,
     pub(super) limits: Limits,
@@ -51,7 +51,7 @@ pub struct GatewayOptions {
     pub(super) broken_rule: Option<u8>,
 }
 
-impl GatewayOptions {
+impl GatewayBuilder {
     /// Returns the largest request of any cell, with room for `/zk/<cell>`. So what fits a server fits here.
     pub fn default_frame(cells: &Cells) -> usize {
         let limits =
@@ -61,7 +61,7 @@ impl GatewayOptions {
 
     pub(super) fn new(cells: Cells) -> Self {
         let frame = Self::default_frame(&cells);
-        GatewayOptions {
+        GatewayBuilder {
             cells,
             cache: CacheOptions::default().with_max_stale(Duration::from_secs(600)),
             limits: Limits { frame, ..Limits::default() },
@@ -163,7 +163,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Allows writes through [HTTP](super::Gateway::http) and the web UI.
+    /// Allows writes through [HTTP](super::Gateway::bind_http) and the web UI.
     ///
     /// Every user of the port may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
@@ -171,7 +171,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Allows `name` as the `Host` of requests to the [HTTP port](super::Gateway::http), for example behind an ingress.
+    /// Allows `name` as the `Host` of requests to the [HTTP port](super::Gateway::bind_http), for example behind an ingress.
     ///
     /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
     /// which prevents DNS rebinding. `name` has no port.
@@ -180,7 +180,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts the bearer tokens in `file`.
+    /// Requires a login on the [HTTP port](super::Gateway::bind_http), and accepts the bearer tokens in `file`.
     ///
     /// Each line is `TOKEN` or `NAME:TOKEN`; empty lines and lines that start with `#` are ignored. The file is read
     /// by [`bind`](Self::bind) and by [`reload`](super::Gateway::reload). Only its owner may have write permission.
@@ -189,11 +189,11 @@ impl GatewayOptions {
     /// `/healthz` and `/readyz` need none.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, ErrorKind};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
-    /// let started = Gateway::to(cells).with_http_token_file("missing").bind("127.0.0.1:0").await;
+    /// let started = Gateway::builder(cells).with_http_token_file("missing").bind("127.0.0.1:0").await;
     /// assert_eq!(started.unwrap_err().kind(), ErrorKind::Config);
     /// # Ok(()) }
     /// ```
@@ -202,7 +202,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts Basic authentication, which browsers
+    /// Requires a login on the [HTTP port](super::Gateway::bind_http), and accepts Basic authentication, which browsers
     /// support.
     ///
     /// Each line of `file` is `USER:PASSWORD`, not hashed. Otherwise it is like a
@@ -212,7 +212,7 @@ impl GatewayOptions {
         self
     }
 
-    /// Requires a login on the [HTTP port](super::Gateway::http), and accepts the user name in the header `name`
+    /// Requires a login on the [HTTP port](super::Gateway::bind_http), and accepts the user name in the header `name`
     /// on connections from `proxies`.
     ///
     /// The proxies must authenticate users, and replace a header of that name from a client.
@@ -236,12 +236,12 @@ impl GatewayOptions {
     /// are unusable, the old certificates stay in use. Open connections continue in any case.
     ///
     /// ```
-    /// # fn main() -> Result<(), zkcells::Error> {
+    /// # fn main() -> zkcells::Result<()> {
     /// use zkcells_server::Gateway;
     /// use zkcells::{Cells, Tls};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
     /// let tls = Tls::default().with_identity("gateway.pem", "gateway.key").with_ca("clients.pem");
-    /// let options = Gateway::to(cells).with_tls(tls);
+    /// let options = Gateway::builder(cells).with_tls(tls);
     /// # Ok(drop(options)) }
     /// ```
     pub fn with_tls(mut self, tls: Tls) -> Self {
@@ -282,9 +282,9 @@ impl GatewayOptions {
     /// Like [`check`](Self::check), but reads only the ACL of each cell's root. So it needs a few requests per cell.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
-    /// assert!(zkcells_server::Gateway::to(cells).quick_check().await.is_empty());
+    /// assert!(zkcells_server::Gateway::builder(cells).quick_check().await.is_empty());
     /// # Ok(()) }
     /// ```
     pub async fn quick_check(&self) -> Vec<Error> {

@@ -28,7 +28,7 @@ pub(super) struct Peer {
     pub(super) watches: AtomicUsize,
     /// The number of requests without a reply, and when the oldest of them arrived.
     pub(super) pending: AtomicUsize,
-    pub(super) oldest_pending: Mutex<Option<zkcells::Deadline>>,
+    pub(super) oldest_pending: Mutex<Option<zkcells::Moment>>,
     mail: Mutex<Vec<Mail>>,
     has_mail: AtomicBool,
     is_cut: AtomicBool,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
-use zkcells::Deadline;
+use zkcells::Moment;
 
 use super::peer::Peer;
 use super::state::{Core, PortKind};
@@ -101,10 +101,10 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     };
     // A handshake counts as a request, because a storm of reconnects loads a cell, too.
     if let Some(top) = &mut core.traffic.lock().top {
-        top.entry(address, Deadline::now()).add("", &Usage { requests: 1, ..Usage::default() });
+        top.entry(address, Moment::now()).add("", &Usage { requests: 1, ..Usage::default() });
     }
     if let Some(limit) = &core.rate_limit {
-        let debt = limit.budget(address.ip()).spend(1, Deadline::now());
+        let debt = limit.budget(address.ip()).spend(1, Moment::now());
         if !debt.is_zero() {
             core.throttled.fetch_add(1, Ordering::Relaxed);
             core.log.throttled(address);

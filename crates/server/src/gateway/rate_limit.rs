@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::Deadline;
+use zkcells::Moment;
 
 /// An idle address saves up the requests of this much time.
 const BURST: Duration = Duration::from_secs(1);
@@ -21,13 +21,13 @@ const MAX_DEBT: Duration = Duration::from_secs(5);
 pub(super) struct RateLimit {
     interval: Duration,
     /// For each address, the time up to which its budget is spent.
-    spent: Mutex<HashMap<IpAddr, Arc<Mutex<Deadline>>>>,
+    spent: Mutex<HashMap<IpAddr, Arc<Mutex<Moment>>>>,
 }
 
 /// The budget of one address.
 pub(super) struct Budget {
     interval: Duration,
-    spent: Arc<Mutex<Deadline>>,
+    spent: Arc<Mutex<Moment>>,
 }
 
 impl RateLimit {
@@ -36,14 +36,14 @@ impl RateLimit {
     }
 
     pub(super) fn budget(&self, address: IpAddr) -> Budget {
-        let full = || Arc::new(Mutex::new(Deadline::now().minus(BURST)));
+        let full = || Arc::new(Mutex::new(Moment::now().minus(BURST)));
         let spent = self.spent.lock().entry(address).or_insert_with(full).clone();
         Budget { interval: self.interval, spent }
     }
 
     /// Forgets the addresses that have a full budget and no connection.
     pub(super) fn tidy(&self) {
-        let is_used = |spent: &Arc<Mutex<Deadline>>| {
+        let is_used = |spent: &Arc<Mutex<Moment>>| {
             Arc::strong_count(spent) > 1 || spent.lock().elapsed() < BURST
         };
         self.spent.lock().retain(|_, spent| is_used(spent));
@@ -52,7 +52,7 @@ impl RateLimit {
 
 impl Budget {
     /// Spends `requests`. Returns how long it takes to pay the debt; zero if there is none.
-    pub(super) fn spend(&self, requests: usize, now: Deadline) -> Duration {
+    pub(super) fn spend(&self, requests: usize, now: Moment) -> Duration {
         let cost = self.interval.saturating_mul(requests.try_into().unwrap_or(u32::MAX));
         let mut spent = self.spent.lock();
         *spent = (*spent).max(now.minus(BURST)).plus(cost).min(now.plus(MAX_DEBT));
@@ -68,7 +68,7 @@ mod tests {
     fn connections_share_the_budget_of_their_address_and_no_other() {
         let limit = RateLimit::new(NonZeroU32::new(100).unwrap());
         let [first, second, other] = [1, 1, 2].map(|host| limit.budget([10, 0, 0, host].into()));
-        let now = Deadline::now();
+        let now = Moment::now();
         assert_eq!(first.spend(100, now), Duration::ZERO);
         assert_eq!(second.spend(50, now), Duration::from_millis(500));
         assert_eq!(other.spend(1, now), Duration::ZERO);

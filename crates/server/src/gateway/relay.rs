@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, FutureExt as _};
-use zkcells::{Deadline, Error};
+use zkcells::{Error, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{OpCode, Request, Response, WatchEvent, raw};
@@ -40,7 +40,7 @@ pub(super) struct Relay<T> {
 /// A request in flight.
 pub(super) struct Sent<T> {
     pub(super) op: OpCode,
-    pub(super) at: Deadline,
+    pub(super) at: Moment,
     /// The paths as the client wrote them.
     pub(super) paths: Vec<String>,
     pub(super) purpose: T,
@@ -93,7 +93,7 @@ impl<T> Relay<T> {
     }
 
     /// Adds `request`, which has server-side paths, to the link's output.
-    pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Deadline) {
+    pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Moment) {
         let (op, output) = (request.op(), &mut self.link.socket.output);
         let (xid, before) = (next_xid(&mut self.last_xid, op), output.len());
         if let Some(auditor) = &mut self.auditor {

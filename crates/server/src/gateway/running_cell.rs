@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use zkcells::replication::QuorumStatus;
+use zkcells::replication::EnsembleStatus;
 use zkcells::unstable::{Primary, dialer};
 use zkcells::{Address, CellConfig, Error, GlobalConn};
 
@@ -33,7 +33,7 @@ pub(super) struct MonitoredCell {
     pub(super) linked: Option<usize>,
     pub(super) root: RootState,
     /// The ensembles of a replicated cell.
-    pub(super) replicas: Vec<QuorumStatus>,
+    pub(super) replicas: Vec<EnsembleStatus>,
 }
 
 impl RunningCell {
@@ -95,7 +95,7 @@ async fn follow_primary(
     let Address::Replicated(replicas) = &first.config.address else { return };
     loop {
         let primary = Primary::of(&global).await;
-        let Some(address) = replicas.quorums.get(primary.index).cloned() else { return };
+        let Some(address) = replicas.ensembles.get(primary.index).cloned() else { return };
         let mut config = first.config.clone();
         config.address = address;
         config.replica = primary.index;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use zkcells::unstable::Backoff;
-use zkcells::{Deadline, EventKind};
+use zkcells::{EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, List};
 use zkcells_wire::{ErrorCode, Request, raw};
@@ -65,12 +65,12 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SharedLinkStatus {
     pub(super) phase: Phase,
-    since: Deadline,
+    since: Moment,
 }
 
 impl SharedLinkStatus {
     /// Returns when the cell became unavailable, or `None` if it is available.
-    pub(super) fn down_since(self) -> Option<Deadline> {
+    pub(super) fn down_since(self) -> Option<Moment> {
         (!matches!(self.phase, Phase::Up | Phase::Enforcing)).then_some(self.since)
     }
 }
@@ -134,7 +134,7 @@ struct SharedLinkState {
     newest: i64,
     replies: u64,
     /// Since when the server has sent nothing although a reply is due.
-    asked: Option<Deadline>,
+    asked: Option<Moment>,
     is_retired: bool,
 }
 
@@ -173,7 +173,7 @@ impl SharedLink {
             is_retired: false,
         };
         let status =
-            watch::Sender::new(SharedLinkStatus { phase: Phase::Starting, since: Deadline::now() });
+            watch::Sender::new(SharedLinkStatus { phase: Phase::Starting, since: Moment::now() });
         SharedLink { state: Mutex::new(state), status, waker: AtomicWaker::new(), settings }
     }
 
@@ -188,7 +188,7 @@ impl SharedLink {
     pub(super) fn status(&self) -> SharedLinkStatus {
         let status = *self.status.borrow();
         match status.phase {
-            Phase::Stale if status.since.plus(self.settings.cache.max_stale).is_past() => {
+            Phase::Stale if status.since.plus(self.settings.cache.max_stale()).is_past() => {
                 SharedLinkStatus { phase: Phase::Down, ..status }
             }
             _ => status,
@@ -196,7 +196,7 @@ impl SharedLink {
     }
 
     /// Waits until `accept` is true for the phase. Returns `None` at the deadline.
-    async fn until(&self, deadline: Deadline, accept: fn(Phase) -> bool) -> Option<Phase> {
+    async fn until(&self, deadline: Moment, accept: fn(Phase) -> bool) -> Option<Phase> {
         let mut status = self.status.subscribe();
         let reached = timeout(deadline.remaining(), status.wait_for(|status| accept(status.phase)));
         Some(reached.await.ok()?.ok()?.phase)
@@ -204,7 +204,7 @@ impl SharedLink {
 
     /// Returns how long the server has sent nothing although a reply is due.
     pub(super) fn silence(&self) -> Duration {
-        self.state.lock().asked.map(Deadline::elapsed).unwrap_or_default()
+        self.state.lock().asked.map(Moment::elapsed).unwrap_or_default()
     }
 
     /// Returns the cell's newest zxid that the link has seen.
@@ -226,7 +226,7 @@ impl SharedLink {
         state.is_retired = true;
         state.in_flight.clear();
         state.cache.cut_all();
-        self.set_status(&state, Phase::Down, Deadline::now());
+        self.set_status(&state, Phase::Down, Moment::now());
     }
 
     /// Takes the watches of a client that moves to its own link, and the zxid up to which it has their events.
@@ -241,7 +241,7 @@ impl SharedLink {
         peer: &Peer,
         waiter: (CacheReader, WantedWatch),
         (path, part): (&str, Part),
-        (now, after_reply): (Deadline, u64),
+        (now, after_reply): (Moment, u64),
     ) -> SharedOutcome<ReadResult> {
         let mut state = self.state.lock();
         if peer.has_mail() {
@@ -253,7 +253,7 @@ impl SharedLink {
             Phase::Stale => since,
             _ => return SharedOutcome::Down,
         };
-        let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound), after_reply };
+        let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound()), after_reply };
         if let Some(result) = state.cache.get(path, part, fresh) {
             state.cache.watch(waiter, (path, part), &result);
             state.counts.add_hit();
@@ -273,9 +273,9 @@ impl SharedLink {
         &self,
         path: &str,
         part: Part,
-        (now, after_reply): (Deadline, u64),
+        (now, after_reply): (Moment, u64),
     ) -> bool {
-        let (mut state, bound) = (self.state.lock(), self.settings.cache.acl_bound);
+        let (mut state, bound) = (self.state.lock(), self.settings.cache.acl_bound());
         if self.status().phase != Phase::Up || state.in_flight.len() >= MAX_AHEAD || bound.is_zero()
         {
             return false;
@@ -338,13 +338,9 @@ impl SharedLink {
     /// Sends `requests`, resends them if the link breaks or one is throttled, and returns the last reply.
     ///
     /// Returns `None` if the link is down at the deadline, or if the cell enforces authentication.
-    pub(super) async fn call(
-        &self,
-        requests: &[Request],
-        deadline: Deadline,
-    ) -> Option<SharedReply> {
+    pub(super) async fn call(&self, requests: &[Request], deadline: Moment) -> Option<SharedReply> {
         let mut pauses = Backoff::THROTTLED;
-        let give_up = deadline.max(Deadline::after(MAX_SILENCE));
+        let give_up = deadline.max(Moment::after(MAX_SILENCE));
         loop {
             let is_settled = |phase| matches!(phase, Phase::Up | Phase::Enforcing);
             self.until(deadline, is_settled).await.filter(|phase| *phase == Phase::Up)?;
@@ -383,7 +379,7 @@ impl SharedLink {
         has_evicted
     }
 
-    fn set_status(&self, state: &SharedLinkState, phase: Phase, since: Deadline) {
+    fn set_status(&self, state: &SharedLinkState, phase: Phase, since: Moment) {
         if self.status.send_replace(SharedLinkStatus { phase, since }).phase != phase {
             state.cache.announce_link_change();
         }
@@ -393,7 +389,7 @@ impl SharedLink {
     pub(super) fn set_down(&self) {
         let (state, status) = (self.state.lock(), self.status());
         let phase = if status.phase == Phase::Stale { Phase::Stale } else { Phase::Down };
-        self.set_status(&state, phase, status.down_since().unwrap_or_else(Deadline::now));
+        self.set_status(&state, phase, status.down_since().unwrap_or_else(Moment::now));
     }
 
     /// Notes that the cell rejects anonymous sessions. Clients with watches here must reconnect.
@@ -402,7 +398,7 @@ impl SharedLink {
         if state.cache.clear().iter().next().is_some() {
             state.cache.cut_all();
         }
-        self.set_status(&state, Phase::Enforcing, Deadline::now());
+        self.set_status(&state, Phase::Enforcing, Moment::now());
     }
 
     /// Serves clients through `link`, whose server has reached `zxid`, until it breaks or `leave` is ready.
@@ -427,10 +423,10 @@ impl SharedLink {
             for request in state.cache.clear().into_requests(state.zxid) {
                 state.send(&request, SharedPurpose::Watches);
             }
-            let since = self.status().down_since().unwrap_or_else(Deadline::now);
+            let since = self.status().down_since().unwrap_or_else(Moment::now);
             self.set_status(&state, Phase::Restoring, since);
         }
-        let mut heard = Deadline::now();
+        let mut heard = Moment::now();
         let err = tokio::select! {
             Err(err) = self.exchange(&mut link, &mut heard) => err,
             () = leave => io::Error::other("its server is silent, and another one is not"),
@@ -449,9 +445,9 @@ impl SharedLink {
     async fn exchange(
         &self,
         link: &mut ServerLink,
-        heard: &mut Deadline,
+        heard: &mut Moment,
     ) -> io::Result<std::convert::Infallible> {
-        let bound = self.settings.cache.acl_bound;
+        let bound = self.settings.cache.acl_bound();
         let ping_interval = PING_INTERVAL.min(link.timeout() / 4);
         let mut ticks = interval((bound / 4).min(ping_interval / 2).max(MIN_REFRESH_INTERVAL / 4));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -463,7 +459,7 @@ impl SharedLink {
                 let is_tick = ticks.poll_tick(cx).is_ready();
                 let mut state = self.state.lock();
                 if has_read {
-                    (*heard, state.asked) = (Deadline::now(), None);
+                    (*heard, state.asked) = (Moment::now(), None);
                 }
                 while let Some(payload) = socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING)? {
                     self.receive(&mut state, payload)?;
@@ -484,7 +480,7 @@ impl SharedLink {
                     state.send(&Request::Ping {}, SharedPurpose::Nobody);
                 }
                 if !state.in_flight.is_empty() {
-                    state.asked.get_or_insert_with(Deadline::now);
+                    state.asked.get_or_insert_with(Moment::now);
                 }
                 socket.output.unsplit(std::mem::take(&mut state.output));
                 drop(state);
@@ -500,7 +496,7 @@ impl SharedLink {
 
     /// Drops expired entries, and lists the watched nodes to refresh before their entries expire.
     fn sweep(&self, state: &mut SharedLinkState) {
-        let (now, bound) = (Deadline::now(), self.settings.cache.acl_bound);
+        let (now, bound) = (Moment::now(), self.settings.cache.acl_bound());
         let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
         let [watched, unused] = state.cache.due(refresh, now.minus(bound));
         unused.iter().for_each(|path| state.evict(path));
@@ -528,7 +524,7 @@ impl SharedLink {
         let is_settled = state.in_flight.is_empty() && state.staged.is_empty();
         if is_settled && is_restoring {
             state.zxid = state.newest;
-            self.set_status(state, Phase::Up, Deadline::now());
+            self.set_status(state, Phase::Up, Moment::now());
         }
     }
 

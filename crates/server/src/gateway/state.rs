@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use zkcells::{Auth, CellName, Cells, Deadline, Error};
+use zkcells::{Auth, CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
@@ -18,7 +18,7 @@ use super::http_source::{HttpClient, HttpSource, HttpSources};
 use super::log::{ClientLog, Warnings};
 use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
-use super::options::{GatewayOptions, GatewayRule};
+use super::options::{GatewayBuilder, GatewayRule};
 use super::peer::{Mail, Peer};
 use super::rate_limit::RateLimit;
 use super::record::SessionRecord;
@@ -35,15 +35,15 @@ const RESERVED_FILES: (u64, u64) = (128, 16);
 const MAX_HTTP_CONNECTIONS: usize = 1024;
 
 pub(super) struct Core {
-    pub(super) options: GatewayOptions,
+    pub(super) options: GatewayBuilder,
     pub(super) settings: Arc<GatewaySettings>,
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     pub(super) clients: Mutex<Clients>,
     /// The records that their cell has rejected, by session id, and until when they are kept.
-    kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Deadline)>>,
+    kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Moment)>>,
     /// The first and the last time that a session could not resume because one of its cells is down.
-    refused: Mutex<HashMap<i64, (Deadline, Deadline)>>,
+    refused: Mutex<HashMap<i64, (Moment, Moment)>>,
     pub(super) received: AtomicU64,
     pub(super) sent: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
@@ -99,7 +99,7 @@ impl Drop for Claim {
 
 impl Core {
     /// Starts to connect to all cells.
-    pub(super) fn start(options: GatewayOptions) -> Result<Arc<Core>, Error> {
+    pub(super) fn start(options: GatewayBuilder) -> Result<Arc<Core>, Error> {
         let cells = options.cells.clone();
         let files = process::max_open_files().unwrap_or(u64::MAX);
         let reserved =
@@ -133,7 +133,7 @@ impl Core {
             throttled: AtomicU64::new(0),
             traffic: Mutex::new(Traffic {
                 replies: ReplyCounts::default(),
-                top: options.has_top.then(|| Top::new(Deadline::now())),
+                top: options.has_top.then(|| Top::new(Moment::now())),
             }),
             rate_limit: options.rate_limit.map(RateLimit::new),
             audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
@@ -334,8 +334,8 @@ impl Core {
         kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
     }
 
-    fn record_expiry(&self) -> Deadline {
-        Deadline::after(self.settings.max_timeout.saturating_mul(2))
+    fn record_expiry(&self) -> Moment {
+        Moment::after(self.settings.max_timeout.saturating_mul(2))
     }
 
     fn renew_records(&self, session: i64) {
@@ -354,7 +354,7 @@ impl Core {
 
     /// Notes that `session` cannot resume because one of its cells is down. Returns how long it has tried.
     pub(super) fn note_refusal(&self, session: i64) -> Duration {
-        let (mut refused, now) = (self.refused.lock(), Deadline::now());
+        let (mut refused, now) = (self.refused.lock(), Moment::now());
         let (first, last) = refused.entry(session).or_insert((now, now));
         *last = now;
         first.elapsed()

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use zkcells::Deadline;
+use zkcells::Moment;
 
 use super::state::Core;
 use crate::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
@@ -143,7 +143,7 @@ impl<K: Eq + Hash + ToString, V: Clone + PartialEq + ToString> Table<K, V> {
 
 #[derive(Clone)]
 struct Window {
-    start: Deadline,
+    start: Moment,
     total: Usage,
     clients: Table<IpAddr, String>,
     connections: Table<SocketAddr, String>,
@@ -151,7 +151,7 @@ struct Window {
 }
 
 impl Window {
-    fn new(start: Deadline) -> Self {
+    fn new(start: Moment) -> Self {
         let (clients, connections, paths) = Default::default();
         Window { start, total: Usage::default(), clients, connections, paths }
     }
@@ -200,11 +200,11 @@ impl TopEntry<'_> {
 }
 
 impl Top {
-    pub(super) fn new(now: Deadline) -> Self {
+    pub(super) fn new(now: Moment) -> Self {
         Top { current: Window::new(now), previous: Window::new(now.minus(WINDOW)) }
     }
 
-    fn advance(&mut self, now: Deadline) {
+    fn advance(&mut self, now: Moment) {
         if self.current.start.plus(WINDOW * 2) <= now {
             *self = Top::new(now);
         } else if self.current.start.plus(WINDOW) <= now {
@@ -213,7 +213,7 @@ impl Top {
         }
     }
 
-    pub(super) fn entry(&mut self, client: SocketAddr, now: Deadline) -> TopEntry<'_> {
+    pub(super) fn entry(&mut self, client: SocketAddr, now: Moment) -> TopEntry<'_> {
         self.advance(now);
         let Window { total, clients, connections, paths, .. } = &mut self.current;
         let own = [clients.row(client.ip()), connections.row(client)];
@@ -223,7 +223,7 @@ impl Top {
     /// Returns the `limit` largest rows of each table.
     fn into_report(
         mut self,
-        now: Deadline,
+        now: Moment,
         open: impl Iterator<Item = OpenConnection>,
         (order, limit): (TopOrder, usize),
     ) -> TopReport {
@@ -275,7 +275,7 @@ impl Top {
 /// Returns the busiest clients and paths, or `None` if the gateway keeps no statistics.
 pub(super) fn report(core: &Core, order: TopOrder, limit: usize) -> Option<TopReport> {
     let top = core.traffic.lock().top.clone()?;
-    let (now, mut shared) = (Deadline::now(), HashMap::<i64, usize>::new());
+    let (now, mut shared) = (Moment::now(), HashMap::<i64, usize>::new());
     for upstream in core.upstreams() {
         for (key, count) in upstream.shared.with_cache(|cache| cache.watch_counts()) {
             *shared.entry(key).or_default() += count;
@@ -305,13 +305,13 @@ mod tests {
         (std::net::Ipv4Addr::from(number), 1).into()
     }
 
-    fn report(top: &Top, now: Deadline, order: TopOrder) -> TopReport {
+    fn report(top: &Top, now: Moment, order: TopOrder) -> TopReport {
         top.clone().into_report(now, std::iter::empty(), (order, 10))
     }
 
     #[test]
     fn the_largest_rows_survive_any_number_of_small_ones() {
-        let now = Deadline::now();
+        let now = Moment::now();
         let mut top = Top::new(now);
         top.entry(client(2), now).add("/large", &Usage { bytes: 1 << 30, ..REQUEST });
         top.entry(client(3), now).add("/watched", &Usage { watches: 9, ..REQUEST });
@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn a_report_has_the_rate_of_the_last_two_seconds_at_most() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let (mut top, at) = (Top::new(start), |millis| start.plus(Duration::from_millis(millis)));
         for millis in (0..5500).step_by(10) {
             let path = if millis % 30 == 0 { "/rare" } else { "/usual" };

@@ -109,7 +109,7 @@ pub async fn long_names_and_deep_paths_work(b: Bench) {
 
 /// The client rejects these paths itself, so the error is immediate.
 pub async fn bad_paths_are_refused_before_sending(b: Bench) {
-    let refused = |answer: Option<Result<(), zkcells::Error>>, path: &str| {
+    let refused = |answer: Option<zkcells::Result<()>>, path: &str| {
         let answer = answer.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));
         b.refused(answer, ErrorKind::BadPath);
     };

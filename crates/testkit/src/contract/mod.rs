@@ -7,9 +7,9 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //! use zkcells_testkit::contract::Subject;
-//! use zkcells::{Auth, Conn, MemoryQuorum, Pending, SessionOptions, ZkPath};
+//! use zkcells::{Auth, Conn, MemoryEnsemble, Pending, SessionOptions, ZkPath};
 //!
-//! struct Memory(MemoryQuorum);
+//! struct Memory(MemoryEnsemble);
 //!
 //! impl Subject for Memory {
 //!     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
@@ -24,7 +24,7 @@
 //!     }
 //! }
 //!
-//! zkcells_testkit::contract_suite!(memory, Memory(MemoryQuorum::new()));
+//! zkcells_testkit::contract_suite!(memory, Memory(MemoryEnsemble::new()));
 //! # fn main() {}
 //! ```
 //!

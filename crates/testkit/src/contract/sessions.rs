@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::{
-    Acl, Conn as _, ConnExt as _, Deadline, ErrorKind, Loss, Mode, Multi, Read, SessionState,
-    Version,
+    Acl, Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Moment, Multi, Read, SessionState, Version,
 };
 
 use super::Bench;
@@ -107,7 +106,7 @@ pub async fn a_lease_on_a_node_just_seen_starts_from_the_last_write(b: Bench) {
     let session = b.session().await;
     let stat = b.make("/a", "").await;
     let lease = b.ok(b.conn.lease_seen(b.at("/a"), &stat).await);
-    assert!(lease.is_valid() && lease.valid_until() <= Deadline::after(session.timeout()), "{b}");
+    assert!(lease.is_valid() && lease.valid_until() <= Moment::after(session.timeout()), "{b}");
     assert_eq!((lease.path(), lease.loss()), (&b.path("/a"), None), "{b}");
 }
 

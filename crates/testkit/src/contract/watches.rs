@@ -237,7 +237,7 @@ pub async fn a_watch_is_no_later_than_the_read_that_shows_the_change(b: Bench) {
         let (_, watch) = b.ok(b.conn.get_watch(b.at("/a")).await);
         let set = other.set(b.at("/a"), "x", Version::Any);
         while b.stat("/a").await.version < n {
-            // A `MemoryQuorum` never yields, and the suite's timeout must get a chance to fire.
+            // A `MemoryEnsemble` never yields, and the suite's timeout must get a chance to fire.
             tokio::task::yield_now().await;
         }
         assert_eq!(b.has_fired(watch), EventKind::DataChanged, "{b}");

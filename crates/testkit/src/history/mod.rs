@@ -5,13 +5,13 @@
 //! creates one: clients that write and read a few nodes at random, while the test injects faults.
 //!
 //! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use std::sync::Arc;
 //! use zkcells_testkit::history::Workload;
-//! use zkcells::{Conn, Error, MemoryQuorum};
-//! let quorum = MemoryQuorum::new();
+//! use zkcells::{Conn, Error, MemoryEnsemble};
+//! let ensemble = MemoryEnsemble::new();
 //! let connect = |_| {
-//!     let conn: Arc<dyn Conn> = Arc::new(quorum.connect());
+//!     let conn: Arc<dyn Conn> = Arc::new(ensemble.connect());
 //!     async { Ok::<_, Error>(conn) }
 //! };
 //! let faults = async { tokio::time::sleep(std::time::Duration::from_millis(50)).await };

@@ -21,7 +21,7 @@ use super::{HistoryConn, check};
 /// written through its connections.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells_testkit::history::History;
 /// use zkcells::{ConnExt, MemoryConn, Mode};

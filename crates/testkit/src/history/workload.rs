@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all, try_join_all};
 use parking_lot::Mutex;
-use zkcells::{Conn, ConnExt as _, Deadline, Error, ErrorKind, Mode, Version, ZkPath, tree};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Moment, Version, ZkPath, tree};
 
 use super::check::leaves_open;
 use super::{History, HistoryConn};
@@ -113,7 +113,7 @@ impl Workload {
 
 /// Creates `root` if it is missing. Retries for a minute, because the connection may have a short timeout.
 async fn make(conn: &dyn Conn, root: &str) -> Result<(), Error> {
-    let end = Deadline::after(Duration::from_secs(60));
+    let end = Moment::after(Duration::from_secs(60));
     loop {
         let made = match conn.exists(root).await {
             Ok(Some(_)) => return Ok(()),
@@ -182,7 +182,7 @@ struct WorkloadClient {
 impl WorkloadClient {
     async fn run(mut self, nodes: &NodesInUse, pause: Duration, over: &AtomicBool) {
         while !over.load(Ordering::Relaxed) {
-            // A `MemoryQuorum` replies at once, so other tasks would never run.
+            // A `MemoryEnsemble` replies at once, so other tasks would never run.
             tokio::task::yield_now().await;
             // Calls come in bursts of ten on average, so that calls of different clients overlap.
             if !pause.is_zero() && self.random.u8(..10) == 0 {

@@ -6,10 +6,10 @@
 //! if its fault did not happen.
 //!
 //! ```no_run
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_testkit::proxy::{FaultProxy, OpKind};
 //! use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
-//! let proxy = FaultProxy::to("127.0.0.1:2181").await?;
+//! let proxy = FaultProxy::start("127.0.0.1:2181").await?;
 //! let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await?;
 //! proxy.swallow_reply(OpKind::Create);
 //! let outcome = conn.create("/motd", "hello", Mode::Persistent).await;
@@ -23,8 +23,8 @@
 //! | method | fault | counter |
 //! |---|---|---|
 //! | [`cut`](FaultProxy::cut), [`reset`](FaultProxy::reset) | all connections break, new connections work | [`cut`](FaultCounts::cut) |
-//! | [`refuse`](FaultProxy::refuse) until [`join`](FaultProxy::join) | new connections break at once | [`refused`](FaultCounts::refused) |
-//! | [`down`](FaultProxy::down) until [`join`](FaultProxy::join) | both | [`cut`](FaultCounts::cut), [`refused`](FaultCounts::refused) |
+//! | [`refuse`](FaultProxy::refuse) until [`accept`](FaultProxy::accept) | new connections break at once | [`refused`](FaultCounts::refused) |
+//! | [`down`](FaultProxy::down) until [`accept`](FaultProxy::accept) | both | [`cut`](FaultCounts::cut), [`refused`](FaultCounts::refused) |
 //! | [`black_hole`](FaultProxy::black_hole) until [`heal`](FaultProxy::heal) | nothing is delivered, connections stay open | [`held`](FaultCounts::held) |
 //! | [`delay`](FaultProxy::delay), [`round_trip`](FaultProxy::round_trip) | everything is delayed | [`delayed`](FaultCounts::delayed) |
 //! | [`throttle`](FaultProxy::throttle) | bandwidth is limited | [`throttled`](FaultCounts::throttled) |
@@ -86,7 +86,7 @@ impl FaultProxy {
     /// # Errors
     ///
     /// `Config` if `server` has no address, or if no port or thread is available.
-    pub async fn to(server: &str) -> Result<FaultProxy, Error> {
+    pub async fn start(server: &str) -> Result<FaultProxy, Error> {
         let wrong = |why, err| {
             Error::new("proxy", server, ErrorKind::Config).with_detail(why).with_cause(err)
         };
@@ -194,20 +194,20 @@ impl FaultProxy {
         self.shared.cut(connection::BreakKind::Reset);
     }
 
-    /// Breaks new connections at once, until [`join`](Self::join). Open connections continue; see
+    /// Breaks new connections at once, until [`accept`](Self::accept). Open connections continue; see
     /// [`down`](Self::down).
     pub fn refuse(&self) {
         self.shared.set(|faults| faults.refusing = true);
     }
 
-    /// Breaks all connections and refuses new connections, until [`join`](Self::join), as if the server were down.
+    /// Breaks all connections and refuses new connections, until [`accept`](Self::accept), as if the server were down.
     pub fn down(&self) {
         self.refuse();
         self.cut();
     }
 
     /// Accepts new connections again.
-    pub fn join(&self) {
+    pub fn accept(&self) {
         self.shared.set(|faults| faults.refusing = false);
     }
 

@@ -6,7 +6,7 @@
 //! [`FaultProxy`](crate::proxy::FaultProxy).
 //!
 //! ```no_run
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_testkit::servers::Ensemble;
 //! use zkcells::{ConnExt, SessionOptions, ZkConn};
 //! let ensemble = Ensemble::start(3).await?;
@@ -97,7 +97,7 @@ impl Ensemble {
         Self::launch(servers, properties, settings, "new").await
     }
 
-    /// Like [`start`](Self::start), with an age as in [`MemoryQuorum::with_age`](zkcells::MemoryQuorum::with_age).
+    /// Like [`start`](Self::start), with an age as in [`MemoryEnsemble::with_age`](zkcells::MemoryEnsemble::with_age).
     ///
     /// Only `/apps/main` depends on whether `seed` is odd. The nodes `/apps/old/0` to `/apps/old/31` are always two
     /// writes below `i32::MAX` child creates and versions, and `/apps/old/minus-two-0` and so on have version -2.

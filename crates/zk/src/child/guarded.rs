@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use futures::future::try_join;
 use tokio::time::sleep;
 use zkcells::recipes::{Grant, Guard, Released};
-use zkcells::{Conn, Deadline, Error, ErrorKind, Loss, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, Loss, Moment, ZkPath};
 use zkcells_data::inspect::item::session;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
@@ -152,7 +152,7 @@ pub(crate) async fn supervise(
     let group =
         ProcessGroup::start(&args.command, &environment, input, since_boot(lease_end), &flags)
             .map_err(|err| start_error(path, err))?;
-    let kill_at = Deadline::after(Duration::MAX);
+    let kill_at = Moment::after(Duration::MAX);
     let mut monitor =
         Monitor { context, path, guard, group, lease_end, kill_at, lost: None, signal: None };
     monitor.supervise(signals, args.kill_after).await;
@@ -172,7 +172,7 @@ pub(crate) async fn supervise(
 }
 
 /// Returns `deadline` on the clock that this process shares with the supervisor.
-fn since_boot(deadline: Deadline) -> Duration {
+fn since_boot(deadline: Moment) -> Duration {
     zkcells_os::since_boot().saturating_add(deadline.remaining())
 }
 
@@ -227,9 +227,9 @@ struct Monitor<'a> {
     guard: &'a Grant,
     group: ProcessGroup,
     /// The end of the last confirmed lease.
-    lease_end: Deadline,
+    lease_end: Moment,
     /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
-    kill_at: Deadline,
+    kill_at: Moment,
     lost: Option<Loss>,
     signal: Option<Signal>,
 }
@@ -269,7 +269,7 @@ impl Monitor<'_> {
                 received = signals.recv() => {
                     self.signal = Some(received);
                     self.group.signal(received);
-                    self.kill_at = self.kill_at.min(Deadline::after(kill_after));
+                    self.kill_at = self.kill_at.min(Moment::after(kill_after));
                 }
                 () = sleep(next.clamp(MIN_TICK, MAX_TICK)) => {}
             }
@@ -280,7 +280,7 @@ impl Monitor<'_> {
     fn handle_loss(&mut self, loss: Loss) {
         self.kill_at = self.kill_at.min(match loss {
             Loss::Unproven => self.lease_end,
-            _ => self.lease_end.min(Deadline::after(GRACE_AFTER_LOSS)),
+            _ => self.lease_end.min(Moment::after(GRACE_AFTER_LOSS)),
         });
         if self.lost.is_none() {
             self.lost = Some(loss);

@@ -263,7 +263,7 @@ mod tests {
 
     use zkcells::fault::OpKind;
     use zkcells::recipes::Lock;
-    use zkcells::{MemoryConn, MemoryQuorum, SessionOptions};
+    use zkcells::{MemoryConn, MemoryEnsemble, SessionOptions};
 
     use super::*;
 
@@ -281,7 +281,7 @@ mod tests {
 
     /// Makes an attempt at each of these ascending times, in seconds. Returns the times of the runs.
     async fn runs(attempts: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let quorum = MemoryQuorum::new();
+        let quorum = MemoryEnsemble::new();
         let lock = Lock::new(quorum.connect(), "/job");
         let (mut now, mut runs) = (0, Vec::new());
         for at in attempts {
@@ -312,7 +312,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_that_waited_behind_a_long_run_is_skipped() {
-        let quorum = MemoryQuorum::new();
+        let quorum = MemoryEnsemble::new();
         let conn = Arc::new(quorum.connect());
         let lock = Lock::new(conn.clone(), "/job");
         let first = lock.acquire().await.unwrap();
@@ -329,7 +329,7 @@ mod tests {
 
     #[tokio::test]
     async fn attempts_that_piled_up_for_several_periods_run_once() {
-        let quorum = MemoryQuorum::new();
+        let quorum = MemoryEnsemble::new();
         let options = SessionOptions::default().with_session_timeout(HOUR * 100);
         let lock = Lock::new(quorum.connect_with(options), "/job");
         let maintenance = lock.acquire().await.unwrap();
@@ -364,7 +364,7 @@ mod tests {
             }
             assert!(is_due(guard).await);
             assert!(!is_due(lock.acquire().await.unwrap()).await);
-            conn.quorum().advance(HOUR);
+            conn.ensemble().advance(HOUR);
         }
         assert_eq!(conn.fault_counts().swallowed, 2);
     }
@@ -383,10 +383,10 @@ mod tests {
     async fn attempt_on_copy(ahead: Duration, later: Duration) -> Result<Option<LastRun>, Error> {
         let record = ZkPath::new("/job/once-per").unwrap();
         let original = Arc::new(MemoryConn::new());
-        original.quorum().advance(ahead);
+        original.ensemble().advance(ahead);
         assert!(is_due(Lock::new(original.clone(), "/job").acquire().await.unwrap()).await);
         let copy = Arc::new(MemoryConn::new());
-        copy.quorum().advance(later);
+        copy.ensemble().advance(later);
         let data = original.get(&record).await.unwrap().data;
         zkcells::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
         claim(Lock::new(copy, "/job").acquire().await.unwrap().grant(), &record, HOUR).await

@@ -162,9 +162,9 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
             .into());
     }
     let (zxids, problem) = match consistency {
-        Consistency::Unknown => (Vec::new(), None),
         Consistency::At(zxids) => (zxids, None),
         Consistency::Inconsistent(why) => (Vec::new(), Some(why)),
+        _ => (Vec::new(), None),
     };
     if let Some(why) = &problem {
         context.count_difference();

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Consistency, ScanOptions, Source as _, SyncOptions};
+use zkcells::tree::{Consistency, ScanOptions, Source as _, SyncOptions};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{
     create_large, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
@@ -148,7 +148,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     }
     if args.recursive {
         let mut options = SyncOptions::default();
-        options.aspects = Aspects { acl: !args.no_acl, ..Aspects::default() };
+        options.aspects.acl = !args.no_acl;
         options.only_restrict = true;
         options.open_temporarily = args.open_temporarily;
         options.keep_extra = true;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use tokio::process::Command;
-use zkcells::naming::{Entry, Service};
+use zkcells::naming::{Service, ServiceEntry};
 use zkcells::{ConnExt as _, Error, ErrorKind, Version, ZkPath, naming};
 use zkcells_data::inspect::item::Item;
 
@@ -43,7 +43,7 @@ pub(crate) enum DnsCommand {
         path: String,
         /// The new entries
         #[arg(value_name = "ENTRY", required = true, value_parser = parse_entry)]
-        entries: Vec<Entry>,
+        entries: Vec<ServiceEntry>,
     },
     /// Delete names
     Rm(PathArgs),
@@ -64,19 +64,19 @@ pub(crate) struct RegisterArgs {
     path: String,
     /// The entry to register
     #[arg(value_parser = parse_entry)]
-    entry: Entry,
+    entry: ServiceEntry,
     /// The command and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 /// Parses an ENTRY argument. The values are validated later, when the entry is written.
-fn parse_entry(text: &str) -> Result<Entry, String> {
+fn parse_entry(text: &str) -> Result<ServiceEntry, String> {
     let mut parts = text.split(',');
     let host = parts.next().unwrap_or_default();
     let mut entry = match host.parse() {
-        Ok(ip) => Entry::address(ip),
-        Err(_) => Entry::host(host),
+        Ok(ip) => ServiceEntry::address(ip),
+        Err(_) => ServiceEntry::host(host),
     };
     for part in parts {
         let (key, value) = part.split_once('=').ok_or("expected NAME=VALUE after the comma")?;

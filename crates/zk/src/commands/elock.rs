@@ -6,7 +6,7 @@ use std::time::Duration;
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Owner;
 use zkcells::unstable::sleep;
-use zkcells::{Conn, ConnExt as _, Deadline, Error, ErrorKind, Lease, Loss, Mode, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, Version, ZkPath};
 
 use crate::child::signals::{SignalHandler, Signals};
 use crate::context::Context;
@@ -75,7 +75,7 @@ async fn create(
     path: &ZkPath,
     wait: Option<Duration>,
 ) -> Result<(BoundConn<Arc<dyn Conn>>, Lease), Error> {
-    let deadline = Deadline::after(wait.unwrap_or_default());
+    let deadline = Moment::after(wait.unwrap_or_default());
     let mut old_session_deadline = None;
     // Strings and numbers always convert to JSON.
     let data = serde_json::to_vec(&Owner::here("")).unwrap_or_default();
@@ -100,7 +100,7 @@ async fn create(
         let has_exited =
             node.stat.is_ephemeral() && owner.as_ref().and_then(Owner::is_running) == Some(false);
         let (deadline, what) = if has_exited {
-            let end = old_session_deadline.get_or_insert(Deadline::after(session.timeout() * 2));
+            let end = old_session_deadline.get_or_insert(Moment::after(session.timeout() * 2));
             (*end, "the session of a dead process expires")
         } else {
             (deadline, "the node is deleted")

@@ -136,8 +136,11 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
         }
         GlobalCommand::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
             let (conn, _) = connect(context.named("global promote"), &cell, Replicate::IfNeeded)?;
-            let number =
-                conn.promote(Promotion { quorum, old_primary_is_off, accept_loss }).await?;
+            let mut promotion = Promotion::default();
+            promotion.ensemble = quorum;
+            promotion.old_primary_is_off = old_primary_is_off;
+            promotion.accept_loss = accept_loss;
+            let number = conn.promote(promotion).await?;
             context.out.item(|| Item::default().with("primary", number))?;
             context.out.line(format!("ensemble {number} is the primary"))
         }
@@ -195,7 +198,7 @@ async fn print_status(
             config.name
         ));
     }
-    for ((number, status), address) in (1_usize..).zip(all).zip(&replicas.quorums) {
+    for ((number, status), address) in (1_usize..).zip(all).zip(&replicas.ensembles) {
         let (role, epoch) = status.role.unzip();
         let role = role.map(|role| if role == Role::Primary { "primary" } else { "replica" });
         let (seconds, changes) =

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use zkcells::wildcard::Pattern;
 use zkcells::{Acl, Mode, ZkPath};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::offline::{Change, History, Transaction};
+use zkcells_data::offline::{History, LoggedOp, Transaction};
 
 use crate::context::Context;
 use crate::exit::Stop;
@@ -102,10 +102,10 @@ fn is_selected(pattern: &Pattern, path: Option<&ZkPath>) -> bool {
     std::iter::successors(path.cloned(), ZkPath::parent).any(|path| pattern.matches(&path))
 }
 
-fn lines(change: &Change) -> Vec<Line<'_>> {
+fn lines(change: &LoggedOp) -> Vec<Line<'_>> {
     let line = |operation, path, details| Line { operation, path, details, data: None };
     vec![match change {
-        Change::Create { path, data, mode, .. } => {
+        LoggedOp::Create { path, data, mode, .. } => {
             let mode = match mode {
                 Mode::Ephemeral => ", ephemeral".into(),
                 Mode::Container => ", container".into(),
@@ -115,20 +115,20 @@ fn lines(change: &Change) -> Vec<Line<'_>> {
             let details = counted(data.len(), "byte") + &mode;
             Line { data: Some(data), ..line("create", Some(path), details) }
         }
-        Change::Set { path, data, version } => {
+        LoggedOp::Set { path, data, version } => {
             let details = format!("{}, version {version}", counted(data.len(), "byte"));
             Line { data: Some(data), ..line("set", Some(path), details) }
         }
-        Change::SetAcl { path, acl, .. } => {
+        LoggedOp::SetAcl { path, acl, .. } => {
             let entries: Vec<_> = acl.iter().map(without_hash).collect();
             line("set-acl", Some(path), zkcells_data::decode::escaped(&entries.join(",")))
         }
-        Change::Delete(path) => line("delete", Some(path), String::new()),
-        Change::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),
-        Change::OpenSession(timeout) => {
+        LoggedOp::Delete(path) => line("delete", Some(path), String::new()),
+        LoggedOp::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),
+        LoggedOp::OpenSession(timeout) => {
             line("open", None, format!("timeout {}", humantime::format_duration(*timeout)))
         }
-        Change::CloseSession(paths) => {
+        LoggedOp::CloseSession(paths) => {
             let deletes =
                 paths.iter().map(|path| line("delete", Some(path), "session ended".into()));
             return deletes.chain([line("close", None, String::new())]).collect();

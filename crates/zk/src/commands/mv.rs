@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use zkcells::tree::{Aspects, RenameOptions, RenamePhase, Renamed, Subtree, Versions};
+use zkcells::tree::{RenameOptions, RenamePhase, Renamed, Subtree, Versions};
 use zkcells::unstable::tree::Reserved;
 use zkcells::{Error, ErrorKind, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
@@ -93,7 +93,9 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
     };
     let mut options = RenameOptions::default();
     options.max_steps = Some(args.max_steps);
-    options.aspects = Aspects { acl: !args.no_acl, counters: !args.no_counters, versions };
+    options.aspects.acl = !args.no_acl;
+    options.aspects.counters = !args.no_counters;
+    options.aspects.versions = versions;
     options.dry_run = args.dry_run;
     options.resume = args.resume;
     options.open_temporarily = args.open_temporarily;

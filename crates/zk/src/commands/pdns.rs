@@ -118,6 +118,7 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
                 ("SRV", format!("{priority}\t{weight} {port} {target}"))
             }
             RecordData::Txt(text) => ("TXT", quoted(&text)),
+            _ => continue,
         };
         reply += &format!("DATA\t{scope}{name}\tIN\t{kind}\t{}\t1\t{content}\n", record.ttl);
     }

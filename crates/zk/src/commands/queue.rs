@@ -388,6 +388,7 @@ fn state(item: &QueueItem) -> (&'static str, Option<i64>) {
         }
         ItemState::Claimed => ("claimed", None),
         ItemState::SetAside => ("set-aside", None),
+        _ => ("unknown", None),
     }
 }
 

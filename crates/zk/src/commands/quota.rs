@@ -180,7 +180,8 @@ fn quota_root() -> ZkPath {
 
 impl QuotaTree {
     fn open(context: &Context, name: &CellName) -> Result<Self, Error> {
-        let (conn, top) = dialer::whole_quorum(&context.cells.cell(name)?, context.give_up_after)?;
+        let (conn, top) =
+            dialer::whole_ensemble(&context.cells.cell(name)?, context.give_up_after)?;
         let typed = if names::cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(name) };
         let quota_dir =
             top.components().fold(quota_root(), |quota_dir, name| quota_dir.child(name));

@@ -15,7 +15,7 @@ use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
 use zkcells_data::offline::OfflineOptions;
 use zkcells_os::process;
 use zkcells_os::process::Parent;
-use zkcells_server::{Dns, Gateway, GatewayOptions, Limits, ServerOptions};
+use zkcells_server::{Dns, Gateway, GatewayBuilder, Limits, ServerBuilder};
 
 use crate::child::supervisor::report_spawn_error;
 use crate::connect;
@@ -221,7 +221,11 @@ impl ServeArgs {
 
     fn limits(&self, default_frame: usize) -> Limits {
         let frame = self.max_frame.unwrap_or(default_frame);
-        Limits { frame, connections: self.max_connections, unsent: self.max_unsent }
+        let mut limits = Limits::default();
+        limits.frame = frame;
+        limits.connections = self.max_connections;
+        limits.unsent = self.max_unsent;
+        limits
     }
 }
 
@@ -350,17 +354,17 @@ async fn run_gateway(
         .with_max_stale(args.max_stale)
         .with_acl_bound(args.acl_bound);
     let is_single_ensemble = root.is_some();
-    let options = Gateway::to(cells.clone())
+    let options = Gateway::builder(cells.clone())
         .with_cache(cache)
         .with_version(args.version_as)
         .with_tick(args.tick)
-        .with_limits(args.limits(GatewayOptions::default_frame(&cells)))
+        .with_limits(args.limits(GatewayBuilder::default_frame(&cells)))
         .with_max_watches(args.max_watches);
     let per_address = args.max_per_address.map(|limit| if limit == 0 { usize::MAX } else { limit });
-    let options = per_address.into_iter().fold(options, GatewayOptions::with_max_per_address);
-    let options = root.into_iter().fold(options, GatewayOptions::with_root);
-    let options = args.listen_tls.tls().into_iter().fold(options, GatewayOptions::with_tls);
-    let options = args.allow_host.iter().fold(options, GatewayOptions::with_allowed_host);
+    let options = per_address.into_iter().fold(options, GatewayBuilder::with_max_per_address);
+    let options = root.into_iter().fold(options, GatewayBuilder::with_root);
+    let options = args.listen_tls.tls().into_iter().fold(options, GatewayBuilder::with_tls);
+    let options = args.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
     let options = args.traffic.apply(args.access.apply(options));
     if args.check {
@@ -396,7 +400,7 @@ async fn run_gateway(
     }
     let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
     if let Some(address) = args.http {
-        let address = gateway.http(address, render.clone()).await.map_err(at(address))?;
+        let address = gateway.bind_http(address, render.clone()).await.map_err(at(address))?;
         lines += &format!("http on {address}\n");
     }
     if let Some(address) = args.access.metrics {
@@ -478,7 +482,7 @@ async fn run_memory(
     let mut ports = args.port.iter().map(|port| port.number);
     let address = (args.address, ports.next().unwrap_or(2181)).into();
     let options = args.in_memory.options(ports.collect(), args.listen_tls.tls(), files).await?;
-    let mut server = (args.allow_host.iter().fold(options, ServerOptions::with_allowed_host))
+    let mut server = (args.allow_host.iter().fold(options, ServerBuilder::with_allowed_host))
         .with_version(args.version_as)
         .with_tick(args.tick)
         .with_limits(args.limits(Limits::default().frame))
@@ -490,7 +494,8 @@ async fn run_memory(
         .map_err(at(address))?;
     let mut lines = format!("listening on {}\n", server.connect_string());
     if let Some(address) = args.in_memory.control {
-        lines += &format!("control on {}\n", server.control(address).await.map_err(at(address))?);
+        lines +=
+            &format!("control on {}\n", server.bind_control(address).await.map_err(at(address))?);
     }
     let secure = server.members().into_iter().filter_map(|member| member.secure_address);
     let secure: Vec<_> = secure.map(|address| address.to_string()).collect();

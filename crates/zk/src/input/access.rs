@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use zkcells_server::GatewayOptions;
+use zkcells_server::GatewayBuilder;
 
 const HEADING: &str = "Access";
 
@@ -45,11 +45,11 @@ pub(crate) struct Listeners {
 
 impl AccessArgs {
     /// Returns `options` with the logins.
-    pub(crate) fn apply(&self, options: GatewayOptions) -> GatewayOptions {
+    pub(crate) fn apply(&self, options: GatewayBuilder) -> GatewayBuilder {
         let options =
-            self.http_token_file.iter().fold(options, GatewayOptions::with_http_token_file);
+            self.http_token_file.iter().fold(options, GatewayBuilder::with_http_token_file);
         let options =
-            self.http_password_file.iter().fold(options, GatewayOptions::with_http_password_file);
+            self.http_password_file.iter().fold(options, GatewayBuilder::with_http_password_file);
         match &self.http_user_header {
             Some(name) => options.with_http_user_header(name, self.trusted_proxy.clone()),
             None => options,

@@ -118,7 +118,7 @@ impl Directory {
             self.check_size(name, size as u64)?;
         }
         let (data, stat) = (Bytes::from(data), Stat::default());
-        Ok(Entry { path: path.clone(), data, stat, acl: Vec::new(), mode: None })
+        Ok(Entry::new(path.clone(), data, stat))
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
         writer.written = Some(HashSet::new());
         let written = ["/", "/a", "/A"].map(|path| {
             let (path, stat) = (ZkPath::new(path).unwrap(), Stat::default());
-            let entry = Entry { path, data: Bytes::new(), stat, acl: Vec::new(), mode: None };
+            let entry = Entry::new(path, Bytes::new(), stat);
             writer.write(&entry, Readers::Usual).is_ok()
         });
         assert_eq!(written, [true, true, false]);
@@ -278,7 +278,7 @@ mod tests {
         let mut writer = DirectoryWriter::new(root.clone(), top.clone());
         let mut write = |path, num_children| {
             let stat = Stat { num_children, ..Stat::default() };
-            let entry = Entry { path, data: "x".into(), stat, acl: Vec::new(), mode: None };
+            let entry = Entry::new(path, "x".into(), stat);
             writer.write(&entry, Readers::Usual)
         };
         write(root.clone(), 1).unwrap();

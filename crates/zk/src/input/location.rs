@@ -52,7 +52,11 @@ impl FilterArgs {
             (false, true) => Versions::Ignored,
             (false, false) => Versions::Counters,
         };
-        Ok(Aspects { acl: !self.no_acl, counters: !self.no_counters, versions })
+        let mut aspects = Aspects::default();
+        aspects.acl = !self.no_acl;
+        aspects.counters = !self.no_counters;
+        aspects.versions = versions;
+        Ok(aspects)
     }
 }
 

@@ -8,7 +8,7 @@ use zkcells::tree::{Consistency, Source as _};
 use zkcells::{Error, ErrorKind, LocalSessions, Secret, Tls};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
-use zkcells_server::{Server, ServerOptions};
+use zkcells_server::{Server, ServerBuilder};
 
 use crate::input::saved;
 use crate::term::output::print_message;
@@ -77,7 +77,7 @@ impl MemoryArgs {
         more_ports: Vec<u16>,
         tls: Option<Tls>,
         files: &OfflineOptions,
-    ) -> Result<ServerOptions, Error> {
+    ) -> Result<ServerBuilder, Error> {
         let options = match &self.tree {
             None => Server::memory(),
             Some(name) => load_tree(name, files).await?,
@@ -86,16 +86,16 @@ impl MemoryArgs {
         let users = users.map_err(|why| {
             Error::new("serve", "--sasl-users", ErrorKind::Config).with_detail(why)
         })?;
-        let options = users.into_iter().flatten().fold(options, ServerOptions::with_sasl_user);
-        let options = self.super_digest.iter().fold(options, ServerOptions::with_super_digest);
+        let options = users.into_iter().flatten().fold(options, ServerBuilder::with_sasl_user);
+        let options = self.super_digest.iter().fold(options, ServerBuilder::with_super_digest);
         let options = self
             .min_session_timeout
             .into_iter()
-            .fold(options, ServerOptions::with_min_session_timeout);
+            .fold(options, ServerBuilder::with_min_session_timeout);
         let options = self
             .max_session_timeout
             .into_iter()
-            .fold(options, ServerOptions::with_max_session_timeout);
+            .fold(options, ServerBuilder::with_max_session_timeout);
         let options = if self.read_only_mode { options.with_read_only_mode() } else { options };
         let options = if self.enforce_quota { options.with_enforced_quotas() } else { options };
         let options =
@@ -132,7 +132,7 @@ fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
 }
 
 /// Returns the options of a server with the nodes of `--tree`.
-async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerOptions, Error> {
+async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerBuilder, Error> {
     if name.is_dir() || offline::is_snapshot(name) || offline::is_backup(name) {
         let tree = saved::open(name, files)?;
         if let Consistency::Inconsistent(why) = tree.consistency() {

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use zkcells_server::GatewayOptions;
+use zkcells_server::GatewayBuilder;
 
 /// The options for the audit log, slow requests, `zk top` and the rate limit.
 #[derive(Debug, clap::Args)]
@@ -36,10 +36,10 @@ impl TrafficArgs {
         self.audit_log.as_ref().is_some_and(|file| file.as_os_str() == "-")
     }
 
-    pub(crate) fn apply(&self, options: GatewayOptions) -> GatewayOptions {
+    pub(crate) fn apply(&self, options: GatewayBuilder) -> GatewayBuilder {
         let options = options.with_slow_request(self.slow_request);
-        let options = self.audit_log.iter().fold(options, GatewayOptions::with_audit_log);
-        let options = self.rate_limit.into_iter().fold(options, GatewayOptions::with_rate_limit);
+        let options = self.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
+        let options = self.rate_limit.into_iter().fold(options, GatewayBuilder::with_rate_limit);
         if self.no_top { options.without_top() } else { options }
     }
 }

@@ -4,26 +4,26 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::MemoryLink;
-use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::access::ClientIdentity;
-use crate::conn::memory::quorum::session_params::SessionParams;
+use crate::conn::memory::ensemble::MemoryEnsemble;
+use crate::conn::memory::ensemble::access::ClientIdentity;
+use crate::conn::memory::ensemble::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, Pending};
 use crate::model::{Acl, Auth, Reply, Request, Secret};
 
-/// A session on a [`MemoryQuorum`].
+/// A session on a [`MemoryEnsemble`].
 ///
 /// Every call is answered before it returns, unless a test has injected a fault. After a session has ended, the
 /// next call opens a new session with a higher generation. Dropping the connection closes it.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryConn, Mode, Version};
 /// let conn = MemoryConn::new();
 /// let (_, watch) = conn.exists_watch("/motd").await?;
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
 /// watch.await;
-/// let other = conn.quorum().connect();
+/// let other = conn.ensemble().connect();
 /// assert_eq!(other.get("/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
@@ -37,15 +37,15 @@ use crate::model::{Acl, Auth, Reply, Request, Secret};
 /// | method | fault | counter |
 /// |---|---|---|
 /// | [`cut`](Self::cut) | the connection breaks and is restored at once | [`cut`](crate::model::fault::FaultCounts::cut) |
-/// | [`lose_connection`](Self::lose_connection) until [`join`](Self::join) | the connection breaks and is not restored | `cut`, and [`held`](crate::model::fault::FaultCounts::held) for each call meanwhile |
-/// | [`refuse`](Self::refuse) until [`join`](Self::join) | the connection is not restored after it breaks | `held` |
+/// | [`lose_connection`](Self::lose_connection) until [`accept`](Self::accept) | the connection breaks and is not restored | `cut`, and [`held`](crate::model::fault::FaultCounts::held) for each call meanwhile |
+/// | [`refuse`](Self::refuse) until [`accept`](Self::accept) | the connection is not restored after it breaks | `held` |
 /// | [`delay`](Self::delay) | replies are delayed | [`delayed`](crate::model::fault::FaultCounts::delayed) |
 /// | [`swallow_reply`](Self::swallow_reply) | a request is applied, its reply is lost | [`swallowed`](crate::model::fault::FaultCounts::swallowed) |
 /// | [`drop_request`](Self::drop_request) | a request is lost before it is applied | [`dropped`](crate::model::fault::FaultCounts::dropped) |
 /// | [`late_event`](Self::late_event) | a watch event arrives after later replies | [`late`](crate::model::fault::FaultCounts::late) |
 /// | [`duplicate_event`](Self::duplicate_event) | a watch event arrives twice | [`doubled`](crate::model::fault::FaultCounts::doubled) |
 /// | [`expire`](Self::expire) | the session expires | [`ended`](crate::model::fault::FaultCounts::ended) |
-/// | [`MemoryQuorum::advance`] | time passes; a disconnected session expires | `ended` |
+/// | [`MemoryEnsemble::advance`] | time passes; a disconnected session expires | `ended` |
 ///
 /// # Paused time
 ///
@@ -63,16 +63,16 @@ pub struct MemoryConn {
 impl MemoryConn {
     /// A connection to a new ensemble.
     pub fn new() -> Self {
-        MemoryQuorum::new().connect()
+        MemoryEnsemble::new().connect()
     }
 
     /// Returns the ensemble of this connection.
-    pub fn quorum(&self) -> &MemoryQuorum {
-        &self.link.quorum
+    pub fn ensemble(&self) -> &MemoryEnsemble {
+        &self.link.ensemble
     }
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Opens a connection with its own session.
     pub fn connect(&self) -> MemoryConn {
         self.connect_with(SessionOptions::default())
@@ -127,14 +127,14 @@ impl Drop for MemoryConn {
 
 impl fmt::Display for MemoryConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.quorum().fmt(f)
+        self.ensemble().fmt(f)
     }
 }
 
 impl fmt::Debug for MemoryConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryConn")
-            .field("quorum", self.quorum())
+            .field("quorum", self.ensemble())
             .field("session", &self.link.state().session)
             .finish_non_exhaustive()
     }

@@ -10,7 +10,7 @@ impl MemoryConn {
     /// How often each fault has happened so far.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::fault::OpKind;
     /// use zkcells::{ConnExt, MemoryConn, Version};
     /// let conn = MemoryConn::new();
@@ -32,10 +32,10 @@ impl MemoryConn {
     ///
     /// The session continues with its ephemeral nodes. Recursive watches report a gap, and delayed
     /// replies are lost. After [`refuse`](Self::refuse), the connection is not restored until
-    /// [`join`](Self::join).
+    /// [`accept`](Self::accept).
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, MemoryConn, TreeEvent};
     /// let conn = MemoryConn::new();
     /// let mut tree = conn.watch_tree("/").await?;
@@ -47,21 +47,21 @@ impl MemoryConn {
         self.link.update(|link, state| state.counts.cut += u64::from(link.disconnect(state)));
     }
 
-    /// Keeps the connection from being restored after it breaks, until [`join`](Self::join).
+    /// Keeps the connection from being restored after it breaks, until [`accept`](Self::accept).
     ///
     /// A connection that is up stays up. A test can thus act between a fault and the reconnect:
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::fault::OpKind;
     /// use zkcells::{ConnExt, ErrorKind, MemoryConn, Version};
     /// let conn = MemoryConn::new();
-    /// let rival = conn.quorum().connect();
+    /// let rival = conn.ensemble().connect();
     /// conn.refuse();
     /// conn.swallow_reply(OpKind::Set);
     /// let write = conn.set("/", "ours", Version::Exact(0));
     /// rival.set("/", "theirs", Version::Exact(1)).await?;
-    /// conn.join();
+    /// conn.accept();
     /// assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     /// assert_eq!(conn.fault_counts().swallowed, 1);
     /// # Ok(()) }
@@ -70,28 +70,28 @@ impl MemoryConn {
         self.link.update(|_, state| state.faults.refusing = true);
     }
 
-    /// Breaks the connection until [`join`](Self::join), as if all servers were down.
+    /// Breaks the connection until [`accept`](Self::accept), as if all servers were down.
     ///
     /// Calls wait, and fail with `NotSent` at their deadlines, in real time. The session is
     /// `Disconnected`, and watches wait. Leases are lost as [`Unproven`](crate::Loss::Unproven)
     /// after half a session timeout, and the session expires after a full timeout, in real time or when
-    /// the [clock is advanced](crate::MemoryQuorum::advance).
+    /// the [clock is advanced](crate::MemoryEnsemble::advance).
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, Loss, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
-    /// let other = conn.quorum().connect();
+    /// let other = conn.ensemble().connect();
     /// conn.create("/lock", "", Mode::Ephemeral).await?;
     /// let lease = conn.lease("/lock").await?;
     /// conn.lose_connection();
-    /// conn.quorum().advance(lease.session().timeout() / 2);
+    /// conn.ensemble().advance(lease.session().timeout() / 2);
     /// // The lease is lost before any other client can get the lock.
     /// assert_eq!(lease.lost().await, Loss::Unproven);
     /// assert!(other.exists("/lock").await?.is_some());
-    /// conn.quorum().advance(lease.session().timeout() / 2);
+    /// conn.ensemble().advance(lease.session().timeout() / 2);
     /// assert!(other.exists("/lock").await?.is_none());
-    /// conn.join();
+    /// conn.accept();
     /// assert!(conn.session("/").await?.generation() > lease.session().generation());
     /// # Ok(()) }
     /// ```
@@ -107,20 +107,20 @@ impl MemoryConn {
     /// session has ended meanwhile, the connection learns of it now.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, EventKind, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
-    /// let other = conn.quorum().connect();
+    /// let other = conn.ensemble().connect();
     /// let (_, watch) = conn.exists_watch("/motd").await?;
     /// conn.lose_connection();
     /// other.create("/motd", "hello", Mode::Persistent).await?;
     /// let read = conn.get("/motd");
-    /// conn.join();
+    /// conn.accept();
     /// assert_eq!(watch.await.kind, EventKind::Created);
     /// assert_eq!(read.await?.data, "hello");
     /// # Ok(()) }
     /// ```
-    pub fn join(&self) {
+    pub fn accept(&self) {
         self.link.update(|link, state| {
             state.faults.refusing = false;
             link.reconnect(state);
@@ -135,14 +135,14 @@ impl MemoryConn {
     /// it instead of waiting. Call deadlines use real time.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::time::Duration;
     /// use zkcells::{ConnExt, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
     /// conn.delay(Duration::from_secs(5));
     /// let made = conn.create("/motd", "hello", Mode::Persistent);
-    /// assert!(conn.quorum().connect().exists("/motd").await?.is_some());
-    /// conn.quorum().advance(Duration::from_secs(5));
+    /// assert!(conn.ensemble().connect().exists("/motd").await?.is_some());
+    /// conn.ensemble().advance(Duration::from_secs(5));
     /// made.await?;
     /// assert_eq!(conn.fault_counts().delayed, 1);
     /// # Ok(()) }
@@ -162,7 +162,7 @@ impl MemoryConn {
     /// request.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::fault::OpKind;
     /// use zkcells::{ConnExt, ErrorKind, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
@@ -186,7 +186,7 @@ impl MemoryConn {
     /// again. Each call to this method affects one request.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::fault::OpKind;
     /// use zkcells::{ConnExt, MemoryConn, Version};
     /// let conn = MemoryConn::new();
@@ -203,13 +203,13 @@ impl MemoryConn {
     /// Delivers the last [dropped](Self::drop_request) request after all, as a frozen follower does when it resumes.
     /// Returns whether it has succeeded.
     ///
-    /// Only an ensemble with [local sessions](crate::MemoryQuorum::with_local_sessions) accepts it, and only after
+    /// Only an ensemble with [local sessions](crate::MemoryEnsemble::with_local_sessions) accepts it, and only after
     /// its session has ended.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{ConnExt, ErrorKind, LocalSessions, MemoryQuorum, Mode, fault::OpKind};
-    /// let conn = MemoryQuorum::new().with_local_sessions(LocalSessions::Upgrading).connect();
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, ErrorKind, LocalSessions, MemoryEnsemble, Mode, fault::OpKind};
+    /// let conn = MemoryEnsemble::new().with_local_sessions(LocalSessions::Upgrading).connect();
     /// conn.drop_request(OpKind::Create);
     /// let created = conn.create("/a", "", Mode::Persistent).await;
     /// assert_eq!(created.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
@@ -220,14 +220,14 @@ impl MemoryConn {
     pub fn deliver_dropped(&self) -> bool {
         let link = &self.link;
         let Some((session, request)) = link.state().faults.dropped.take() else { return false };
-        if !link.quorum.state().accepts_late(session, &request.op) {
+        if !link.ensemble.state().accepts_late(session, &request.op) {
             return false;
         }
         // The request keeps the permissions of its ended session.
-        let stand_in = link.quorum.open(&link.params, 1, &link.events).id();
-        let mut quorum = link.quorum.state();
-        let result = quorum.execute(stand_in, &request.op, &request.path);
-        quorum.end_session(stand_in, SessionState::Closed);
+        let stand_in = link.ensemble.open(&link.params, 1, &link.events).id();
+        let mut ensemble = link.ensemble.state();
+        let result = ensemble.execute(stand_in, &request.op, &request.path);
+        ensemble.end_session(stand_in, SessionState::Closed);
         result.is_ok()
     }
 
@@ -239,7 +239,7 @@ impl MemoryConn {
     /// method affects one event.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::time::Duration;
     /// use zkcells::{ConnExt, EventKind, MemoryConn, Version};
     /// let conn = MemoryConn::new();
@@ -247,7 +247,7 @@ impl MemoryConn {
     /// conn.late_event(Duration::from_secs(5));
     /// conn.set("/", "x", Version::Any).await?;
     /// assert_eq!(conn.fault_counts().late, 1);
-    /// conn.quorum().advance(Duration::from_secs(5));
+    /// conn.ensemble().advance(Duration::from_secs(5));
     /// assert_eq!(watch.await.kind, EventKind::DataChanged);
     /// # Ok(()) }
     /// ```
@@ -262,7 +262,7 @@ impl MemoryConn {
     /// method affects one event.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, MemoryConn, Version};
     /// let conn = MemoryConn::new();
     /// let mut tree = conn.watch_tree("/").await?;
@@ -283,7 +283,7 @@ impl MemoryConn {
     /// A [lost](Self::lose_connection) connection learns of the expiry when it is restored.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, MemoryConn, SessionState};
     /// let conn = MemoryConn::new();
     /// let session = conn.session("/").await?;
@@ -294,7 +294,7 @@ impl MemoryConn {
     /// ```
     pub fn expire(&self) {
         self.link.update(|link, state| {
-            if link.quorum.expire(state.session.id()) {
+            if link.ensemble.expire(state.session.id()) {
                 state.count_end();
             }
         });
@@ -322,7 +322,7 @@ mod tests {
     async fn with_node(path: &str) -> (MemoryConn, MemoryConn) {
         let conn = MemoryConn::new();
         conn.create(path, "", PERSISTENT).await.unwrap();
-        let rival = conn.quorum().connect();
+        let rival = conn.ensemble().connect();
         (conn, rival)
     }
 
@@ -403,13 +403,13 @@ mod tests {
         conn.drop_request(OpKind::Set);
         let lost = conn.set("/a", "ours", Version::Exact(0));
         rival.set("/a", "theirs", Version::Exact(0)).await.unwrap();
-        conn.join();
+        conn.accept();
         assert_eq!(lost.await.unwrap_err().kind(), ErrorKind::BadVersion);
         conn.refuse();
         conn.drop_request(OpKind::Set);
         let lost = conn.set("/a", "same", Version::Exact(1));
         rival.set("/a", "same", Version::Exact(1)).await.unwrap();
-        conn.join();
+        conn.accept();
         is_unknown(lost.await);
         assert_eq!(conn.fault_counts().dropped, 2);
     }
@@ -424,7 +424,7 @@ mod tests {
         let (mut made, mut read) = (made, read);
         assert!((&mut made).now_or_never().is_none() && (&mut read).now_or_never().is_none());
         assert_eq!(rival.exists("/b").await.unwrap(), None);
-        conn.join();
+        conn.accept();
         made.await.unwrap();
         assert!(read.await.unwrap().is_some());
     }
@@ -437,7 +437,7 @@ mod tests {
         conn.exists("/other").await.unwrap();
         let read = conn.get_watch("/a");
         rival.set("/a", "newer", ANY).await.unwrap();
-        conn.join();
+        conn.accept();
         let (node, mut watch) = read.await.unwrap();
         assert_eq!(node.data, "newer");
         assert!((&mut watch).now_or_never().is_none());
@@ -454,9 +454,9 @@ mod tests {
         conn.swallow_reply(OpKind::Write);
         let mine = conn.create("/a/6f1a", "", with_id(Mode::Ephemeral));
         assert!(rival.exists("/a/6f1a").await.unwrap().is_some());
-        conn.quorum().advance(first.timeout());
+        conn.ensemble().advance(first.timeout());
         assert_eq!(rival.exists("/a/6f1a").await.unwrap(), None);
-        conn.join();
+        conn.accept();
         let (_, stat) = mine.await.unwrap();
         assert!(conn.session("/").await.unwrap().owns(&stat));
         assert_eq!((conn.fault_counts().swallowed, conn.fault_counts().ended), (1, 1));
@@ -471,7 +471,7 @@ mod tests {
         let mut read = conn.get("/a");
         assert_eq!(rival.get("/a").await.unwrap().data, "x");
         assert!((&mut set).now_or_never().is_none() && (&mut read).now_or_never().is_none());
-        conn.quorum().advance(MINUTE);
+        conn.ensemble().advance(MINUTE);
         set.now_or_never().unwrap().unwrap();
         assert_eq!(read.now_or_never().unwrap().unwrap().data, "x");
         assert_eq!(conn.get("/a").now_or_never().unwrap().unwrap().data, "x");
@@ -515,7 +515,7 @@ mod tests {
         // Only one event was late.
         assert!(matches!(tree.next().await, Some(TreeEvent::Changed(event)) if event.path == "/b"));
         assert_eq!(conn.fault_counts().late, 1);
-        conn.quorum().advance(MINUTE);
+        conn.ensemble().advance(MINUTE);
         assert_eq!(watch.now_or_never().unwrap().kind, EventKind::Created);
     }
 
@@ -526,9 +526,9 @@ mod tests {
         conn.late_event(MINUTE);
         rival.set("/a", "x", ANY).await.unwrap();
         conn.lose_connection();
-        conn.quorum().advance(Duration::from_secs(1));
+        conn.ensemble().advance(Duration::from_secs(1));
         assert!((&mut watch).now_or_never().is_none());
-        conn.join();
+        conn.accept();
         assert_eq!(watch.await.kind, EventKind::DataChanged);
     }
 

@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::quorum::MemoryQuorum;
-use super::quorum::disconnected::Disconnected;
-use super::quorum::events::EventDelivery;
-use super::quorum::session_params::SessionParams;
+use super::ensemble::MemoryEnsemble;
+use super::ensemble::disconnected::Disconnected;
+use super::ensemble::events::EventDelivery;
+use super::ensemble::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
 use crate::conn::engine::zxids::SeenZxids;
@@ -33,8 +33,8 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::engine::owned_node::{Call, unclaimed};
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
-    Deadline, Error, ErrorKind, MultiOp, Op, Reply, Request, Session, SessionState,
-    largest_request, paused_clock,
+    Error, ErrorKind, Moment, MultiOp, Op, Reply, Request, Session, SessionState, largest_request,
+    paused_clock,
 };
 
 pub use conn::MemoryConn;
@@ -46,7 +46,7 @@ const MAX_WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the ensemble in order, and applies faults.
 struct MemoryLink {
-    quorum: MemoryQuorum,
+    ensemble: MemoryEnsemble,
     params: SessionParams,
     events: Arc<EventDelivery>,
     state: Mutex<LinkState>,
@@ -85,13 +85,13 @@ struct DelayedReply {
     seq: u64,
     job: Job,
     result: Result<Reply, Error>,
-    due: Deadline,
+    due: Moment,
 }
 
 /// The injected faults.
 #[derive(Default)]
 struct InjectedFaults {
-    /// Whether a broken link stays broken until `MemoryConn::join`.
+    /// Whether a broken link stays broken until `MemoryConn::accept`.
     refusing: bool,
     /// How long each reply is delayed.
     delay: Duration,
@@ -104,13 +104,13 @@ struct InjectedFaults {
 }
 
 impl MemoryLink {
-    fn open(quorum: MemoryQuorum, params: SessionParams) -> Arc<Self> {
+    fn open(ensemble: MemoryEnsemble, params: SessionParams) -> Arc<Self> {
         paused_clock::follow();
         let events = Arc::default();
-        let session = quorum.open(&params, 1, &events);
+        let session = ensemble.open(&params, 1, &events);
         if params.auth_failure.is_some() {
             // A server closes the connection after credentials that it cannot check.
-            quorum.state().end_session(session.id(), SessionState::Closed);
+            ensemble.state().end_session(session.id(), SessionState::Closed);
         }
         let state = LinkState {
             session,
@@ -125,8 +125,8 @@ impl MemoryLink {
             is_timer_running: false,
             counted_session: 0,
         };
-        let link = Arc::new(MemoryLink { quorum, params, events, state: Mutex::new(state) });
-        link.quorum.add_clock_listener(Arc::downgrade(&link));
+        let link = Arc::new(MemoryLink { ensemble, params, events, state: Mutex::new(state) });
+        link.ensemble.add_clock_listener(Arc::downgrade(&link));
         link
     }
 
@@ -143,7 +143,7 @@ impl MemoryLink {
         }
         if state.is_immediate() {
             let result = self.execute(&mut state, &request);
-            self.quorum.schedule_expiry();
+            self.ensemble.schedule_expiry();
             return Pending::ready(unclaimed(
                 result,
                 &request,
@@ -214,7 +214,7 @@ impl MemoryLink {
                 state.zxids = SeenZxids::default();
             }
             job.zxid_before = state.zxids.bound(&job.request.path);
-            job.origin = self.quorum.state().origin(state.session.id(), &job.request);
+            job.origin = self.ensemble.state().origin(state.session.id(), &job.request);
             if take_fault(&mut state.faults.drop) {
                 state.counts.dropped += 1;
                 state.faults.dropped = Some((state.session.id(), job.request.clone()));
@@ -242,7 +242,7 @@ impl MemoryLink {
         loop {
             request.check_session(state.session.id())?;
             let result =
-                self.quorum.state().execute(state.session.id(), &request.op, &request.path);
+                self.ensemble.state().execute(state.session.id(), &request.op, &request.path);
             match result {
                 Err(err) if err.kind() == ErrorKind::SessionExpired => {
                     self.open_next_session(state)
@@ -260,7 +260,7 @@ impl MemoryLink {
     fn open_next_session(&self, state: &mut LinkState) {
         state.zxids = SeenZxids::default();
         let generation = state.session.generation() + 1;
-        state.session = self.quorum.open(&self.params, generation, &self.events);
+        state.session = self.ensemble.open(&self.params, generation, &self.events);
     }
 
     /// Applies `change` to the faults, the link or the session. Then executes the calls that can run now.
@@ -297,7 +297,7 @@ impl LinkState {
             return job.answer(result);
         }
         self.counts.delayed += 1;
-        let own = Deadline::after(self.faults.delay);
+        let own = Moment::after(self.faults.delay);
         let due = due.map_or(own, |due| due.max(own));
         self.delayed.push_back(DelayedReply { seq, job, result, due });
     }

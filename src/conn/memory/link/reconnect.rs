@@ -18,7 +18,7 @@ use crate::model::{ErrorKind, Request, SessionState};
 impl MemoryLink {
     /// Ends the session, also while the link is broken.
     pub(super) fn end_session(&self, state: &mut LinkState) {
-        self.quorum.state().end_session(state.session.id(), SessionState::Expired);
+        self.ensemble.state().end_session(state.session.id(), SessionState::Expired);
         if let LinkStatus::Lost(client) = &mut state.status
             && let Some(client) = client.take()
         {
@@ -33,7 +33,7 @@ impl MemoryLink {
         if !matches!(state.status, LinkStatus::Up) {
             return false;
         }
-        state.status = LinkStatus::Lost(self.quorum.state().disconnect(state.session.id()));
+        state.status = LinkStatus::Lost(self.ensemble.state().disconnect(state.session.id()));
         for it in std::mem::take(&mut state.delayed) {
             state.requeue(it.seq, it.job);
         }
@@ -51,10 +51,10 @@ impl MemoryLink {
         // Delayed events are delivered with the changes that were missed.
         self.events.flush();
         let session = state.session.id();
-        if self.quorum.state().is_local(session) {
-            self.quorum.expire(session);
+        if self.ensemble.state().is_local(session) {
+            self.ensemble.expire(session);
         }
-        let expired = client.and_then(|it| self.quorum.state().reconnect(session, it).err());
+        let expired = client.and_then(|it| self.ensemble.state().reconnect(session, it).err());
         if let Some(client) = expired {
             client.end(SessionState::Expired);
             state.count_end();
@@ -69,15 +69,15 @@ impl MemoryLink {
         if !unresolved.is_empty() && state.session.state().is_over() {
             self.open_next_session(state);
         }
-        let quorum = self.quorum.clone();
+        let ensemble = self.ensemble.clone();
         let session = state.session.id();
         let server =
-            if quorum.has_local_sessions() { ServerKind::Member } else { ServerKind::Standalone };
+            if ensemble.has_local_sessions() { ServerKind::Member } else { ServerKind::Standalone };
         // As with `ZkConn`, a new connection knows only the zxids that it has read itself.
         let zxids = Arc::new(Mutex::new(SeenZxids::default()));
         let seen = zxids.clone();
         let reader = CallbackConn(Arc::new(move |request: Request| {
-            let result = quorum.state().execute(session, &request.op, &request.path);
+            let result = ensemble.state().execute(session, &request.op, &request.path);
             Pending::ready(result.inspect(|reply| seen.lock().observe(&request, reply)))
         }));
         for (seq, job) in unresolved {
@@ -108,7 +108,7 @@ impl MemoryLink {
         }
         match before {
             LinkStatus::Up => {
-                self.quorum.state().end_session(state.session.id(), SessionState::Closed);
+                self.ensemble.state().end_session(state.session.id(), SessionState::Closed);
             }
             // The ensemble ends the session by its timeout.
             LinkStatus::Lost(Some(client)) => client.end(SessionState::Closed),

@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 
 use crate::conn::options::SessionOptions;
 use crate::conn::timeout::WithTimeout;
-use crate::conn::{Conn as _, ConnExt as _, MemoryConn, MemoryQuorum};
+use crate::conn::{Conn as _, ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::{
     ErrorKind, Event, EventKind, LeaveWatch, Loss, Mode, Op, Request, SessionState, TreeEvent,
     Version, ZkPath,
@@ -18,7 +18,7 @@ const PERSISTENT: Mode = Mode::Persistent;
 /// A connection that the test breaks, and another client.
 fn two() -> (MemoryConn, MemoryConn) {
     let conn = MemoryConn::new();
-    let rival = conn.quorum().connect();
+    let rival = conn.ensemble().connect();
     (conn, rival)
 }
 
@@ -45,7 +45,7 @@ async fn a_call_past_its_deadline_is_not_executed_later() {
     let late = Request::new(create, ZkPath::new("/late").unwrap())
         .with_timeout(Duration::from_millis(500));
     assert_eq!(conn.call(late).await.unwrap_err().kind(), ErrorKind::NotSent);
-    conn.join();
+    conn.accept();
     assert_eq!(rival.exists("/late").await.unwrap(), None);
     let counts = conn.fault_counts();
     assert_eq!((counts.cut, counts.held), (1, 1));
@@ -59,7 +59,7 @@ async fn waiting_calls_are_executed_in_order() {
     let calls: Vec<_> = (0..20)
         .map(|_| (conn.create("/q/n-", "", Mode::PersistentSequential), conn.children("/q")))
         .collect();
-    conn.join();
+    conn.accept();
     for (n, (create, list)) in calls.into_iter().enumerate() {
         assert_eq!(create.await.unwrap().0, format!("/q/n-{n:010}").as_str());
         assert_eq!(list.await.unwrap().names.len(), n + 1);
@@ -73,7 +73,7 @@ async fn a_dropped_call_is_cancelled() {
     conn.lose_connection();
     drop(conn.create("/dropped", "", PERSISTENT));
     let kept = conn.create("/kept", "", PERSISTENT);
-    conn.join();
+    conn.accept();
     kept.await.unwrap();
     assert_eq!(rival.exists("/dropped").await.unwrap(), None);
 }
@@ -85,10 +85,10 @@ async fn a_short_loss_keeps_the_session() {
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
     conn.lose_connection();
     assert_eq!(session.state(), SessionState::Disconnected);
-    conn.quorum().advance(session.timeout() / 2);
-    conn.join();
+    conn.ensemble().advance(session.timeout() / 2);
+    conn.accept();
     assert_eq!(session.state(), SessionState::Connected);
-    conn.quorum().advance(session.timeout() * 2);
+    conn.ensemble().advance(session.timeout() * 2);
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
     assert!(rival.exists("/mine").await.unwrap().is_some());
 }
@@ -117,7 +117,7 @@ async fn one_shot_watches_report_what_they_missed() {
     rival.delete("/flash", ANY).await.unwrap();
     let mut watches = [set, gone, again, made, children];
     assert!(watches.iter_mut().all(|watch| watch.now_or_never().is_none()));
-    conn.join();
+    conn.accept();
     let changes = watches.map(|watch| watch.now_or_never().unwrap().kind);
     use EventKind::{ChildrenChanged, Created, DataChanged, Deleted, SessionEnded};
     assert_eq!(changes, [DataChanged, Deleted, DataChanged, Created, ChildrenChanged]);
@@ -134,7 +134,7 @@ async fn a_tree_watch_reports_a_gap_and_continues() {
     let mut tree = conn.watch_tree("/").await.unwrap();
     conn.lose_connection();
     rival.create("/missed", "", PERSISTENT).await.unwrap();
-    conn.join();
+    conn.accept();
     rival.create("/seen", "", PERSISTENT).await.unwrap();
     assert_eq!(tree.next().await, Some(TreeEvent::Gap));
     let seen = Event::new(EventKind::Created, ZkPath::new("/seen").unwrap());
@@ -149,13 +149,13 @@ async fn a_disconnected_session_expires_by_the_clock() {
     let (_, watch) = conn.exists_watch("/none").await.unwrap();
     let (_, freed) = rival.exists_watch("/mine").await.unwrap();
     conn.lose_connection();
-    conn.quorum().advance(session.timeout());
+    conn.ensemble().advance(session.timeout());
     assert_eq!(freed.await.kind, EventKind::Deleted);
     // A disconnected client does not learn of it.
     assert_eq!(session.state(), SessionState::Disconnected);
     assert!(session.valid_until().is_past());
     let waiting = conn.create("/mine", "", Mode::Ephemeral);
-    conn.join();
+    conn.accept();
     assert_eq!(session.lost().await, SessionState::Expired);
     assert_eq!(watch.await.kind, EventKind::SessionEnded);
     let next = conn.session("/").await.unwrap();
@@ -172,7 +172,7 @@ async fn after_the_end_of_a_session_the_next_call_opens_another() {
     let (_, stat) = conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
     let second = conn.session("/").await.unwrap();
     assert!(second.owns(&stat) && !first.owns(&stat));
-    assert!(rival.quorum().expire(second.id()));
+    assert!(rival.ensemble().expire(second.id()));
     assert_eq!(conn.exists("/mine").await.unwrap(), None);
     assert_eq!(conn.session("/").await.unwrap().generation(), 3);
 }
@@ -183,14 +183,14 @@ async fn a_lease_is_lost_before_others_can_create_its_node() {
     conn.create("/lock", "", Mode::Ephemeral).await.unwrap();
     let hold = conn.lease("/lock").await.unwrap();
     conn.lose_connection();
-    conn.quorum().advance(hold.session().timeout() / 4);
+    conn.ensemble().advance(hold.session().timeout() / 4);
     assert!(hold.is_valid());
-    conn.quorum().advance(hold.session().timeout() / 4);
+    conn.ensemble().advance(hold.session().timeout() / 4);
     assert!(!hold.is_valid() && hold.valid_until().is_past());
     assert_eq!(hold.lost().await, Loss::Unproven);
     assert!(rival.exists("/lock").await.unwrap().is_some());
     // A late renewal does not revive the lease.
-    conn.join();
+    conn.accept();
     assert!(!hold.is_valid());
 }
 
@@ -198,7 +198,7 @@ async fn a_lease_is_lost_before_others_can_create_its_node() {
 async fn a_lease_expires_in_real_time_too() {
     let timeout = Duration::from_secs(1);
     let options = SessionOptions::default().with_session_timeout(timeout);
-    let conn = MemoryQuorum::new().connect_with(options);
+    let conn = MemoryEnsemble::new().connect_with(options);
     let hold = conn.lease("/").await.unwrap();
     conn.lose_connection();
     assert_eq!(hold.lost().await, Loss::Unproven);
@@ -214,10 +214,10 @@ async fn a_lease_survives_a_short_disconnection_and_detects_a_deletion() {
     rival.delete("/a", ANY).await.unwrap();
     rival.create("/a", "", PERSISTENT).await.unwrap();
     assert!(a.is_valid());
-    conn.join();
+    conn.accept();
     assert_eq!(a.lost().await, Loss::Deleted);
     assert!(b.is_valid());
-    conn.quorum().advance(b.session().timeout() * 3);
+    conn.ensemble().advance(b.session().timeout() * 3);
     assert!(b.is_valid());
     rival.delete("/b", ANY).await.unwrap();
     assert_eq!(b.lost().await, Loss::Deleted);
@@ -235,9 +235,9 @@ async fn close_without_a_connection_leaves_the_session_to_its_timeout() {
     assert_eq!(waiting.await.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(session.state(), SessionState::Closed);
     assert_eq!(watch.await.kind, EventKind::SessionEnded);
-    conn.join();
+    conn.accept();
     assert_eq!(conn.get("/").await.unwrap_err().kind(), ErrorKind::Closed);
     assert!(rival.exists("/mine").await.unwrap().is_some());
-    rival.quorum().advance(session.timeout());
+    rival.ensemble().advance(session.timeout());
     assert_eq!(rival.exists("/mine").await.unwrap(), None);
 }

@@ -6,18 +6,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{LOST_UNTIL_DEADLINE, LinkState, LinkStatus, MemoryLink};
-use crate::conn::memory::quorum::ClockListener;
-use crate::conn::memory::quorum::events::EventDelivery;
-use crate::model::{Deadline, ErrorKind, paused_clock};
+use crate::conn::memory::ensemble::ClockListener;
+use crate::conn::memory::ensemble::events::EventDelivery;
+use crate::model::{ErrorKind, Moment, paused_clock};
 use crate::runtime::background::{SESSION_IO, sleep};
 
-/// The longest time between two checks. Timers stop while the machine is suspended; the clock of `Deadline` does not.
+/// The longest time between two checks. Timers stop while the machine is suspended; the clock of `Moment` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl MemoryLink {
     /// Wakes the timer task, or starts it if there is something to wait for.
     pub(super) fn start_or_wake_timer(self: &Arc<Self>, state: &mut LinkState) {
-        self.quorum.schedule_expiry();
+        self.ensemble.schedule_expiry();
         if state.is_timer_running {
             // The task may be sleeping past a new, earlier deadline.
             return self.events.wake.notify_one();
@@ -40,10 +40,10 @@ impl MemoryLink {
     /// Times out calls and leases, and delivers the replies and events that are due.
     ///
     /// Returns when to check again; `None` if nothing is waiting.
-    fn check_due(&self, state: &mut LinkState) -> Option<Deadline> {
+    fn check_due(&self, state: &mut LinkState) -> Option<Moment> {
         let mut next = None;
-        let mut schedule = |deadline: Deadline| {
-            next = Some(next.map_or(deadline, |next: Deadline| next.min(deadline)));
+        let mut schedule = |deadline: Moment| {
+            next = Some(next.map_or(deadline, |next: Moment| next.min(deadline)));
         };
         state.waiting.retain(|_, job| {
             let past = job.request.deadline().is_past();
@@ -76,7 +76,7 @@ impl MemoryLink {
                 schedule(due);
             }
             if self.events.has_delay() {
-                schedule(Deadline::after(CHECK_INTERVAL));
+                schedule(Moment::after(CHECK_INTERVAL));
             }
         }
         if let LinkStatus::Lost(Some(client)) = &state.status
@@ -88,7 +88,7 @@ impl MemoryLink {
     }
 
     /// Runs `check_due` for the timer task, and records whether the task continues.
-    fn tick(&self) -> Option<Deadline> {
+    fn tick(&self) -> Option<Moment> {
         let mut state = self.state();
         let next = self.check_due(&mut state);
         state.is_timer_running = next.is_some();

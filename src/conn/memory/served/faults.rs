@@ -3,13 +3,13 @@
 use zkcells_wire::server::outbox::ConnectionEnd;
 use zkcells_wire::{OpCode, Request};
 
-use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::network_clients::{NetworkClients, PlannedFault, RequestFault};
+use crate::conn::memory::ensemble::MemoryEnsemble;
+use crate::conn::memory::ensemble::network_clients::{NetworkClients, PlannedFault, RequestFault};
 
 /// How many faults may wait for their requests.
 const MAX_PLANNED_FAULTS: usize = 1000;
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Starts or stops `members` in one step.
     pub fn set_running(&self, members: std::ops::Range<usize>, is_running: bool) {
         let mut state = self.state();

@@ -19,25 +19,25 @@ use zkcells_wire::server::status::{ConnectionStatus, MemberMode};
 use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden};
 
 use super::LocalSessions;
-use super::quorum::access::ClientIdentity;
-use super::quorum::members::ServedMember;
-pub use super::quorum::network_clients::{Attached, RequestFault, ServedSettings};
-use super::quorum::network_clients::{NetworkClient, NetworkLink};
-use super::quorum::transaction::is_system_node;
-use super::quorum::{MemoryQuorum, json};
+use super::ensemble::access::ClientIdentity;
+use super::ensemble::members::ServedMember;
+pub use super::ensemble::network_clients::{Attached, RequestFault, ServedSettings};
+use super::ensemble::network_clients::{NetworkClient, NetworkLink};
+use super::ensemble::transaction::is_system_node;
+use super::ensemble::{MemoryEnsemble, json};
 use crate::model::{Error, ZkPath};
 use crate::tree::Entry;
 
 /// The nodes with which a server starts, and which a reset restores.
 #[derive(Clone, Debug)]
 pub enum InitialTree {
-    /// Paths and data, in the format of [`MemoryQuorum::from_json`].
+    /// Paths and data, in the format of [`MemoryEnsemble::from_json`].
     Json(Arc<str>),
     /// Nodes with their stats and ACLs, parents first.
     Saved(Arc<[Entry]>),
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Returns the server id of the member with the index `member`.
     pub fn server_id(&self, member: usize) -> usize {
         self.state().first_server_id as usize + member

@@ -1,6 +1,6 @@
-//! Executes the wire requests of network clients on a `MemoryQuorum`, with ZooKeeper's replies and errors.
+//! Executes the wire requests of network clients on a `MemoryEnsemble`, with ZooKeeper's replies and errors.
 //!
-//! `MemoryQuorum::answer` is the entry point. Requests of a `MemoryConn` use `QuorumState::execute` instead.
+//! `MemoryEnsemble::answer` is the entry point. Requests of a `MemoryConn` use `EnsembleState::execute` instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use zkcells_wire::{
 
 use super::{Attached, RequestFault, sasl};
 use crate::conn::memory::LocalSessions;
-use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::access::{self, ClientIdentity};
-use crate::conn::memory::quorum::expiry::Lifetime;
-use crate::conn::memory::quorum::state::QuorumState;
-use crate::conn::memory::quorum::transaction::Transaction;
-use crate::conn::memory::quorum::tree::DataNode;
+use crate::conn::memory::ensemble::MemoryEnsemble;
+use crate::conn::memory::ensemble::access::{self, ClientIdentity};
+use crate::conn::memory::ensemble::expiry::Lifetime;
+use crate::conn::memory::ensemble::state::EnsembleState;
+use crate::conn::memory::ensemble::transaction::Transaction;
+use crate::conn::memory::ensemble::tree::DataNode;
 use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
 
 /// The session and the identities of the client that sent a request.
@@ -34,7 +34,7 @@ struct Caller {
     mode: MemberMode,
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Executes the request in `payload`. The reply is in `out` when this returns.
     pub fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
@@ -111,7 +111,7 @@ fn needs_quorum(request: &Request) -> bool {
     request.is_transaction() || matches!(request, Request::Sync { .. } | Request::Reconfig { .. })
 }
 
-impl QuorumState {
+impl EnsembleState {
     /// Makes a local session global if `request` needs that, and the ensemble allows it.
     fn upgrade_session(&mut self, from: Attached, request: &Request) {
         if self.local_sessions == LocalSessions::Upgrading

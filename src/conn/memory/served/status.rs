@@ -5,15 +5,15 @@ use zkcells_wire::server::status::{
 };
 use zkcells_wire::server::watch_table::Kinds;
 
-use crate::conn::memory::quorum::MemoryQuorum;
-use crate::conn::memory::quorum::expiry::Lifetime;
-use crate::conn::memory::quorum::network_clients::NetworkClient;
+use crate::conn::memory::ensemble::MemoryEnsemble;
+use crate::conn::memory::ensemble::expiry::Lifetime;
+use crate::conn::memory::ensemble::network_clients::NetworkClient;
 
 fn is_at(client: &NetworkClient, member: usize) -> bool {
     client.link.as_ref().is_some_and(|link| link.member == member)
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Returns the role of `member`.
     pub fn member_mode(&self, member: usize) -> MemberMode {
         self.state().served.mode(member)

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::task::AtomicWaker;
 
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// How often the timer of the client crate ticks within one session timeout.
 const TICKS_PER_TIMEOUT: u32 = 20;
@@ -30,7 +30,7 @@ pub(crate) struct Traffic {
 /// The state of a `Traffic` at one moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TrafficMark {
-    at: Deadline,
+    at: Moment,
     wakeups: u64,
 }
 
@@ -57,7 +57,7 @@ impl Traffic {
     }
 
     pub(crate) fn mark(&self) -> TrafficMark {
-        TrafficMark { at: Deadline::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
+        TrafficMark { at: Moment::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
     }
 
     /// Whether bytes have arrived since `mark`. One or two packets can go unnoticed.

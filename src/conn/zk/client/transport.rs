@@ -257,7 +257,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_socket_of_the_client_crate_gets_nodelay() {
-        let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let proxy =
+            FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let peer = proxy.addr().parse().unwrap();
         let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
         let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
@@ -268,7 +269,8 @@ mod tests {
     /// On a busy machine, the driver may run long after a break.
     #[tokio::test]
     async fn the_client_crate_does_not_reconnect() {
-        let proxy = FaultProxy::to(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let proxy =
+            FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
         let address = proxy.addr().parse().unwrap();
         let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };

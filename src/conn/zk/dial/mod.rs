@@ -4,6 +4,9 @@
 //! wait for a silent one for 2/5 of a session timeout.
 
 #[cfg(feature = "tls")]
+#[cfg_attr(not(feature = "key-stores"), path = "no_encrypted.rs")]
+mod encrypted;
+#[cfg(feature = "tls")]
 mod key_store;
 pub(super) mod probe;
 pub(super) mod resolve;
@@ -31,7 +34,7 @@ use super::client::{
 };
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
-use crate::model::{Deadline, ErrorKind};
+use crate::model::{ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use probe::{
     Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, ProbeSummary, probe_once, survey,
@@ -58,7 +61,7 @@ pub(super) struct Dialled {
     pub(super) transport: Transport,
     pub(super) server: Candidate,
     /// The send time of the last request that the quorum has committed.
-    pub(super) sent: Deadline,
+    pub(super) sent: Moment,
     /// Whether the server has shortened the session timeout. The driver must learn that without delay, so
     /// nothing was committed, and the connection must not be used.
     pub(super) is_shortened: bool,
@@ -412,7 +415,7 @@ async fn open(
     let is_shortened = wanted.is_shortened_by(&transport.client);
     if !matches!(wanted, WantedSession::First) && !is_shortened && !transport.client.is_read_only()
     {
-        sent = Deadline::now();
+        sent = Moment::now();
         transport.commit().await?;
     }
     let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
@@ -425,13 +428,13 @@ async fn connect(
     encryption: Option<&Encryption>,
     options: &SessionOptions,
     handshake: Handshake<'_>,
-) -> Result<(Transport, Deadline), ConnectError> {
+) -> Result<(Transport, Moment), ConnectError> {
     let mut tunnel = None;
     if encryption.is_some() || options.null_data || handshake.sasl.is_some_and(Sasl::may_block) {
         let (server, encryption) = (server.clone(), encryption.cloned());
         let connect = move || stream::connect(server.clone(), encryption.clone());
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }
-    let sent = Deadline::now();
+    let sent = Moment::now();
     Ok((Transport::connect(server.address, tunnel, options, handshake).await?, sent))
 }

@@ -20,7 +20,7 @@ use zkcells_wire::SrvrReply;
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use crate::conn::engine::late_copy::ServerKind;
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// How long to wait for further addresses after the first has responded.
 const SERVING_GRACE: Duration = Duration::from_millis(100);
@@ -190,12 +190,12 @@ impl Candidate {
 /// because the session has moved. But if a request to resume the session follows it, the leader may handle that
 /// request first, and then apply the write.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Avoided(Vec<(Candidate, Deadline)>);
+pub(crate) struct Avoided(Vec<(Candidate, Moment)>);
 
 impl Avoided {
     pub(crate) fn add(&mut self, server: &Candidate) {
         self.0.retain(|(known, until)| known.address != server.address && !until.is_past());
-        self.0.push((server.clone(), Deadline::after(AVOID_FOR)));
+        self.0.push((server.clone(), Moment::after(AVOID_FOR)));
     }
 
     pub(super) fn contains(&self, server: &Candidate) -> bool {

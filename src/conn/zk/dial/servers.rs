@@ -16,7 +16,7 @@ use super::resolve::{self, HostResolver};
 use super::rounds::{DialEffort, DialStep, Rounds};
 use super::stream::{self, Stream};
 use super::tls::Encryption;
-use crate::model::{Deadline, Hosts, Tls};
+use crate::model::{Hosts, Moment, Tls};
 
 /// How many connections to a server start at once. Its listen backlog is 50 by default, and a connection that does not
 /// fit waits for retransmissions, 1 s and longer. The connections of two surveys can overlap.
@@ -41,7 +41,7 @@ pub struct Servers {
 
 /// The result of probing all servers.
 pub struct ProbedEnsemble {
-    finished: Deadline,
+    finished: Moment,
     /// The servers worth connecting to.
     pub servers: Vec<ProbedServer>,
     /// The hosts that close connections at once, as they do when `maxClientCnxns` is reached.
@@ -71,7 +71,7 @@ impl Servers {
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
-    pub async fn survey(&self, since: Deadline, wait: Duration) -> Arc<ProbedEnsemble> {
+    pub async fn survey(&self, since: Moment, wait: Duration) -> Arc<ProbedEnsemble> {
         let mut last = self.last.lock().await;
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
@@ -80,7 +80,7 @@ impl Servers {
             .await
             .unwrap_or_else(|_| Err(HostFailures::all_silent(&self.resolver).to_string()));
         let surveyed = probed.unwrap_or_else(|failures| ProbedEnsemble {
-            finished: Deadline::now(),
+            finished: Moment::now(),
             servers: Vec::new(),
             full: Vec::new(),
             failures,
@@ -105,8 +105,8 @@ impl Servers {
         F: Future<Output = io::Result<T>>,
     {
         let mut survey_wait = FIRST_SURVEY_WAIT;
-        let mut survey = self.survey(Deadline::now().minus(SURVEY_AGE), survey_wait).await;
-        let mut in_use_since = Deadline::now();
+        let mut survey = self.survey(Moment::now().minus(SURVEY_AGE), survey_wait).await;
+        let mut in_use_since = Moment::now();
         let mut failures = vec![survey.failures.clone()];
         on_survey(&survey);
         let mut rounds = Rounds::new(DialEffort::Thorough, Avoided::default(), survey.shuffled());
@@ -114,7 +114,7 @@ impl Servers {
             let DialStep::Attempt { server, wait } = step else {
                 survey_wait = survey_wait.saturating_mul(2);
                 survey = self.survey(in_use_since, survey_wait).await;
-                in_use_since = Deadline::now();
+                in_use_since = Moment::now();
                 failures = vec![survey.failures.clone()];
                 on_survey(&survey);
                 rounds.surveyed(survey.shuffled());
@@ -185,7 +185,7 @@ impl Servers {
             pace: DialPace::new(),
         };
         Ok(ProbedEnsemble {
-            finished: Deadline::now(),
+            finished: Moment::now(),
             servers: found.candidates.into_iter().map(server).collect(),
             full: found.hung_up,
             failures: found.failures.to_string(),

@@ -7,7 +7,7 @@ use super::state::leases::{LeaseEvent, renewal_interval};
 use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
 use crate::model::{
-    Deadline, Error, ErrorKind, LeaseFrom, LeaveWatch, Loss, MultiOp, Op, Reply, Request, Version,
+    Error, ErrorKind, LeaseFrom, LeaveWatch, Loss, Moment, MultiOp, Op, Reply, Request, Version,
     ZkPath,
 };
 
@@ -30,7 +30,7 @@ impl Driver {
         &mut self,
         path: &ZkPath,
         czxid: Option<i64>,
-        checked: Option<Deadline>,
+        checked: Option<Moment>,
     ) -> Reply {
         let Some(session) = self.sessions.current() else {
             return Reply::Done;
@@ -39,7 +39,7 @@ impl Driver {
         if let Some(checked) = checked {
             self.timer.schedule(checked.plus(renewal_interval(session)));
         }
-        self.schedule_leases(Deadline::now());
+        self.schedule_leases(Moment::now());
         Reply::Lease(lease)
     }
 
@@ -48,9 +48,9 @@ impl Driver {
         let Some(session) = self.sessions.current().cloned() else {
             return;
         };
-        let now = Deadline::now();
+        let now = Moment::now();
         self.leases.sweep(now, |path| self.report.lease_lost(Some(&session), path, Loss::Unproven));
-        if self.leases.renewal_due().is_some_and(Deadline::is_past) {
+        if self.leases.renewal_due().is_some_and(Moment::is_past) {
             self.renew();
         }
         // These are ordinary calls, so that their watches are restored after a reconnect like any others.
@@ -66,7 +66,7 @@ impl Driver {
     }
 
     /// Schedules the next `check_leases`.
-    fn schedule_leases(&mut self, now: Deadline) {
+    fn schedule_leases(&mut self, now: Moment) {
         // An overdue renewal waits for a reply or a connection. It is tried again with each upkeep.
         if let Some(due) = self.leases.renewal_due().filter(|due| *due > now) {
             self.timer.schedule(due);
@@ -84,7 +84,7 @@ impl Driver {
         if self.link.client().is_none() {
             return;
         }
-        let sent = Deadline::now();
+        let sent = Moment::now();
         let paths = self.leases.start_renewal(session, sent);
         self.schedule_leases(sent);
         let Some(paths) = paths else { return };
@@ -95,7 +95,7 @@ impl Driver {
         });
     }
 
-    fn renewed(&mut self, sent: Deadline, paths: &[ZkPath], result: Result<ServerReply, Error>) {
+    fn renewed(&mut self, sent: Moment, paths: &[ZkPath], result: Result<ServerReply, Error>) {
         let Some(session) = self.sessions.current() else { return };
         let Err(err) = result else {
             self.sessions.committed(sent);
@@ -129,7 +129,7 @@ impl Driver {
         let Some(session) = self.sessions.current() else { return };
         match self.leases.on_event(session, event) {
             Some(gone) => self.end_leases(&gone, Loss::Deleted),
-            None => self.schedule_leases(Deadline::now()),
+            None => self.schedule_leases(Moment::now()),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::state::tasks::Tasks;
 use super::{Driver, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle};
 use crate::conn::zk::dial::{DialError, Dialled, until_writable, version};
-use crate::model::{Deadline, ErrorKind, Hosts, Session, SessionState};
+use crate::model::{DEFAULT_TIMEOUT, ErrorKind, Hosts, Moment, Session, SessionState};
 
 impl Driver {
     pub(super) fn on_link_change(&mut self, change: LinkChange) {
@@ -73,7 +73,7 @@ impl Driver {
     }
 
     /// Starts the session that `host` has granted to `client`, for a request that was sent at `sent`.
-    fn open_session(&mut self, client: &ClientHandle, host: &str, sent: Deadline) {
+    fn open_session(&mut self, client: &ClientHandle, host: &str, sent: Moment) {
         let (sender, session) = self.sessions.open(
             self.report.cell(),
             client.session_id(),
@@ -104,7 +104,7 @@ impl Driver {
     }
 
     /// Makes the session and its leases use `timeout`, granted to a request that was sent at `sent`.
-    fn shorten_timeout(&mut self, timeout: Duration, sent: Deadline) {
+    fn shorten_timeout(&mut self, timeout: Duration, sent: Moment) {
         let Some(sender) = self.sessions.sender() else { return };
         let Some(session) = self.sessions.current() else { return };
         sender.shorten_timeout(timeout, sent);
@@ -115,7 +115,7 @@ impl Driver {
 
     /// Schedules the next dial, and gives up the session or the queued calls if waiting cannot help them.
     fn dial_failed(&mut self, err: DialError) {
-        let now = Deadline::now();
+        let now = Moment::now();
         self.report.dial_failed(&err);
         if self.dials.is_first_miss(&err) {
             self.report.unreached(&err);
@@ -177,7 +177,7 @@ impl Driver {
         self.watches.disconnected();
         self.leases.disconnected();
         self.ephemerals.disconnected();
-        self.sessions.disconnected(Deadline::now());
+        self.sessions.disconnected(Moment::now());
         if let Some(session) = self.sessions.current() {
             self.report.disconnected(session);
         }
@@ -191,7 +191,7 @@ impl Driver {
     pub(super) fn end_session(&mut self) {
         self.drain();
         if let Some(transport) = self.link.take() {
-            tokio::spawn(tokio::time::timeout(Deadline::DEFAULT, transport.close()));
+            tokio::spawn(tokio::time::timeout(DEFAULT_TIMEOUT, transport.close()));
         }
         self.disconnected();
         self.on_session_end();

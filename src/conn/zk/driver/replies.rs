@@ -4,19 +4,14 @@ use super::Driver;
 use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
-use crate::model::{Deadline, Error, ErrorKind, MultiOp, Op, ReadReply, Reply, Stat, Version};
+use crate::model::{Error, ErrorKind, Moment, MultiOp, Op, ReadReply, Reply, Stat, Version};
 
 /// The maximum number of times that a read is repeated because it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
     /// Answers the call `seq`, which was sent at `sent`, or queues it again.
-    pub(super) fn on_reply(
-        &mut self,
-        seq: u64,
-        sent: Deadline,
-        result: Result<ServerReply, Error>,
-    ) {
+    pub(super) fn on_reply(&mut self, seq: u64, sent: Moment, result: Result<ServerReply, Error>) {
         let Some(mut job) = self.calls.replied(seq) else { return };
         self.silence.replied();
         self.closing.replied();
@@ -59,7 +54,7 @@ impl Driver {
     fn on_success(
         &mut self,
         job: &Job,
-        sent: Deadline,
+        sent: Moment,
         result: ServerReply,
         feed: WatchFeed,
     ) -> Reply {
@@ -84,7 +79,7 @@ impl Driver {
 
     fn repeat_in_order(&mut self, seq: u64, job: Job) {
         self.report.retried(&job.request);
-        self.calls.repeat_in_order(seq, job, Deadline::now());
+        self.calls.repeat_in_order(seq, job, Moment::now());
     }
 
     /// Handles the calls in flight when their connection ends.

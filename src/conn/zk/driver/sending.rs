@@ -9,7 +9,7 @@ use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES};
 use crate::model::{
-    Deadline, Error, ErrorKind, Hosts, LeaveWatch, Op, Reply, Request, ZkPath, largest_request,
+    Error, ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, ZkPath, largest_request,
 };
 
 impl Driver {
@@ -43,7 +43,7 @@ impl Driver {
             && !self.ephemerals.is_listing()
             && !self.link.is_unhealthy()
         {
-            let now = Deadline::now();
+            let now = Moment::now();
             match self.calls.next_turn(now) {
                 SendTurn::Now if self.link.is_idle() => return self.dial(),
                 SendTurn::Now => {}
@@ -58,7 +58,7 @@ impl Driver {
     }
 
     /// Sends the call `seq`, whose turn has come, if it still needs the server and is within the session's limits.
-    fn start(&mut self, client: &ClientHandle, seq: u64, mut job: Job, now: Deadline) {
+    fn start(&mut self, client: &ClientHandle, seq: u64, mut job: Job, now: Moment) {
         job.state.slot = None;
         if job.is_withdrawn() {
             return;
@@ -196,11 +196,11 @@ impl Driver {
         if !due.is_past() {
             return self.timer.schedule(due);
         }
-        self.postpone_keep_alive(Deadline::now());
+        self.postpone_keep_alive(Moment::now());
         self.send_internal(Op::Exists(LeaveWatch::No), ZkPath::root(), |_, _| {});
     }
 
-    fn postpone_keep_alive(&mut self, now: Deadline) {
+    fn postpone_keep_alive(&mut self, now: Moment) {
         if let Some(session) = self.sessions.current() {
             let due = self.own_requests.postpone_keep_alive(now, session.timeout());
             self.timer.schedule(due);
@@ -213,7 +213,7 @@ impl Driver {
             self.fail_unsent(job);
         }
         if let Some(next) =
-            self.calls.time_out_pending(Deadline::now(), || no_reply(self.dials.hosts()))
+            self.calls.time_out_pending(Moment::now(), || no_reply(self.dials.hosts()))
         {
             self.timer.schedule(next);
         }

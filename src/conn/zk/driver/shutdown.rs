@@ -12,7 +12,7 @@ use super::state::tasks::Tasks;
 use crate::conn::Responder;
 use crate::conn::zk::client::Transport;
 use crate::conn::zk::queue::Command;
-use crate::model::{Deadline, SessionState};
+use crate::model::{Moment, SessionState};
 use crate::runtime::reports;
 
 /// The minimum time that a server gets to confirm the end of the session.
@@ -22,7 +22,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
     pub(super) fn start_closing(&mut self, caller: Option<Responder<()>>) {
-        self.closing.start(caller, Deadline::now());
+        self.closing.start(caller, Moment::now());
         // Earlier calls are still sent, if there is a connection.
         if self.link.client().is_none() {
             self.refuse_queued();

@@ -8,7 +8,7 @@ use super::state::silence::{AtRisk, Remedy};
 use super::{Driver, callback};
 use crate::conn::zk::client::TrafficMark;
 use crate::conn::zk::dial::{Diagnosis, diagnose};
-use crate::model::Deadline;
+use crate::model::Moment;
 
 impl Driver {
     /// Starts to measure silence, unless it is already being measured. Call it when a request is sent.
@@ -23,7 +23,7 @@ impl Driver {
 
     /// Probes the servers or replaces the connection, if it has been silent for long enough.
     pub(super) fn check_silence(&mut self) {
-        if self.silence.next_check().is_some_and(Deadline::is_past) {
+        if self.silence.next_check().is_some_and(Moment::is_past) {
             match self.silent_since() {
                 Some(start) => self.on_silence(start),
                 None => self.silence.stop(),
@@ -59,7 +59,7 @@ impl Driver {
                 .pending()
                 .map(|job| job.request.deadline())
                 .min()
-                .map(Deadline::remaining),
+                .map(Moment::remaining),
             first_bytes: self.calls.first_in_flight().map_or(0, |job| job.request.wire_size()),
         };
         match self.silence.count(session.timeout(), at_risk) {

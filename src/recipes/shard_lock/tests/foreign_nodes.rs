@@ -5,8 +5,8 @@ use crate::model::Op;
 
 #[tokio::test]
 async fn data_and_acl_of_the_path_are_kept() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let acl = vec![Acl::world(Perms::ALL), Acl::digest(Perms::READ, "a", "b")];
     let options = crate::model::CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
     conn.create(BASE, "for us", &options).await.unwrap();
@@ -25,12 +25,12 @@ async fn data_and_acl_of_the_path_are_kept() {
 
 #[tokio::test]
 async fn bad_group_data_is_an_error_that_names_the_node() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     let group = shard.node().parent().unwrap();
     conn.set(&group, "0,1,2", Version::Any).await.unwrap();
-    let (_other, second) = worker(&quorum);
+    let (_other, second) = worker(&ensemble);
     let err = second.acquire().await.unwrap_err();
     assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, group.as_str()));
     assert!(err.to_string().contains("text format"), "{err}");
@@ -40,8 +40,8 @@ async fn bad_group_data_is_an_error_that_names_the_node() {
 
 #[tokio::test]
 async fn an_abandoned_group_delays_no_worker() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     // All members crashed after an ack, and two groups await members.
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     let group = "/sys/group-0000000000";
@@ -59,8 +59,8 @@ async fn an_abandoned_group_delays_no_worker() {
 
 #[tokio::test]
 async fn exhausted_numbers_are_reported() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create("/sys/group--2147483648", "", Mode::Persistent).await.unwrap();
     let err = lock.acquire().await.unwrap_err();
@@ -76,8 +76,8 @@ fn list(numbers: &[i32]) -> Vec<u8> {
 /// A copied tree has the lists but not the ephemeral nodes, and its numbers start at 0.
 #[tokio::test]
 async fn a_list_from_a_copied_tree_is_over() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     let group = "/sys/group-0000000007";
     conn.create(group, list(&[4, 5, 9]), Mode::Persistent).await.unwrap();
@@ -91,8 +91,8 @@ async fn a_list_from_a_copied_tree_is_over() {
 /// The next number belongs to a group that cannot be deleted.
 #[tokio::test]
 async fn taken_group_numbers_are_skipped() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     let group = "/sys/group-0000000001";
     conn.create(group, list(&[0]), Mode::Persistent).await.unwrap();
@@ -109,8 +109,8 @@ async fn taken_group_numbers_are_skipped() {
 /// A client created the node with the number that the server gives next.
 #[tokio::test]
 async fn a_taken_member_number_is_an_error_with_advice() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
@@ -125,8 +125,8 @@ async fn a_taken_member_number_is_an_error_with_advice() {
 /// The Node.js package treats each of these as a member or a group, and waits for it forever.
 #[tokio::test]
 async fn foreign_children_are_not_contenders() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
@@ -155,8 +155,8 @@ async fn foreign_children_are_not_contenders() {
 /// get a request to reshard.
 #[tokio::test]
 async fn a_foreign_child_in_a_list_counts_as_departed() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
@@ -176,8 +176,8 @@ async fn a_foreign_child_in_a_list_counts_as_departed() {
 /// A name with an id counts as a member, in the Node.js package as well. It sorts first, so it leads.
 #[tokio::test]
 async fn a_protected_member_is_a_member() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
@@ -197,15 +197,15 @@ async fn a_protected_member_is_a_member() {
 /// Groups can reuse numbers, because they are deleted. Numbers of members are stored in lists.
 #[tokio::test]
 async fn after_the_last_number_groups_start_again_and_members_fail() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create("/sys/group-2147483647", "", Mode::Persistent).await.unwrap();
     let held = lock.acquire().await.unwrap();
     assert_eq!(held.node().parent().unwrap().name(), "group-2147483647");
     // The next number is taken, and it is the last.
-    quorum.set_sequence(BASE, i32::MAX).unwrap();
-    let (_other, second) = worker(&quorum);
+    ensemble.set_sequence(BASE, i32::MAX).unwrap();
+    let (_other, second) = worker(&ensemble);
     let mut next = Box::pin(second.acquire());
     assert!(next.as_mut().now_or_never().is_none(), "beside the holder");
     assert!(held.check().await.unwrap(), "a worker waits");
@@ -214,22 +214,22 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     assert_eq!(shard.node().parent().unwrap().name(), "group-0000000000");
     shard.release().await;
     // Servers give negative numbers now.
-    quorum.set_sequence(BASE, i32::MIN + 5).unwrap();
+    ensemble.set_sequence(BASE, i32::MIN + 5).unwrap();
     let shard = lock.acquire().await.unwrap();
     assert_eq!(shard.node().parent().unwrap().name(), "group-0000000005");
     shard.release().await;
     // The numbers of members.
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
-    quorum.set_sequence(group, i32::MAX - 1).unwrap();
+    ensemble.set_sequence(group, i32::MAX - 1).unwrap();
     let mut first = Box::pin(lock.acquire());
     assert!(first.as_mut().now_or_never().is_none());
     assert_eq!(names(&conn, group).await, ["node-2147483646"]);
-    quorum.set_sequence(group, i32::MIN).unwrap();
-    let err = second_of(&quorum).acquire().await.unwrap_err();
+    ensemble.set_sequence(group, i32::MIN).unwrap();
+    let err = second_of(&ensemble).acquire().await.unwrap_err();
     assert!(err.to_string().contains("no number that can be listed"), "{err}");
     until(async || names(&conn, group).await.len() == 1).await;
     let shard = first.await.unwrap();
@@ -238,8 +238,8 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
 }
 
 /// Another worker.
-fn second_of(quorum: &MemoryQuorum) -> ShardLock {
-    worker(quorum).1
+fn second_of(ensemble: &MemoryEnsemble) -> ShardLock {
+    worker(ensemble).1
 }
 
 #[tokio::test]
@@ -249,8 +249,8 @@ async fn a_denied_worker_gets_the_path_and_leaves_no_node() {
         (Perms::READ | Perms::WRITE | Perms::DELETE | Perms::ADMIN, "create in the path"),
         (Perms::CREATE | Perms::WRITE | Perms::DELETE | Perms::ADMIN, "list the path"),
     ] {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = worker(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = worker(&ensemble);
         let open = CreateOptions::from(Mode::Persistent).with_acl(vec![Acl::world(perms)]);
         conn.create(BASE, "", &open).await.unwrap();
         let err = lock.acquire().await.unwrap_err();
@@ -279,14 +279,14 @@ async fn groups_with_foreign_children_are_not_deleted() {
 #[tokio::test]
 async fn a_member_without_a_session_is_reported() {
     for number in [0, 7] {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = worker(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = worker(&ensemble);
         let group = "/sys/group-0000000000";
         conn.create(BASE, "", Mode::Persistent).await.unwrap();
         conn.create(group, "", Mode::Persistent).await.unwrap();
         let copied = format!("{group}/node-{number:010}");
         conn.create(&copied, "{}", Mode::Persistent).await.unwrap();
-        let (_other, second) = worker(&quorum);
+        let (_other, second) = worker(&ensemble);
         let both =
             tokio::task::unconstrained(futures::future::join(lock.acquire(), second.acquire()));
         let (one, other) = tokio::time::timeout(Duration::from_secs(20), both).await.unwrap();

@@ -8,9 +8,9 @@ use crate::model::Op;
 async fn lost_replies_cause_no_second_ack() {
     use crate::model::fault::OpKind;
     for lost in [true, false] {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = worker(&quorum);
-        let (_other, second) = worker(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = worker(&ensemble);
+        let (_other, second) = worker(&ensemble);
         let [shard, stays] = together([&lock, &second]).await.try_into().unwrap();
         if lost {
             conn.swallow_reply(OpKind::Multi)
@@ -28,9 +28,9 @@ async fn lost_replies_cause_no_second_ack() {
 
 #[tokio::test]
 async fn a_lost_range_is_not_acknowledged() {
-    let quorum = MemoryQuorum::new();
-    let (conn, _) = worker(&quorum);
-    let mut shards = shards(&quorum, 2).await;
+    let ensemble = MemoryEnsemble::new();
+    let (conn, _) = worker(&ensemble);
+    let mut shards = shards(&ensemble, 2).await;
     let (stays, shard) = (shards.remove(0), shards.remove(0));
     conn.delete(shard.node(), Version::Any).await.unwrap();
     assert_eq!(shard.lost().await, Loss::Deleted);
@@ -42,10 +42,10 @@ async fn a_lost_range_is_not_acknowledged() {
 
 #[tokio::test]
 async fn a_timeout_says_what_was_waited_for_and_leaves_no_node() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let (_other, second) = worker(&quorum);
+    let (_other, second) = worker(&ensemble);
     let err = second.acquire().within(25 * WAIT).await.unwrap_err();
     assert_eq!(
         err.to_string(),
@@ -63,8 +63,8 @@ async fn a_timeout_says_what_was_waited_for_and_leaves_no_node() {
 /// A leader cannot acquire within less than its wait time.
 #[tokio::test]
 async fn a_leader_that_times_out_says_what_it_waited_for() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let lock = lock.with_wait_time(Duration::from_secs(7));
     for limit in [25 * WAIT, Duration::ZERO] {
         let err = lock.acquire().within(limit).await.unwrap_err();
@@ -76,10 +76,10 @@ async fn a_leader_that_times_out_says_what_it_waited_for() {
 
 /// A range is held. The worker that runs `leaves` gets none, and must not cause a reshard.
 async fn requests_no_reshard(leaves: impl AsyncFnOnce(Arc<MemoryConn>, ShardLock)) {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let (other, second) = worker(&quorum);
+    let (other, second) = worker(&ensemble);
     leaves(other, second).await;
     until(async || names(&conn, BASE).await == ["group-0000000000"]).await;
     assert!(!held.check().await.unwrap(), "no worker waits");
@@ -111,13 +111,13 @@ async fn a_worker_that_gives_up_deletes_its_empty_group() {
 
 #[tokio::test]
 async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let (conn, second) = worker(&quorum);
+    let (conn, second) = worker(&ensemble);
     let mut gives_up = Box::pin(second.acquire());
     assert!(gives_up.as_mut().now_or_never().is_none());
-    let (_other, third) = worker(&quorum);
+    let (_other, third) = worker(&ensemble);
     let mut stays = Box::pin(third.acquire());
     assert!(stays.as_mut().now_or_never().is_none());
     drop(gives_up);
@@ -131,10 +131,10 @@ async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
 /// After a crash the empty group stays.
 #[tokio::test]
 async fn an_empty_group_requests_no_reshard_until_a_worker_joins() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let (conn, second) = crashable_worker(&quorum).await;
+    let (conn, second) = crashable_worker(&ensemble).await;
     let mut crashes = Box::pin(second.acquire());
     assert!(crashes.as_mut().now_or_never().is_none());
     assert!(held.check().await.unwrap());
@@ -170,9 +170,9 @@ async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
     for is_held in [false, true] {
         let (mut dropped, mut ended) = (0, false);
         while !ended && dropped < 60 {
-            let quorum = MemoryQuorum::new();
-            let spy = Arc::new(Spy::slow(quorum.connect()));
-            let (conn, holder) = worker(&quorum);
+            let ensemble = MemoryEnsemble::new();
+            let spy = Arc::new(Spy::slow(ensemble.connect()));
+            let (conn, holder) = worker(&ensemble);
             let held = if is_held { Some(holder.acquire().await.unwrap()) } else { None };
             let lock = ShardLock::new(spy, BASE).with_wait_time(Duration::ZERO);
             ended = polled(lock.acquire(), dropped).await;
@@ -194,8 +194,8 @@ async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
 
 #[tokio::test]
 async fn the_lock_works_after_session_expiry_but_not_after_close() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let first = lock.acquire().await.unwrap();
     conn.expire();
     assert_eq!(first.lost().await, Loss::SessionEnded);
@@ -211,8 +211,8 @@ async fn the_lock_works_after_session_expiry_but_not_after_close() {
 }
 
 /// A connection that never replies to `sync`, and sets no watch on the node of a member.
-fn silent(quorum: &MemoryQuorum) -> Arc<Intercept<MemoryConn>> {
-    Intercept::new(Arc::new(quorum.connect())).on(|request| {
+fn silent(ensemble: &MemoryEnsemble) -> Arc<Intercept<MemoryConn>> {
+    Intercept::new(Arc::new(ensemble.connect())).on(|request| {
         let is_member = request.path.name().starts_with("node-")
             && request.path.as_str().contains("group-0000000001");
         let is_silent = match request.op {
@@ -227,10 +227,10 @@ fn silent(quorum: &MemoryQuorum) -> Arc<Intercept<MemoryConn>> {
 /// A request finds out why this worker's node is deleted. The limit of the wait holds for that, too.
 #[tokio::test]
 async fn a_member_without_a_range_times_out() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let silent = ShardLock::new(silent(&quorum), BASE).with_wait_time(WAIT);
+    let silent = ShardLock::new(silent(&ensemble), BASE).with_wait_time(WAIT);
     let mut waits = Box::pin(silent.acquire().within(Duration::from_millis(500)));
     assert!(waits.as_mut().now_or_never().is_none());
     let own = "/sys/group-0000000001/node-0000000000";
@@ -262,11 +262,11 @@ fn breaks(
 /// Otherwise holders would reshard for a worker that has left.
 #[tokio::test]
 async fn an_abandoned_join_is_not_sent() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
     let (tell, dropped) = tokio::sync::oneshot::channel();
-    let broken = Arc::new(quorum.connect());
+    let broken = Arc::new(ensemble.connect());
     let before = conn.exists(BASE).await.unwrap().unwrap().cversion;
     let late = ShardLock::new(breaks(&broken, tell), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(late.acquire());
@@ -276,7 +276,7 @@ async fn an_abandoned_join_is_not_sent() {
     drop(acquiring);
     let gone = tokio::time::timeout(Duration::from_secs(30), dropped).await;
     assert!(gone.expect("it is still waited for").is_err());
-    broken.join();
+    broken.accept();
     broken.sync(BASE).await.unwrap();
     assert_eq!(conn.exists(BASE).await.unwrap().unwrap().cversion, before, "a node was created");
     assert!(asked.now_or_never().is_none(), "no worker waits");
@@ -285,8 +285,8 @@ async fn an_abandoned_join_is_not_sent() {
 /// The ACL of the group may forbid creating nodes in it.
 #[tokio::test]
 async fn a_refused_ack_delays_no_release() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     let group = shard.node().parent().unwrap();
     let some = vec![Acl::world(Perms::READ | Perms::WRITE | Perms::DELETE)];
@@ -298,8 +298,8 @@ async fn a_refused_ack_delays_no_release() {
 
 #[tokio::test]
 async fn the_last_member_deletes_the_group_on_every_exit() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     for polls in [None, Some(0), Some(1)] {
         let shard = lock.acquire().await.unwrap();
         match polls {

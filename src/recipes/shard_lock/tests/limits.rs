@@ -19,12 +19,12 @@ fn full(conn: MemoryConn) -> Arc<Intercept<MemoryConn>> {
 #[tokio::test]
 async fn a_session_without_room_for_watches_sees_a_reshard_request() {
     for comes_first in [true, false] {
-        let quorum = MemoryQuorum::new();
+        let ensemble = MemoryEnsemble::new();
         // About one read in each session timeout.
         let options = SessionOptions::default().with_session_timeout(Duration::from_millis(200));
-        let full = full(quorum.connect_with(options));
+        let full = full(ensemble.connect_with(options));
         let held = ShardLock::new(full, BASE).with_wait_time(WAIT).acquire().await.unwrap();
-        let (_other, second) = worker(&quorum);
+        let (_other, second) = worker(&ensemble);
         let mut newcomer = Box::pin(second.acquire());
         let mut asked = Box::pin(held.requested());
         if !comes_first {
@@ -42,10 +42,10 @@ async fn a_session_without_room_for_watches_sees_a_reshard_request() {
 
 #[tokio::test]
 async fn a_session_without_room_for_watches_gets_its_turn() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, first) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, first) = worker(&ensemble);
     let held = first.acquire().await.unwrap();
-    let full = ShardLock::new(full(quorum.connect()), BASE).with_wait_time(WAIT);
+    let full = ShardLock::new(full(ensemble.connect()), BASE).with_wait_time(WAIT);
     let mut waits = Box::pin(full.acquire());
     assert!(waits.as_mut().now_or_never().is_none());
     held.release().await;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::conn::bound::BoundConn;
-use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryQuorum};
+use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
 use crate::recipes::common::Released;
 use crate::spy::Spy;
@@ -27,21 +27,21 @@ const WAIT: Duration = Duration::from_millis(20);
 const BASE: &str = "/sys";
 
 /// A worker with its own session.
-fn worker(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
-    let conn = Arc::new(quorum.connect());
+fn worker(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, ShardLock) {
+    let conn = Arc::new(ensemble.connect());
     (conn.clone(), ShardLock::new(conn, BASE).with_wait_time(WAIT))
 }
 
 /// A worker that cannot open a new session, so that an expiry acts like a crash.
-async fn crashable_worker(quorum: &MemoryQuorum) -> (Arc<MemoryConn>, ShardLock) {
-    let conn = Arc::new(quorum.connect());
+async fn crashable_worker(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, ShardLock) {
+    let conn = Arc::new(ensemble.connect());
     let bound = BoundConn::new(conn.clone(), &conn.session("/").await.unwrap());
     (conn, ShardLock::new(bound, BASE).with_wait_time(WAIT))
 }
 
 /// Several workers whose ranges are of one generation, in the order of the ranges.
-async fn shards(quorum: &MemoryQuorum, count: usize) -> Vec<ShardGuard> {
-    let locks: Vec<ShardLock> = (0..count).map(|_| worker(quorum).1).collect();
+async fn shards(ensemble: &MemoryEnsemble, count: usize) -> Vec<ShardGuard> {
+    let locks: Vec<ShardLock> = (0..count).map(|_| worker(ensemble).1).collect();
     together(&locks).await
 }
 

@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn the_tree_matches_the_nodejs_package() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     assert_eq!((shard.from(), shard.to(), shard.index(), shard.count()), (0.0, 1.0, 0, 1));
     assert_eq!(shard.path().as_str(), BASE);
@@ -23,9 +23,9 @@ async fn the_tree_matches_the_nodejs_package() {
 
 #[tokio::test]
 async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
-    let quorum = MemoryQuorum::new();
+    let ensemble = MemoryEnsemble::new();
     for count in [2, 3, 7] {
-        let shards = shards(&quorum, count).await;
+        let shards = shards(&ensemble, count).await;
         let mut edge = 0.0;
         for (index, shard) in shards.iter().enumerate() {
             assert_eq!((shard.index(), shard.count()), (index, count));
@@ -43,9 +43,9 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
 
 #[tokio::test]
 async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
-    let quorum = MemoryQuorum::new();
-    let (_a, first) = worker(&quorum);
-    let old = shards(&quorum, 2).await;
+    let ensemble = MemoryEnsemble::new();
+    let (_a, first) = worker(&ensemble);
+    let old = shards(&ensemble, 2).await;
     let token = old[0].token().clone();
     let asked: Vec<_> = old.iter().map(|shard| shard.requested()).collect();
     let mut asked = Box::pin(join_all(asked));
@@ -59,7 +59,7 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     let (a, b) = (old.next().unwrap(), old.next().unwrap());
     assert!(a.check().await.unwrap());
     assert_eq!(a.ack().await, Released::Released);
-    let (_b, second) = worker(&quorum);
+    let (_b, second) = worker(&ensemble);
     let mut again = Box::pin(second.acquire());
     let neither = async {
         tokio::select! { _ = &mut newcomer => {}, _ = &mut again => {} }
@@ -74,9 +74,9 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
 
 #[tokio::test]
 async fn a_departure_without_an_ack_requests_a_reshard() {
-    let quorum = MemoryQuorum::new();
-    let (conn, _) = worker(&quorum);
-    let mut shards = shards(&quorum, 3).await;
+    let ensemble = MemoryEnsemble::new();
+    let (conn, _) = worker(&ensemble);
+    let mut shards = shards(&ensemble, 3).await;
     let group = shards[0].node().parent().unwrap();
     assert_eq!(shards.remove(0).ack().await, Released::Released);
     let left = names(&conn, group.as_str()).await;
@@ -87,7 +87,7 @@ async fn a_departure_without_an_ack_requests_a_reshard() {
     assert!(asked.as_mut().now_or_never().is_none());
     // The node of a member that came too late does not replace a listed one.
     let late = conn.create(group.child("node-"), "", Mode::EphemeralSequential).await.unwrap().0;
-    quorum.expire(shards[1].session().id());
+    ensemble.expire(shards[1].session().id());
     tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap().unwrap();
     assert!(shards[0].check().await.unwrap(), "the dead member left no ack");
     assert_eq!(shards[0].from(), 1.0 / 3.0, "its range does not change until then");
@@ -118,13 +118,13 @@ async fn a_lone_worker_makes_few_requests() {
 
 #[tokio::test]
 async fn the_next_member_leads_when_the_leader_dies() {
-    let quorum = MemoryQuorum::new();
+    let ensemble = MemoryEnsemble::new();
     let long = Duration::from_secs(600);
-    let (conn, leader) = crashable_worker(&quorum).await;
+    let (conn, leader) = crashable_worker(&ensemble).await;
     let leader = leader.with_wait_time(long);
     let mut leads = Box::pin(leader.acquire());
     assert!(leads.as_mut().now_or_never().is_none());
-    let (_other, second) = worker(&quorum);
+    let (_other, second) = worker(&ensemble);
     let mut follows = Box::pin(second.acquire());
     assert!(follows.as_mut().now_or_never().is_none());
     conn.expire();
@@ -149,10 +149,10 @@ async fn the_parent_must_exist_and_the_path_need_not() {
 
 #[tokio::test]
 async fn contenders_lists_holders_and_waiters() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     assert!(lock.contenders().await.unwrap().is_empty());
-    let shards = shards(&quorum, 2).await;
+    let shards = shards(&ensemble, 2).await;
     let mut waits = Box::pin(lock.acquire());
     assert!(waits.as_mut().now_or_never().is_none());
     let all = lock.contenders().await.unwrap();
@@ -170,8 +170,8 @@ async fn contenders_lists_holders_and_waiters() {
 
 #[tokio::test]
 async fn one_connection_may_hold_several_ranges() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, lock) = worker(&ensemble);
     let mut shards = together([&lock; 3]).await;
     assert!(shards.iter().all(|shard| shard.count() == 3));
     assert_eq!(shards.pop().unwrap().release().await, Released::Released);
@@ -180,8 +180,8 @@ async fn one_connection_may_hold_several_ranges() {
 
 #[tokio::test]
 async fn writes_of_a_lost_guard_are_refused() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     shard.multi(Multi::new().create("/row", "1", Mode::Persistent)).await.unwrap();
     conn.delete(shard.node(), Version::Any).await.unwrap();
@@ -190,7 +190,7 @@ async fn writes_of_a_lost_guard_are_refused() {
     // Without any message from a server it is lost, too.
     let shard = lock.acquire().await.unwrap();
     conn.lose_connection();
-    quorum.advance(shard.session().timeout() / 2);
+    ensemble.advance(shard.session().timeout() / 2);
     assert_eq!(shard.lost().await, Loss::Unproven);
     assert!(!shard.is_valid());
 }

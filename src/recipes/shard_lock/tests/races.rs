@@ -11,8 +11,8 @@ fn publishes(ops: &[MultiOp]) -> bool {
 
 #[tokio::test]
 async fn a_member_too_late_for_the_list_joins_the_next_group() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     // Another member leads, publishes a list without this one, and holds its range.
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create("/sys/group-0000000000", "", Mode::Persistent).await.unwrap();
@@ -180,14 +180,14 @@ async fn a_worker_that_finds_another_held_group_backs_off() {
 
 #[tokio::test]
 async fn one_of_many_concurrent_workers_creates_the_group() {
-    let quorum = MemoryQuorum::new();
-    let spies: Vec<Arc<Spy>> = (0..8).map(|_| Arc::new(Spy::slow(quorum.connect()))).collect();
+    let ensemble = MemoryEnsemble::new();
+    let spies: Vec<Arc<Spy>> = (0..8).map(|_| Arc::new(Spy::slow(ensemble.connect()))).collect();
     let locks =
         spies.iter().map(|spy| ShardLock::new(spy.clone(), BASE).with_wait_time(100 * WAIT));
     let locks: Vec<ShardLock> = locks.collect();
     let shards = try_join_all(locks.iter().map(ShardLock::acquire)).await.unwrap();
     assert!(shards.iter().all(|shard| shard.count() == 8));
-    assert_eq!(quorum.connect().children(BASE).await.unwrap().names, ["group-0000000000"]);
+    assert_eq!(ensemble.connect().children(BASE).await.unwrap().names, ["group-0000000000"]);
     for spy in &spies {
         let asked = spy.take();
         assert!(asked.len() <= 20, "{}: {asked:#?}", asked.len());
@@ -197,8 +197,8 @@ async fn one_of_many_concurrent_workers_creates_the_group() {
 /// A Node.js leader of the earlier group no longer reads other groups: two generations would be held.
 #[tokio::test]
 async fn the_leader_of_a_later_group_joins_the_earlier_one() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let (earlier, later) = ("/sys/group-0000000000", "/sys/group-0000000001");
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(later, "", Mode::Persistent).await.unwrap();
@@ -223,8 +223,8 @@ async fn the_leader_of_a_later_group_joins_the_earlier_one() {
 #[tokio::test]
 async fn a_group_is_joined_whatever_version_it_has() {
     for leader in ["", "{}"] {
-        let quorum = MemoryQuorum::new();
-        let (conn, lock) = worker(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, lock) = worker(&ensemble);
         let group = "/sys/group-0000000000";
         conn.create(BASE, "", Mode::Persistent).await.unwrap();
         conn.create(group, "", Mode::Persistent).await.unwrap();
@@ -267,7 +267,7 @@ async fn a_group_deleted_after_its_listing_is_ignored() {
     assert_eq!(shard.node().parent().unwrap().as_str(), waiting);
 }
 
-/// Loses the reply to the first transaction of `conn`, and its connection until `join`.
+/// Loses the reply to the first transaction of `conn`, and its connection until `accept`.
 fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
     let (inner, mut is_first) = (conn.clone(), true);
     Intercept::new(conn.clone()).on(move |request| {
@@ -282,20 +282,20 @@ fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
 /// The set in the join can no longer be distinguished from another client's, but this worker's node can.
 #[tokio::test]
 async fn a_member_listed_before_its_join_returns_gets_its_range() {
-    let quorum = MemoryQuorum::new();
-    let (conn, _) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, _) = worker(&ensemble);
     let group = "/sys/group-0000000000";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(group, "", Mode::Persistent).await.unwrap();
     conn.create(format!("{group}/node-"), "", Mode::EphemeralSequential).await.unwrap();
-    let away = Arc::new(quorum.connect());
+    let away = Arc::new(ensemble.connect());
     let lock = ShardLock::new(stays_away(&away), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
     assert!(acquiring.as_mut().now_or_never().is_none());
     assert_eq!(away.fault_counts().swallowed, 1);
     let list: Vec<u8> = [0, 1_i32].into_iter().flat_map(i32::to_le_bytes).collect();
     conn.set(group, list, Version::Exact(1)).await.unwrap();
-    away.join();
+    away.accept();
     let acquired = tokio::time::timeout(Duration::from_secs(30), acquiring).await;
     let shard = acquired.expect("its listed node is thrown away").unwrap();
     assert_eq!((shard.index(), shard.count()), (1, 2));

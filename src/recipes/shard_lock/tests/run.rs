@@ -4,10 +4,10 @@ use super::*;
 
 #[tokio::test]
 async fn a_continuing_run_holds_its_range_until_a_reshard() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, lock) = worker(&ensemble);
     let seen = &Mutex::new(Vec::new());
-    let (_other, other) = worker(&quorum);
+    let (_other, other) = worker(&ensemble);
     let (mut newcomer, holds) = (None, &Mutex::new(None));
     let turns = lock.run(std::future::pending(), |shard| {
         let turn = {
@@ -42,9 +42,9 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
 /// After the work, the run checks for a reshard, as the Node.js package asks its users to do.
 #[tokio::test]
 async fn a_run_ends_when_no_part_is_left() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, stays) = worker(&quorum);
-    let (other, crashes) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, stays) = worker(&ensemble);
+    let (other, crashes) = worker(&ensemble);
     let rows: [f64; 10] = std::array::from_fn(|row| row as f64 / 10.0);
     let done = &Mutex::new([0; 10]);
     let (crashed, has_crashed) = tokio::sync::oneshot::channel::<()>();
@@ -82,9 +82,9 @@ async fn a_run_ends_when_no_part_is_left() {
 /// The work may have left rows when it was asked to stop.
 #[tokio::test]
 async fn interrupted_work_runs_again_if_the_request_is_gone() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
-    let (_other, second) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
+    let (_other, second) = worker(&ensemble);
     let turns = &Mutex::new(Vec::new());
     let run = lock.run(std::future::pending(), |shard| {
         let (conn, second) = (conn.clone(), second.clone());
@@ -111,9 +111,9 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
 /// A worker that dies between two ranges leaves the rest to the other workers.
 #[tokio::test]
 async fn interrupted_work_is_not_acknowledged() {
-    let quorum = MemoryQuorum::new();
-    let (conn, stays) = worker(&quorum);
-    let (_other, dies) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, stays) = worker(&ensemble);
+    let (_other, dies) = worker(&ensemble);
     let dies = tokio::spawn(async move {
         dies.run(std::future::pending(), |shard| async move {
             shard.stopped().await;
@@ -124,7 +124,7 @@ async fn interrupted_work_is_not_acknowledged() {
     let stays = stays.acquire().await.unwrap();
     assert_eq!(stays.count(), 2);
     let group = stays.node().parent().unwrap();
-    let (_third, newcomer) = worker(&quorum);
+    let (_third, newcomer) = worker(&ensemble);
     let mut newcomer = Box::pin(newcomer.acquire());
     assert!(newcomer.as_mut().now_or_never().is_none());
     let own = stays.node().name().to_owned();
@@ -141,8 +141,8 @@ async fn interrupted_work_is_not_acknowledged() {
 
 #[tokio::test]
 async fn a_run_continues_after_a_loss_and_never_runs_twice_at_once() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
     let (running, starts) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
     let run = lock.run(std::future::pending(), |_| {
         let conn = conn.clone();
@@ -200,9 +200,9 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
 
 #[tokio::test]
 async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
-    let quorum = MemoryQuorum::new();
-    let (_conn, lock) = worker(&quorum);
-    let (_other, second) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (_conn, lock) = worker(&ensemble);
+    let (_other, second) = worker(&ensemble);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let ended = &AtomicUsize::new(0);
     let mut stop = Some(stop);
@@ -226,9 +226,9 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
 #[tokio::test]
 async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
     for knows in [true, false] {
-        let quorum = MemoryQuorum::new();
-        let (_conn, lock) = worker(&quorum);
-        let (_other, second) = worker(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let (_conn, lock) = worker(&ensemble);
+        let (_other, second) = worker(&ensemble);
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let mut stop = Some(stop);
         let run = lock.run(async { drop(stopped.await) }, |shard| {
@@ -250,9 +250,9 @@ async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
 /// A run that only waited for the end of the work would never return.
 #[tokio::test]
 async fn a_run_that_cannot_check_for_a_reshard_fails() {
-    let quorum = MemoryQuorum::new();
-    let (conn, lock) = worker(&quorum);
-    let (_other, second) = worker(&quorum);
+    let ensemble = MemoryEnsemble::new();
+    let (conn, lock) = worker(&ensemble);
+    let (_other, second) = worker(&ensemble);
     let (came, has_come) = tokio::sync::oneshot::channel::<()>();
     let mut has_come = Some(has_come);
     let run = lock.run::<(), _>(std::future::pending(), |shard| {
@@ -279,8 +279,8 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
 #[tokio::test]
 async fn a_run_ends_with_the_session_that_its_connection_is_bound_to() {
     use crate::conn::bound::BoundConn;
-    let quorum = MemoryQuorum::new();
-    let conn = Arc::new(quorum.connect());
+    let ensemble = MemoryEnsemble::new();
+    let conn = Arc::new(ensemble.connect());
     let session = conn.session("/").await.unwrap();
     let bound = BoundConn::new(conn.clone(), &session);
     let lock = ShardLock::new(bound, BASE).with_wait_time(WAIT);

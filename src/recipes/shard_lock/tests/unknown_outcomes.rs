@@ -7,10 +7,10 @@ use crate::model::{MultiOp, Op};
 /// A connection that applies the first transaction with a worker's node, and replies with an error. Also
 /// returns how many such transactions are left.
 fn refused_but_applied(
-    quorum: &MemoryQuorum,
+    ensemble: &MemoryEnsemble,
     kind: ErrorKind,
 ) -> (Arc<Intercept<MemoryConn>>, Arc<AtomicUsize>) {
-    let (inner, left) = (Arc::new(quorum.connect()), Arc::new(AtomicUsize::new(1)));
+    let (inner, left) = (Arc::new(ensemble.connect()), Arc::new(AtomicUsize::new(1)));
     let (conn, count) = (Intercept::new(inner.clone()), left.clone());
     let is_own =
         |op: &MultiOp| matches!(op, MultiOp::Create { options, .. } if options.mode.is_ephemeral());
@@ -34,8 +34,8 @@ fn refused_but_applied(
 #[tokio::test]
 async fn a_node_created_in_spite_of_an_error_does_not_stay() {
     for kind in [ErrorKind::NotReplicated, ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
-        let quorum = MemoryQuorum::new();
-        let (conn, left) = refused_but_applied(&quorum, kind);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, left) = refused_but_applied(&ensemble, kind);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         let shard = lock.acquire().await.unwrap();
         assert_eq!(left.load(Ordering::SeqCst), 0);
@@ -48,13 +48,13 @@ async fn a_node_created_in_spite_of_an_error_does_not_stay() {
 #[tokio::test]
 async fn a_node_created_in_spite_of_an_error_ends_with_its_wait() {
     for kind in [ErrorKind::NotReplicated, ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
-        let quorum = MemoryQuorum::new();
-        let (conn, left) = refused_but_applied(&quorum, kind);
+        let ensemble = MemoryEnsemble::new();
+        let (conn, left) = refused_but_applied(&ensemble, kind);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         // Dropped as soon as the request was sent.
         drop(Box::pin(async { lock.acquire().await.map(drop) }).now_or_never());
         until(async || left.load(Ordering::SeqCst) == 0).await;
-        let other = quorum.connect();
+        let other = ensemble.connect();
         until(async || other.children("/sys/group-0000000000").await.is_err()).await;
     }
 }

@@ -88,7 +88,7 @@ pub async fn withdraw_late(rig: BarrierRig) {
     rig.proxy.until(|counts| counts.swallowed == 1 && counts.refused > 0).await;
     exit_all(inside).await;
     assert!(rig.healthy.exists(&*rig.path).await.unwrap().is_none());
-    rig.proxy.join();
+    rig.proxy.accept();
     let mut parties = rig.start_missing(0);
     parties.push(new);
     rig.pass(parties).await;

@@ -184,7 +184,7 @@ async fn cut_before_the_opening(rig: SimpleRig) {
     rig.theirs().unset().await.unwrap();
     rig.proxy.until(|counts| counts.cut == 1 && counts.refused > 0).await;
     assert!(!waiter.is_finished(), "a disconnected waiter passed");
-    rig.proxy.join();
+    rig.proxy.accept();
     passes(waiter).await;
 }
 
@@ -196,7 +196,7 @@ async fn set_again_while_disconnected(rig: SimpleRig) {
     theirs.unset().await.unwrap();
     theirs.set().await.unwrap();
     rig.proxy.until(|counts| counts.cut == 1 && counts.refused > 0).await;
-    rig.proxy.join();
+    rig.proxy.accept();
     passes(waiter).await;
     assert!(rig.is_set().await);
 }

@@ -75,7 +75,7 @@ pub async fn cut_before_the_opening(rig: BarrierRig, before: usize) {
     others.extend(rig.start_missing(before));
     let mut all = passed_all(others).await;
     assert!(!faulty.is_finished());
-    rig.proxy.join();
+    rig.proxy.accept();
     all.push(passed(faulty).await);
     rig.leave(all).await;
 }

@@ -14,7 +14,7 @@ use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{CyclicBarrier, DoubleBarrier};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryQuorum, Mode};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryEnsemble, Mode};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
@@ -335,7 +335,7 @@ fn count(lines: &[Line]) -> u64 {
 }
 
 fn in_memory() -> Vec<Line> {
-    let quorum = MemoryQuorum::new();
+    let quorum = MemoryEnsemble::new();
     (0..PARTIES).map(|_| Line::Memory(remember(&quorum, Duration::from_secs(600)))).collect()
 }
 
@@ -383,7 +383,7 @@ mod real_time {
             for kind in [Kind::Double, Kind::Strict, Kind::Tolerant] {
                 let mut lines = Vec::new();
                 for n in 1..=PARTIES {
-                    let proxy = Arc::new(FaultProxy::to(ensemble.addr(n)).await.unwrap());
+                    let proxy = Arc::new(FaultProxy::start(ensemble.addr(n)).await.unwrap());
                     lines.push(Line::Servers(connect(&proxy.addr(), TIMEOUT).await, proxy));
                 }
                 let mut rng = rng.fork();

@@ -105,7 +105,7 @@ pub async fn exchange(rig: Rig, fault: RequestFault) {
 pub async fn exchange_and_read(rig: Rig, fault: RequestFault) {
     let (reading, waiters) = lose_exchange(&rig, fault).await;
     fault.inject(&rig.proxy, OpKind::Read.below(&*rig.dir));
-    rig.proxy.join();
+    rig.proxy.accept();
     rig.proxy.until(|counts| fault.count(counts) == 2).await;
     waiters.expect_success(&rig, reading).await;
 }
@@ -116,7 +116,7 @@ pub async fn deleted(rig: Rig, fault: RequestFault) {
     let own = rig.nodes_of(waiters.session).await;
     assert_eq!(own.len(), 1);
     rig.third.delete(&own[0], Version::Any).await.unwrap();
-    rig.proxy.join();
+    rig.proxy.accept();
     waiters.expect_error(&rig, reading, ErrorKind::Revoked).await;
 }
 
@@ -124,7 +124,7 @@ pub async fn deleted(rig: Rig, fault: RequestFault) {
 pub async fn cancelled(rig: Rig, fault: RequestFault) {
     let (reading, waiters) = lose_exchange(&rig, fault).await;
     reading.abort();
-    rig.proxy.join();
+    rig.proxy.accept();
     waiters.acquire_all(&rig).await;
 }
 
@@ -147,7 +147,7 @@ pub async fn session_expired(rig: Rig) {
 pub async fn false_expiry(rig: Rig) {
     let (reading, waiters) = lose_exchange(&rig, REPLY_LOST).await;
     rig.proxy.fake_expiry();
-    rig.proxy.join();
+    rig.proxy.accept();
     rig.proxy.until(|counts| counts.false_expirations == 1).await;
     waiters.expect_error(&rig, reading, ErrorKind::SessionExpired).await;
 }

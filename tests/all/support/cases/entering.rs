@@ -30,7 +30,7 @@ pub async fn directory_deleted_meanwhile(rig: Rig) {
     rig.proxy.until(|counts| counts.swallowed == 1 && counts.refused > 0).await;
     tree::remove_all(&rig.third, &rig.dir).await.unwrap();
     rig.recipe.prepare(rig.third.clone(), &rig.path).await;
-    rig.proxy.join();
+    rig.proxy.accept();
     let guard = acquired(contender).await;
     let next = rig.contend(&rig.healthy).await;
     rig.hand_over(guard, next).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::Released;
-use zkcells::{Deadline, Loss};
+use zkcells::{DEFAULT_TIMEOUT, Loss};
 use zkcells_testkit::proxy::{Direction, FaultCounts};
 
 use crate::support::clients::{GRACE, TIMEOUT};
@@ -33,7 +33,7 @@ pub async fn release_in_partition(rig: Rig) {
     rig.proxy.black_hole(Direction::ToServer);
     // A release waits for a confirmation until the guard is lost. The guard of a pid node has no
     // deadline, so its release waits until the deadline of the call.
-    let limit = if rig.recipe.is_queue() { TIMEOUT } else { Deadline::DEFAULT + TIMEOUT };
+    let limit = if rig.recipe.is_queue() { TIMEOUT } else { DEFAULT_TIMEOUT + TIMEOUT };
     let released = timeout(limit, guard.release()).await.unwrap();
     assert!(released == Released::Unconfirmed && deadline.is_past(), "{released:?}");
     rig.assert_faults(|counts| counts.held > 0);

@@ -53,7 +53,7 @@ pub async fn cut_before_the_event(rig: Rig) {
     rig.proxy.down();
     assert_eq!(holder.release().await, Released::Released);
     rig.proxy.until(|counts| counts.cut == 1 && counts.refused > 0).await;
-    rig.proxy.join();
+    rig.proxy.accept();
     let guard = acquired(contender).await;
     let next = rig.contend(&rig.third).await;
     rig.hand_over(guard, next).await;

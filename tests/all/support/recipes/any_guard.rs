@@ -6,7 +6,7 @@ macro_rules! any_guard {
             fn is_valid(&self) -> bool {
                 self.grant().is_valid()
             }
-            fn valid_until(&self) -> Deadline {
+            fn valid_until(&self) -> Moment {
                 self.grant().valid_until()
             }
             fn token(&self) -> &Token {

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zkcells::recipes::{Guard, Released, RwLock, Token, WriteGuard};
-use zkcells::{Conn, Deadline, Loss, ZkPath};
+use zkcells::{Conn, Loss, Moment, ZkPath};
 
 use super::{Acquire, AnyGuard, Recipe, TryAcquire, boxed};
 

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Guard, LockMode, Released, Semaphore, SemaphoreLayout, Token};
-use zkcells::{Conn, Deadline, Loss, ZkPath};
+use zkcells::{Conn, Loss, Moment, ZkPath};
 
 use super::{Acquire, AnyGuard, Recipe, TryAcquire, boxed};
 
@@ -29,7 +29,7 @@ impl AnyGuard for SolePermit {
     fn is_valid(&self) -> bool {
         self.0.is_valid()
     }
-    fn valid_until(&self) -> Deadline {
+    fn valid_until(&self) -> Moment {
         self.0.valid_until()
     }
     fn token(&self) -> &Token {

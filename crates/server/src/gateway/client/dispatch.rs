@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{BufMut as _, Bytes};
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells_wire::server::watch_table::{Kinds, List, WatchLists};
 use zkcells_wire::{ErrorCode, OpCode, Request, Response, raw};
 
@@ -34,7 +34,7 @@ pub(super) const TOO_MANY_WATCHES: &str = "it watches too many paths; raise --ma
 /// A request of the client, or a part of one.
 pub(super) struct QueuedStep {
     pub(super) xid: i32,
-    pub(super) arrived: Deadline,
+    pub(super) arrived: Moment,
     /// The size of the request.
     pub(super) bytes: usize,
     pub(super) action: StepAction,
@@ -433,7 +433,7 @@ impl MainPortClient {
     ///
     /// That is T/3 from its arrival or from the start of the outage. So the requests of a client wait
     /// together, and fail at once during a long outage.
-    pub(super) fn patience(&self, index: usize) -> Deadline {
+    pub(super) fn patience(&self, index: usize) -> Moment {
         let arrived = self.queue.front().map_or(self.now, |step| step.arrived);
         let down_since = self.route(index).upstream().shared.status().down_since();
         down_since.map_or(self.now, |since| since.min(arrived)).plus(self.timeout / 3)

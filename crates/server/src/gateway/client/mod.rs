@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep, sleep};
-use zkcells::{CellName, Deadline};
+use zkcells::{CellName, Moment};
 use zkcells_wire::server::watch_table::WatchTable;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, WatchEvent, raw,
@@ -96,18 +96,18 @@ struct MainPortClient {
     watch_estimate: usize,
 
     /// The time of the current pass.
-    now: Deadline,
-    last_heard: Deadline,
-    last_sent: Deadline,
+    now: Moment,
+    last_heard: Moment,
+    last_sent: Moment,
     /// When the client last had nothing outstanding.
-    last_quiet: Deadline,
+    last_quiet: Moment,
     /// Requests that arrive until then follow a long silence, so the client may have sent them before it left.
-    doubted_until: Option<Deadline>,
+    doubted_until: Option<Moment>,
     /// How many bytes of the output may be sent.
     released: usize,
     /// When the first request in the queue stops waiting for its cell.
-    give_up_at: Option<Deadline>,
-    timer: (Pin<Box<Sleep>>, Deadline),
+    give_up_at: Option<Moment>,
+    timer: (Pin<Box<Sleep>>, Moment),
 }
 
 /// Answers the handshake `request`, and serves the client until its connection closes.
@@ -145,7 +145,7 @@ impl MainPortClient {
         password: Password,
         request: &ConnectRequest,
     ) -> Box<MainPortClient> {
-        let (now, is_resumed) = (Deadline::now(), request.session_id != 0);
+        let (now, is_resumed) = (Moment::now(), request.session_id != 0);
         Box::new(MainPortClient {
             meter: Meter::new(&core, &peer, root.as_ref().map(CellName::as_str)),
             id: password.session_id(),
@@ -292,8 +292,8 @@ impl MainPortClient {
     ///
     /// Clients that wait for a reply leave after 2T/3 of silence. So a gateway that wakes up from a pause does not act
     /// for a client that has left.
-    fn check_time(&mut self) -> Result<Deadline, ClientStop> {
-        self.now = Deadline::now();
+    fn check_time(&mut self) -> Result<Moment, ClientStop> {
+        self.now = Moment::now();
         let mut deadline = self.last_heard.plus(self.timeout);
         if self.is_greeted && self.is_quiet() {
             self.last_quiet = self.now;

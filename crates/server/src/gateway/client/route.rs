@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zkcells::Deadline;
+use zkcells::Moment;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists, WatchTable};
 use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
@@ -43,11 +43,11 @@ pub(super) struct DedicatedSession {
     pub(super) awaited: usize,
     /// The reply to the gateway's own request, with the paths of that request.
     pub(super) own_reply: Option<(Vec<String>, RawReply)>,
-    pub(super) last_request: Deadline,
+    pub(super) last_request: Moment,
     /// When the last answered request was sent.
-    pub(super) proved: Deadline,
+    pub(super) proved: Moment,
     /// When this session last produced a frame for the client that is not released yet.
-    pub(super) spoke: Option<Deadline>,
+    pub(super) spoke: Option<Moment>,
     /// The zxid that the server must reach by a `sync` before the first request.
     pub(super) catch_up: Option<i64>,
     /// Whether the server would close the link at any request: before the credentials, or after `closeSession`.
@@ -120,7 +120,7 @@ impl ClientRoute {
     }
 
     /// Sends a request with the client's paths on the dedicated session.
-    pub(super) fn send(&mut self, mut request: Request, purpose: SessionPurpose, now: Deadline) {
+    pub(super) fn send(&mut self, mut request: Request, purpose: SessionPurpose, now: Moment) {
         let paths = self.translation.outbound(&mut request);
         if let Some(session) = &mut self.session {
             session.send(request, paths, purpose, now);
@@ -128,7 +128,7 @@ impl ClientRoute {
     }
 
     /// Sets watches on the dedicated session. Watches that have missed a change after `since` fire.
-    pub(super) fn set_watches(&mut self, lists: WatchLists, since: i64, now: Deadline) {
+    pub(super) fn set_watches(&mut self, lists: WatchLists, since: i64, now: Moment) {
         if let Some(session) = &mut self.session {
             lists.iter().for_each(|(list, path)| session.watches.add(0, path, list.kinds()));
         }
@@ -145,7 +145,7 @@ impl DedicatedSession {
         request: Request,
         paths: Vec<String>,
         purpose: SessionPurpose,
-        now: Deadline,
+        now: Moment,
     ) {
         if request.op() == OpCode::Auth {
             self.is_muted = false;
@@ -163,11 +163,11 @@ impl DedicatedSession {
     }
 
     /// Whether the session has shown no sign of life after `recent`.
-    pub(super) fn lacks_proof(&self, recent: Deadline) -> bool {
+    pub(super) fn lacks_proof(&self, recent: Moment) -> bool {
         self.proved <= recent && self.spoke <= Some(recent)
     }
 
-    pub(super) fn ping(&mut self, now: Deadline) {
+    pub(super) fn ping(&mut self, now: Moment) {
         if !self.is_muted {
             self.last_request = now;
             self.relay.send(Request::Ping {}, Vec::new(), SessionPurpose::Ignore, now);

@@ -11,7 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{sleep, timeout};
 use tracing::{Level, info};
 use zkcells::unstable::Backoff;
-use zkcells::{Acl, Deadline, Perms};
+use zkcells::{Acl, Moment, Perms};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::server::watch_table::WatchTable;
@@ -229,7 +229,7 @@ impl MainPortClient {
         index: usize,
         request: Request,
     ) -> Result<RawReply, ClientStop> {
-        let give_up = Deadline::after(self.timeout / 3);
+        let give_up = Moment::after(self.timeout / 3);
         let mut pauses = Backoff::THROTTLED;
         while !give_up.is_past() {
             self.send_own(index, request.clone(), SessionPurpose::Repeatable);
@@ -567,7 +567,7 @@ async fn search(
 ) -> Result<Vec<SessionRecord>, Unavailable> {
     let path = &password.record_path(0);
     let look = async |upstream: &Arc<Upstream>| {
-        let since = upstream.shared.status().down_since().unwrap_or_else(Deadline::now);
+        let since = upstream.shared.status().down_since().unwrap_or_else(Moment::now);
         let found = upstream.find_record(path, since.plus(session_timeout / 3)).await;
         (found, upstream.down_for() >= session_timeout)
     };

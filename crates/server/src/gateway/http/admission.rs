@@ -82,7 +82,7 @@ mod tests {
 
     use super::super::{monitoring, routes};
     use super::*;
-    use crate::{Gateway, GatewayOptions};
+    use crate::{Gateway, GatewayBuilder};
 
     const PROXY: &str = "10.0.0.1";
     const CLIENT: &str = "10.0.0.2";
@@ -97,13 +97,13 @@ mod tests {
     }
 
     impl Site {
-        fn new(configure: impl FnOnce(GatewayOptions, &Path) -> GatewayOptions) -> Site {
+        fn new(configure: impl FnOnce(GatewayBuilder, &Path) -> GatewayBuilder) -> Site {
             let dir = std::env::temp_dir().join(format!("zkcells-login-{}", uuid::Uuid::new_v4()));
             fs::create_dir(&dir).unwrap();
             write(&dir.join("tokens"), "# Robots\r\nci:t0ken\r\n\r\nnameless\r\n");
             write(&dir.join("passwords"), "ann:pass:word\nbob:other\n");
             let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-            let options = configure(Gateway::to(cells).with_http_writes(), &dir);
+            let options = configure(Gateway::builder(cells).with_http_writes(), &dir);
             Site { core: Core::start(options).unwrap(), dir }
         }
 

@@ -57,7 +57,7 @@ mod tests {
     #[tokio::test]
     async fn the_dashboard_and_the_alerts_use_only_metrics_that_exist() {
         let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-        let core = Core::start(Gateway::to(cells)).unwrap();
+        let core = Core::start(Gateway::builder(cells)).unwrap();
         let page = metrics_of(State(AppState::new(core.clone(), Arc::new(String::new)))).await;
         core.stop();
 

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::throttle::{Throttle, must_precede};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, UnsentCalls};
-use crate::model::{Deadline, ErrorKind, Reply, Request};
+use crate::model::{ErrorKind, Moment, Reply, Request};
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub(crate) struct Calls {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SendTurn {
     Now,
-    At(Deadline),
+    At(Moment),
     /// There is no such call, or it waits for pending calls.
     NotYet,
 }
@@ -61,7 +61,7 @@ impl Calls {
         self.last_seq
     }
 
-    pub(crate) fn next_turn(&mut self, now: Deadline) -> SendTurn {
+    pub(crate) fn next_turn(&mut self, now: Moment) -> SendTurn {
         // An unresolved write may have to be sent again, and no call may overtake it.
         if !self.throttle.has_room(self.in_flight.len()) || self.has_unresolved() {
             return SendTurn::NotYet;
@@ -86,7 +86,7 @@ impl Calls {
     }
 
     /// The earliest deadline of an unsent call.
-    pub(crate) fn unsent_deadline(&self) -> Option<Deadline> {
+    pub(crate) fn unsent_deadline(&self) -> Option<Moment> {
         self.unsent.deadline()
     }
 
@@ -137,7 +137,7 @@ impl Calls {
     // --- throttled ----------------------------------------------------------------------------
 
     /// Queues a call again that was throttled, or was behind such a call.
-    pub(crate) fn repeat_in_order(&mut self, seq: u64, job: Job, now: Deadline) {
+    pub(crate) fn repeat_in_order(&mut self, seq: u64, job: Job, now: Moment) {
         self.throttle.repeat(seq, now);
         self.unsent.insert(seq, job);
     }
@@ -213,9 +213,9 @@ impl Calls {
     /// They stay pending, so that a late reply or a broken connection still finds them.
     pub(crate) fn time_out_pending(
         &mut self,
-        now: Deadline,
+        now: Moment,
         why: impl Fn() -> String,
-    ) -> Option<Deadline> {
+    ) -> Option<Moment> {
         for job in self.in_flight.values_mut().chain(self.unresolved.values_mut()) {
             if !job.is_withdrawn() && job.request.deadline() <= now {
                 job.unanswered(why());
@@ -253,7 +253,7 @@ mod tests {
     }
 
     /// Sends all calls that may be sent at `now`, and returns their numbers.
-    fn send(calls: &mut Calls, now: Deadline) -> Vec<u64> {
+    fn send(calls: &mut Calls, now: Moment) -> Vec<u64> {
         let mut sent = Vec::new();
         while calls.next_turn(now) == SendTurn::Now {
             let (seq, job) = calls.pop_unsent().unwrap();
@@ -268,7 +268,7 @@ mod tests {
         calls.succeeded(seq, &job.request, &Reply::Done);
     }
 
-    fn throttle(calls: &mut Calls, seq: u64, now: Deadline) {
+    fn throttle(calls: &mut Calls, seq: u64, now: Moment) {
         let job = calls.replied(seq).unwrap();
         calls.repeat_in_order(seq, job, now);
     }
@@ -282,15 +282,15 @@ mod tests {
         let mut calls = Calls::default();
         let _replies: Vec<_> =
             (0..MAX_IN_FLIGHT + 2).map(|_| push(&mut calls, READ, "/")).collect();
-        assert_eq!(send(&mut calls, Deadline::now()).len(), MAX_IN_FLIGHT);
+        assert_eq!(send(&mut calls, Moment::now()).len(), MAX_IN_FLIGHT);
         succeed(&mut calls, 1);
-        assert_eq!(send(&mut calls, Deadline::now()).len(), 1);
+        assert_eq!(send(&mut calls, Moment::now()).len(), 1);
     }
 
     #[test]
     fn no_call_overtakes_an_unresolved_write() {
         let mut calls = Calls::default();
-        let now = Deadline::now();
+        let now = Moment::now();
         let _write = push(&mut calls, WRITE, "/a");
         send(&mut calls, now);
         let _read = push(&mut calls, READ, "/b");
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn throttled_calls_are_repeated_after_a_pause_and_a_write_waits_for_them() {
         let mut calls = Calls::default();
-        let now = Deadline::now();
+        let now = Moment::now();
         let _replies = [READ, READ, WRITE].map(|op| push(&mut calls, op, "/a"));
         for seq in send(&mut calls, now) {
             assert_eq!(calls.next_turn(now), SendTurn::NotYet);
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn a_write_fails_only_the_throttled_calls_that_had_to_precede_it() {
         let mut calls = Calls::default();
-        let now = Deadline::now();
+        let now = Moment::now();
         let other_write = push(&mut calls, WRITE, "/x");
         let parent_read = push(&mut calls, READ, "/a");
         let other_read = push(&mut calls, READ, "/y");
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn a_call_that_has_timed_out_is_kept_for_its_late_reply() {
         let mut calls = Calls::default();
-        let start = Deadline::now();
+        let start = Moment::now();
         let write = push(&mut calls, WRITE, "/a");
         send(&mut calls, start);
         let deadline = calls.time_out_pending(start, String::new).unwrap();

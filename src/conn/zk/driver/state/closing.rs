@@ -1,18 +1,18 @@
 //! `Closing`: the callers of `close`, and how long they wait for earlier calls.
 
 use crate::conn::{CLOSE_TIMEOUT, Responder};
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// The progress of `close`.
 #[derive(Default)]
 pub(crate) struct Closing {
-    deadline: Option<Deadline>,
+    deadline: Option<Moment>,
     waiting: Vec<Responder<()>>,
 }
 
 impl Closing {
     /// Starts to close, unless that has begun. There is no `caller` if the last clone of the connection was dropped.
-    pub(crate) fn start(&mut self, caller: Option<Responder<()>>, now: Deadline) {
+    pub(crate) fn start(&mut self, caller: Option<Responder<()>>, now: Moment) {
         self.deadline.get_or_insert(now.plus(CLOSE_TIMEOUT));
         self.waiting.extend(caller);
     }
@@ -22,14 +22,14 @@ impl Closing {
     }
 
     /// When to stop waiting for replies; `None` while the connection is open.
-    pub(crate) fn deadline(&self) -> Option<Deadline> {
+    pub(crate) fn deadline(&self) -> Option<Moment> {
         self.deadline
     }
 
     /// Gives the remaining calls more time, because the server is still responding.
     pub(crate) fn replied(&mut self) {
         if let Some(deadline) = &mut self.deadline {
-            *deadline = Deadline::after(CLOSE_TIMEOUT);
+            *deadline = Moment::after(CLOSE_TIMEOUT);
         }
     }
 
@@ -50,7 +50,7 @@ mod tests {
         let mut closing = Closing::default();
         closing.replied();
         assert!(!closing.has_started());
-        let now = Deadline::now();
+        let now = Moment::now();
         closing.start(None, now.minus(CLOSE_TIMEOUT));
         closing.start(None, now);
         assert_eq!(closing.deadline(), Some(now));

@@ -11,7 +11,7 @@ use crate::conn::zk::client::ResumeToken;
 use crate::conn::zk::dial::probe::{Avoided, Candidate};
 use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
 use crate::conn::zk::dial::{DialError, Dialled, WantedSession, dial};
-use crate::model::{Deadline, ErrorKind, Hosts, Session};
+use crate::model::{ErrorKind, Hosts, Moment, Session};
 use crate::runtime::backoff::Backoff;
 
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
@@ -34,7 +34,7 @@ pub(crate) struct Dials {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     Untried,
-    FailingSince(Deadline),
+    FailingSince(Moment),
     Reached,
 }
 
@@ -103,7 +103,7 @@ impl Dials {
         self.reach == Reachability::Untried && err.kind == ErrorKind::NotSent
     }
 
-    pub(crate) fn failed(&mut self, err: DialError, now: Deadline) {
+    pub(crate) fn failed(&mut self, err: DialError, now: Moment) {
         if self.is_first_miss(&err) {
             self.reach = Reachability::FailingSince(now);
         }
@@ -114,7 +114,7 @@ impl Dials {
     ///
     /// That is so if authentication has failed, or if an ensemble that has never responded has refused connections
     /// for `give_up_after`.
-    pub(crate) fn is_hopeless(&self, give_up_after: Option<Duration>, now: Deadline) -> bool {
+    pub(crate) fn is_hopeless(&self, give_up_after: Option<Duration>, now: Moment) -> bool {
         match (&self.failure, self.reach) {
             (Some(err), _) if err.kind == ErrorKind::AuthFailed => true,
             (Some(err), Reachability::FailingSince(since)) if err.is_refusal => {
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn calls_give_up_on_servers_that_have_only_ever_refused() {
         let mut dials = Dials::new(hosts(), system());
-        let start = Deadline::now();
+        let start = Moment::now();
         let later = start.plus(WAIT);
         dials.failed(refusal(), start);
         assert!(!dials.is_hopeless(Some(WAIT), start));
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn after_a_success_calls_give_up_only_on_rejected_credentials() {
         let mut dials = Dials::new(hosts(), system());
-        let now = Deadline::now();
+        let now = Moment::now();
         dials.succeeded();
         dials.move_to(hosts());
         dials.failed(refusal(), now);

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::tasks::Tasks;
 use crate::conn::Pending;
 use crate::model::{
-    Deadline, ErrorKind, EventKind, Lease, LeaseSender, Loss, Reply, Request, Session, ZkPath,
+    ErrorKind, EventKind, Lease, LeaseSender, Loss, Moment, Reply, Request, Session, ZkPath,
 };
 
 /// How often leases are renewed within one session timeout.
@@ -24,7 +24,7 @@ const RENEWALS_PER_TIMEOUT: u32 = 12;
 /// How long after its start a lease gets a watch.
 const WATCH_DELAY: Duration = Duration::from_millis(50);
 /// The longest time between two checks of deadlines. Timers stop while the machine is suspended;
-/// the clock of `Deadline` does not.
+/// the clock of `Moment` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of nodes that one renewal checks.
 const MAX_CHECKS_PER_WRITE: usize = 1000;
@@ -34,7 +34,7 @@ const MAX_CHECKED_BYTES: usize = 128 * 1024;
 const SWEEP_INTERVAL_PER_NODE: Duration = Duration::from_micros(25);
 
 /// The paths of leases, ordered by a time and then by the id of the lease.
-type Schedule = BTreeMap<(Deadline, u64), ZkPath>;
+type Schedule = BTreeMap<(Moment, u64), ZkPath>;
 
 /// All leases of a session, and the schedule of their renewal. Dropping it ends them with `SessionEnded`.
 #[derive(Default)]
@@ -44,10 +44,10 @@ pub(crate) struct Leases {
     /// The entries of `by_path` that are renewed, ordered by their last check.
     rotation: Schedule,
     /// When the next renewal is due.
-    due: Option<Deadline>,
+    due: Option<Moment>,
     is_renewing: bool,
     /// When to look for expired and released leases. No lease expires earlier.
-    next_sweep: Option<Deadline>,
+    next_sweep: Option<Moment>,
     /// The leases that have no watch, ordered by when their watch is due. Some may have ended.
     to_watch: Schedule,
     watching: Tasks<LeaseEvent>,
@@ -59,7 +59,7 @@ struct LeaseEntry {
     /// The transaction that created the node, if known.
     czxid: Option<i64>,
     /// When the last committed check was sent; `None` if the lease is never renewed.
-    checked: Option<Deadline>,
+    checked: Option<Moment>,
     sender: LeaseSender,
     /// The requested or active watch that detects the deletion of the node. Dropping it removes the watch.
     watch: Option<oneshot::Sender<()>>,
@@ -109,7 +109,7 @@ impl Leases {
         session: &Session,
         path: &ZkPath,
         czxid: Option<i64>,
-        checked: Option<Deadline>,
+        checked: Option<Moment>,
     ) -> Lease {
         self.last_id += 1;
         let id = self.last_id;
@@ -124,8 +124,8 @@ impl Leases {
                 Lease::channel(path.clone(), session.clone(), Some(until))
             }
         };
-        self.sweep_by(Deadline::after(self.sweep_interval()));
-        self.to_watch.insert((Deadline::after(WATCH_DELAY), id), path.clone());
+        self.sweep_by(Moment::after(self.sweep_interval()));
+        self.to_watch.insert((Moment::after(WATCH_DELAY), id), path.clone());
         let entries = self.by_path.entry(path.clone()).or_default();
         retain(entries, &mut self.rotation, |entry| !entry.sender.is_released());
         entries.push(LeaseEntry { id, czxid, checked, sender, watch: None });
@@ -133,7 +133,7 @@ impl Leases {
     }
 
     /// When a sweep or a new watch is due next; `None` without leases.
-    pub(crate) fn next_upkeep(&self, now: Deadline) -> Option<Deadline> {
+    pub(crate) fn next_upkeep(&self, now: Moment) -> Option<Moment> {
         if self.by_path.is_empty() {
             return None;
         }
@@ -144,7 +144,7 @@ impl Leases {
     // --- renewals -----------------------------------------------------------------------------
 
     /// When the next renewal is due.
-    pub(crate) fn renewal_due(&self) -> Option<Deadline> {
+    pub(crate) fn renewal_due(&self) -> Option<Moment> {
         self.due
     }
 
@@ -154,11 +154,7 @@ impl Leases {
     }
 
     /// Starts a renewal, and returns the nodes to check. Returns `None` if one is in flight, or all leases are new.
-    pub(crate) fn start_renewal(
-        &mut self,
-        session: &Session,
-        now: Deadline,
-    ) -> Option<Vec<ZkPath>> {
+    pub(crate) fn start_renewal(&mut self, session: &Session, now: Moment) -> Option<Vec<ZkPath>> {
         if self.is_renewing {
             return None;
         }
@@ -188,7 +184,7 @@ impl Leases {
     }
 
     /// Extends all leases to `until`, because the check of `paths` that was sent at `sent` is committed.
-    pub(crate) fn renewed(&mut self, paths: &[ZkPath], sent: Deadline, until: Deadline) {
+    pub(crate) fn renewed(&mut self, paths: &[ZkPath], sent: Moment, until: Moment) {
         self.is_renewing = false;
         for entry in self.by_path.values().flatten() {
             entry.sender.renew(until);
@@ -217,7 +213,7 @@ impl Leases {
     }
 
     /// Makes all leases end at `until` or earlier, unless they are renewed.
-    pub(crate) fn shorten(&mut self, until: Deadline) {
+    pub(crate) fn shorten(&mut self, until: Moment) {
         for entry in self.by_path.values().flatten() {
             entry.sender.shorten(until);
         }
@@ -258,7 +254,7 @@ impl Leases {
     }
 
     /// Ends expired leases and forgets released ones, if that is due. Calls `report` for each held lease that ends.
-    pub(crate) fn sweep(&mut self, now: Deadline, report: impl Fn(&ZkPath)) {
+    pub(crate) fn sweep(&mut self, now: Moment, report: impl Fn(&ZkPath)) {
         if self.next_sweep.is_some_and(|at| at <= now) {
             let mut next_sweep = now.plus(self.sweep_interval());
             self.by_path.retain(|path, entries| {
@@ -282,7 +278,7 @@ impl Leases {
         }
     }
 
-    fn sweep_by(&mut self, at: Deadline) {
+    fn sweep_by(&mut self, at: Moment) {
         self.next_sweep = Some(self.next_sweep.map_or(at, |next| next.min(at)));
     }
 
@@ -296,7 +292,7 @@ impl Leases {
     /// Sets the watches that are due. `exists_watch` sends the request for one node.
     pub(crate) fn set_watches(
         &mut self,
-        now: Deadline,
+        now: Moment,
         mut exists_watch: impl FnMut(&ZkPath) -> Pending<Reply>,
     ) {
         while let Some(first) = self.to_watch.first_entry().filter(|it| it.key().0 <= now) {
@@ -340,9 +336,9 @@ impl Leases {
             WatchOutcome::Gone => return Some(path),
             WatchOutcome::Changed(czxid) => {
                 entry.czxid = Some(czxid);
-                Deadline::now()
+                Moment::now()
             }
-            WatchOutcome::Failed => Deadline::after(session.timeout() / 6),
+            WatchOutcome::Failed => Moment::after(session.timeout() / 6),
             WatchOutcome::Withdrawn => return None,
         };
         entry.watch = None;
@@ -395,7 +391,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_secs(600);
 
     /// Returns a session with `count` leases, which were checked at `start`.
-    fn granted(count: usize, start: Deadline) -> (Session, Leases, Vec<Lease>) {
+    fn granted(count: usize, start: Moment) -> (Session, Leases, Vec<Lease>) {
         let (_, session) = Session::channel("nyc", 1, INTERVAL * RENEWALS_PER_TIMEOUT, 1, start);
         let mut leases = Leases::default();
         let paths = (0..count).map(|number| ZkPath::new(format!("/{number}")).unwrap());
@@ -405,7 +401,7 @@ mod tests {
 
     #[test]
     fn new_and_released_leases_are_not_checked() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let (session, mut leases, mut held) = granted(2, start);
         assert_eq!(leases.start_renewal(&session, start.plus(INTERVAL / 4)), None);
         assert_eq!(leases.renewal_due(), Some(start.plus(INTERVAL)));
@@ -423,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_renewal_extends_all_leases_and_checks_their_nodes_in_rotation() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let (session, mut leases, held) = granted(2 * MAX_CHECKS_PER_WRITE, start);
         for (round, expected) in (1..=3).zip(held.chunks(MAX_CHECKS_PER_WRITE).cycle()) {
             let now = start.plus(INTERVAL * round);
@@ -437,7 +433,7 @@ mod tests {
 
     #[test]
     fn a_new_lease_at_the_end_of_a_long_rotation_does_not_hasten_renewals() {
-        let start = Deadline::now();
+        let start = Moment::now();
         let (session, mut leases, _held) = granted(2 * MAX_CHECKS_PER_WRITE, start);
         let _new =
             leases.grant(&session, &ZkPath::root(), None, Some(start.plus(INTERVAL * 3 / 4)));
@@ -447,7 +443,7 @@ mod tests {
 
     #[test]
     fn ended_leases_know_why_and_leave_nothing_behind() {
-        let (session, mut leases, mut held) = granted(4, Deadline::now());
+        let (session, mut leases, mut held) = granted(4, Moment::now());
         let reports = Cell::new(0);
         drop(held.pop());
         leases.end(held[0].path(), Loss::Deleted, || reports.set(reports.get() + 1));
@@ -457,15 +453,15 @@ mod tests {
         assert_eq!(losses, [Loss::Deleted, Loss::SessionEnded, Loss::Unproven]);
         assert_eq!(reports.get(), 2);
         assert!(leases.rotation.is_empty() && leases.to_watch.is_empty());
-        assert_eq!(leases.next_upkeep(Deadline::now()), None);
+        assert_eq!(leases.next_upkeep(Moment::now()), None);
     }
 
     #[tokio::test]
     async fn one_watch_finds_a_deletion_for_all_leases_on_a_node() {
-        let (session, mut leases, held) = granted(1, Deadline::now());
+        let (session, mut leases, held) = granted(1, Moment::now());
         let second = leases.grant(&session, held[0].path(), None, None);
         let mut requests = 0;
-        leases.set_watches(Deadline::after(WATCH_DELAY), |_| {
+        leases.set_watches(Moment::after(WATCH_DELAY), |_| {
             requests += 1;
             Pending::ready(Ok(Reply::Exists(None, None)))
         });

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// The driver's own requests on one network connection. `W` identifies a one-shot watch.
 pub(crate) struct OwnRequests<W> {
     in_flight: usize,
     /// The one-shot watches that have not been requested yet; `None` once the server has set all of them.
     to_restore: Option<Vec<W>>,
-    keep_alive_due: Option<Deadline>,
+    keep_alive_due: Option<Moment>,
 }
 
 /// The next step in restoring the one-shot watches.
@@ -65,15 +65,11 @@ impl<W> OwnRequests<W> {
     }
 
     /// Notes that a call or a keep-alive is sent `now`. Returns when the next keep-alive is due.
-    pub(crate) fn postpone_keep_alive(
-        &mut self,
-        now: Deadline,
-        session_timeout: Duration,
-    ) -> Deadline {
+    pub(crate) fn postpone_keep_alive(&mut self, now: Moment, session_timeout: Duration) -> Moment {
         *self.keep_alive_due.insert(now.plus(session_timeout / 4))
     }
 
-    pub(crate) fn keep_alive_due(&self) -> Option<Deadline> {
+    pub(crate) fn keep_alive_due(&self) -> Option<Moment> {
         self.keep_alive_due
     }
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::conn::zk::keeper::Keeper;
-use crate::model::{Deadline, Error, ErrorKind, Op, Request, Session, SessionSender, SessionState};
+use crate::model::{Error, ErrorKind, Moment, Op, Request, Session, SessionSender, SessionState};
 
 /// The current session, if there is one.
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct LiveSession {
     /// The features of its server, if that is ClickHouse Keeper.
     keeper: Option<Keeper>,
     /// When the last connection broke; `None` while connected.
-    disconnected_at: Option<Deadline>,
+    disconnected_at: Option<Moment>,
 }
 
 impl Sessions {
@@ -44,7 +44,7 @@ impl Sessions {
         cell: &str,
         id: i64,
         timeout: Duration,
-        sent: Deadline,
+        sent: Moment,
     ) -> (&SessionSender, &Session) {
         self.generation += 1;
         let (sender, session) = Session::channel(cell, id, timeout, self.generation, sent);
@@ -54,7 +54,7 @@ impl Sessions {
     }
 
     /// Notes that the session is connected again, with a commit that was sent at `sent`. Returns the session.
-    pub(crate) fn resume(&mut self, sent: Deadline) -> Option<&Session> {
+    pub(crate) fn resume(&mut self, sent: Moment) -> Option<&Session> {
         let live = self.live.as_mut()?;
         live.disconnected_at = None;
         live.sender.committed(sent);
@@ -72,13 +72,13 @@ impl Sessions {
     }
 
     /// Notes that the quorum has committed a request that was sent at `sent`, which proves that the session was alive.
-    pub(crate) fn committed(&self, sent: Deadline) {
+    pub(crate) fn committed(&self, sent: Moment) {
         if let Some(live) = &self.live {
             live.sender.committed(sent);
         }
     }
 
-    pub(crate) fn disconnected(&mut self, now: Deadline) {
+    pub(crate) fn disconnected(&mut self, now: Moment) {
         if let Some(live) = &mut self.live {
             live.disconnected_at.get_or_insert(now);
             live.sender.set(SessionState::Disconnected);
@@ -88,7 +88,7 @@ impl Sessions {
     /// Whether the session has had no connection for its whole timeout.
     ///
     /// By then its leases have ended, and a quorum elsewhere would have expired it.
-    pub(crate) fn is_overdue(&self, now: Deadline) -> bool {
+    pub(crate) fn is_overdue(&self, now: Moment) -> bool {
         let Some(live) = &self.live else { return false };
         live.disconnected_at.is_some_and(|since| since.plus(live.session.timeout()) <= now)
     }
@@ -137,18 +137,18 @@ mod tests {
         let mut sessions = Sessions::default();
         let mut request = Request::new(Op::Sync, ZkPath::root());
         request.session = Some(7);
-        let first = sessions.open("nyc", 7, TIMEOUT, Deadline::now()).1.clone();
+        let first = sessions.open("nyc", 7, TIMEOUT, Moment::now()).1.clone();
         assert!(sessions.check(&request).is_ok());
         sessions.end(SessionState::Expired);
         assert_eq!(first.state(), SessionState::Expired);
-        assert_eq!(sessions.open("nyc", 8, TIMEOUT, Deadline::now()).1.generation(), 2);
+        assert_eq!(sessions.open("nyc", 8, TIMEOUT, Moment::now()).1.generation(), 2);
         assert_eq!(sessions.check(&request).unwrap_err().kind(), ErrorKind::SessionExpired);
     }
 
     #[test]
     fn a_read_only_session_rejects_what_needs_a_quorum() {
         let mut sessions = Sessions::default();
-        sessions.open("nyc", 7, TIMEOUT, Deadline::now()).0.mark_read_only();
+        sessions.open("nyc", 7, TIMEOUT, Moment::now()).0.mark_read_only();
         let check = |op| sessions.check(&Request::new(op, ZkPath::root()));
         assert!(check(Op::Acl).is_ok());
         assert_eq!(check(Op::Sync).unwrap_err().kind(), ErrorKind::ReadOnly);
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn an_outage_counts_from_the_first_break_until_the_resume() {
         let mut sessions = Sessions::default();
-        let start = Deadline::now();
+        let start = Moment::now();
         sessions.open("nyc", 7, TIMEOUT, start);
         sessions.disconnected(start);
         sessions.disconnected(start.plus(TIMEOUT / 2));

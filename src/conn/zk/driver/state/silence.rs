@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// The time between two checks while requests are pending.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -41,7 +41,7 @@ struct SilentPeriod<M> {
     /// Whether a reply has arrived. The period is only replaced at its next check, so that replies cost little.
     has_reply: bool,
     checks: u32,
-    next_check: Deadline,
+    next_check: Moment,
     /// Whether the server has answered a probe meanwhile.
     is_responsive: bool,
 }
@@ -72,8 +72,8 @@ impl<M: Copy> Silence<M> {
     }
 
     /// Starts a period at the traffic mark `start`. Returns the time of its first check.
-    pub(crate) fn start(&mut self, start: M) -> Deadline {
-        let next_check = Deadline::after(CHECK_INTERVAL);
+    pub(crate) fn start(&mut self, start: M) -> Moment {
+        let next_check = Moment::after(CHECK_INTERVAL);
         self.period = Some(SilentPeriod {
             start,
             has_reply: false,
@@ -89,7 +89,7 @@ impl<M: Copy> Silence<M> {
     }
 
     /// The time of the next check; `None` if no period has started.
-    pub(crate) fn next_check(&self) -> Option<Deadline> {
+    pub(crate) fn next_check(&self) -> Option<Moment> {
         self.period.as_ref().map(|period| period.next_check)
     }
 
@@ -108,7 +108,7 @@ impl<M: Copy> Silence<M> {
     pub(crate) fn count(&mut self, session_timeout: Duration, at_risk: AtRisk) -> Option<Remedy> {
         let period = self.period.as_mut()?;
         period.checks += 1;
-        period.next_check = Deadline::after(CHECK_INTERVAL);
+        period.next_check = Moment::after(CHECK_INTERVAL);
         let silent_for = CHECK_INTERVAL * period.checks;
         if period.is_responsive {
             return at_risk

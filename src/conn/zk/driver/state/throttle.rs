@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
-use crate::model::{Deadline, Request};
+use crate::model::{Moment, Request};
 use crate::runtime::backoff::Backoff;
 
 /// How long after a throttled call a write waits for the replies to earlier calls.
@@ -27,7 +27,7 @@ pub(super) struct Throttle {
     /// The calls that were put back into the queue since the driver has stopped sending.
     repeated: Vec<u64>,
     /// The end of the pause after the last throttled call.
-    resume_at: Option<Deadline>,
+    resume_at: Option<Moment>,
     pauses: Backoff,
     /// How many calls may be in flight. It grows with each reply.
     window: usize,
@@ -41,7 +41,7 @@ impl Default for Throttle {
 
 impl Throttle {
     /// Records that the call `seq` must be sent again.
-    pub(super) fn repeat(&mut self, seq: u64, now: Deadline) {
+    pub(super) fn repeat(&mut self, seq: u64, now: Moment) {
         if self.repeated.is_empty() {
             self.resume_at = Some(now.plus(self.pauses.next_delay()));
             self.window = 1;
@@ -69,12 +69,12 @@ impl Throttle {
     }
 
     /// The end of the current pause.
-    pub(super) fn paused_until(&self, now: Deadline) -> Option<Deadline> {
+    pub(super) fn paused_until(&self, now: Moment) -> Option<Moment> {
         self.resume_at.filter(|at| *at > now)
     }
 
     /// Whether a write must wait for the replies to earlier calls.
-    pub(super) fn is_cautious(&self, now: Deadline) -> bool {
+    pub(super) fn is_cautious(&self, now: Moment) -> bool {
         self.resume_at.is_some_and(|at| now <= at.plus(CAUTIOUS_FOR))
     }
 
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn the_window_starts_again_at_one_and_grows_with_each_reply() {
         let mut throttle = Throttle::default();
-        throttle.repeat(1, Deadline::now());
+        throttle.repeat(1, Moment::now());
         assert!(throttle.has_room(0));
         assert!(!throttle.has_room(1));
         throttle.admitted();

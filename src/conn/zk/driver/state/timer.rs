@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::model::Deadline;
+use crate::model::Moment;
 
 /// Tokio's timers are bounded; deadlines are not.
 const MAX_SLEEP: Duration = Duration::from_secs(3600);
@@ -16,7 +16,7 @@ const RESOLUTION: Duration = Duration::from_millis(1);
 /// The earliest of all scheduled times. Nothing is ever cancelled: a check that runs early schedules itself again.
 #[derive(Default)]
 pub(crate) struct Timer {
-    next: Option<Deadline>,
+    next: Option<Moment>,
     /// Kept between waits. A timer that was created anew after each reply could be postponed again and again on a
     /// busy connection.
     sleep: Option<Pin<Box<Sleep>>>,
@@ -24,7 +24,7 @@ pub(crate) struct Timer {
 
 impl Timer {
     /// Makes the timer fire no later than `deadline`.
-    pub(crate) fn schedule(&mut self, deadline: Deadline) {
+    pub(crate) fn schedule(&mut self, deadline: Moment) {
         self.next = Some(self.next.map_or(deadline, |next| next.min(deadline)));
     }
 
@@ -55,7 +55,7 @@ mod tests {
     async fn it_fires_once_at_the_earliest_time() {
         let mut timer = Timer::default();
         for minutes in [30, 5, 20] {
-            timer.schedule(Deadline::after(MINUTE * minutes));
+            timer.schedule(Moment::after(MINUTE * minutes));
             assert_eq!(timer.fired().now_or_never(), None);
         }
         assert!(timeout(MINUTE * 6, timer.fired()).await.is_ok());
@@ -65,7 +65,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_wait_does_not_postpone_it() {
         let mut timer = Timer::default();
-        timer.schedule(Deadline::after(MINUTE * 5));
+        timer.schedule(Moment::after(MINUTE * 5));
         assert_eq!(timer.fired().now_or_never(), None);
         advance(MINUTE * 6).await;
         assert_eq!(timer.fired().now_or_never(), Some(()));

@@ -1,4 +1,4 @@
-//! Access control of `MemoryQuorum`: session identities, permission checks and ACL validation.
+//! Access control of `MemoryEnsemble`: session identities, permission checks and ACL validation.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::watches::LocalWatcher;
 use crate::model::fault::FaultCounts;
-use crate::model::{Deadline, Event};
+use crate::model::{Event, Moment};
 
 /// The events of one connection.
 ///
@@ -28,7 +28,7 @@ struct EventFaults {
     /// How many of the next events are delivered twice.
     duplicates: usize,
     /// Delayed events, with the time at which they are due.
-    held: Vec<(Deadline, Event, LocalWatcher)>,
+    held: Vec<(Moment, Event, LocalWatcher)>,
     counts: FaultCounts,
 }
 
@@ -53,7 +53,7 @@ impl EventDelivery {
         let mut delivery = self.delivery.lock();
         if let Some(delay) = delivery.delays.pop_front() {
             delivery.counts.late += 1;
-            delivery.held.push((Deadline::after(delay), event.clone(), watcher));
+            delivery.held.push((Moment::after(delay), event.clone(), watcher));
             return self.wake.notify_one();
         }
         if delivery.duplicates > 0 {
@@ -67,7 +67,7 @@ impl EventDelivery {
     }
 
     /// Delivers the events that are due. Returns when to check again.
-    pub(crate) fn check_due(&self) -> Option<Deadline> {
+    pub(crate) fn check_due(&self) -> Option<Moment> {
         let mut delivery = self.delivery.lock();
         for (_, event, watcher) in delivery.held.extract_if(.., |(due, ..)| due.is_past()) {
             deliver(&event, watcher);

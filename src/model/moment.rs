@@ -4,7 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use super::paused_clock;
 
-/// The time by which a reply is needed.
+/// The default timeout of an operation: 10 s after the call.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A point in time, such as a deadline or the end of a lease.
 ///
 /// Unlike [`std::time::Instant`] on Linux and macOS, its clock continues while the
 /// machine is suspended. In a test with a [`MemoryConn`](crate::MemoryConn#paused-time), it follows Tokio's
@@ -12,56 +15,53 @@ use super::paused_clock;
 ///
 /// ```
 /// use std::time::Duration;
-/// use zkcells::Deadline;
-/// let deadline = Deadline::after(Duration::from_secs(10));
+/// use zkcells::Moment;
+/// let deadline = Moment::after(Duration::from_secs(10));
 /// assert!(!deadline.is_past() && deadline.remaining() <= Duration::from_secs(10));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Deadline(Duration);
+#[doc(alias = "Deadline")]
+pub struct Moment(Duration);
 
-impl Deadline {
-    /// The default timeout of an operation: 10 s after the call.
-    pub const DEFAULT: Duration = Duration::from_secs(10);
-
+impl Moment {
     /// The current time.
     pub fn now() -> Self {
-        paused_clock::now().unwrap_or_else(|| Deadline(zkcells_os::since_boot()))
+        paused_clock::now().unwrap_or_else(|| Moment(zkcells_os::since_boot()))
     }
 
     /// `wait` from now. Saturates: a very long wait never overflows.
     pub fn after(wait: Duration) -> Self {
-        Deadline(Self::now().0.saturating_add(wait))
+        Moment(Self::now().0.saturating_add(wait))
     }
 
-    /// This deadline, moved `wait` later.
+    /// This moment, moved `wait` later.
     #[must_use]
     pub fn plus(self, wait: Duration) -> Self {
-        Deadline(self.0.saturating_add(wait))
+        Moment(self.0.saturating_add(wait))
     }
 
-    /// This deadline, moved `by` earlier.
+    /// This moment, moved `by` earlier.
+    #[must_use]
     pub fn minus(self, by: Duration) -> Self {
-        Deadline(self.0.saturating_sub(by))
+        Moment(self.0.saturating_sub(by))
     }
 
-    /// The remaining time; zero after the deadline.
+    /// The remaining time; zero after the moment.
     pub fn remaining(self) -> Duration {
         self.0.saturating_sub(Self::now().0)
     }
 
-    /// The time since the deadline; zero before it.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn elapsed(self) -> Duration {
+    /// The time since the moment; zero before it.
+    pub fn elapsed(self) -> Duration {
         Self::now().0.saturating_sub(self.0)
     }
 
-    /// The time from `earlier` to this deadline; zero if that is later.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn duration_since(self, earlier: Deadline) -> Duration {
+    /// The time from `earlier` to this moment; zero if that is later.
+    pub fn duration_since(self, earlier: Moment) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Whether the deadline has passed.
+    /// Whether the moment has passed.
     pub fn is_past(self) -> bool {
         self <= Self::now()
     }
@@ -84,14 +84,14 @@ mod tests {
 
     #[test]
     fn an_endless_wait_does_not_overflow() {
-        let deadline = Deadline::after(Duration::MAX).plus(Duration::MAX);
+        let deadline = Moment::after(Duration::MAX).plus(Duration::MAX);
         assert!(!deadline.is_past());
         assert!(deadline.remaining() > Duration::from_secs(1 << 40));
     }
 
     #[test]
     fn a_zero_timeout_has_already_expired() {
-        let deadline = Deadline::after(Duration::ZERO);
+        let deadline = Moment::after(Duration::ZERO);
         assert!(deadline.is_past());
         assert_eq!(deadline.remaining(), Duration::ZERO);
     }

@@ -1,4 +1,4 @@
-//! `LocalWatches`: the table of all watches and leases on a `MemoryQuorum`, which committed changes notify.
+//! `LocalWatches`: the table of all watches and leases on a `MemoryEnsemble`, which committed changes notify.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use super::access::{self, ClientIdentity};
 use super::events::EventDelivery;
 use super::transaction::NodeChange;
 use crate::model::{
-    Deadline, Event, EventKind, LeaseSender, Loss, Perms, Stat, TreeSender, WatchKind, WatchSender,
+    Event, EventKind, LeaseSender, Loss, Moment, Perms, Stat, TreeSender, WatchKind, WatchSender,
     ZkPath,
 };
 
@@ -28,7 +28,7 @@ impl LocalWatcher {
     }
 
     /// Ends a lease that was not renewed in time. Returns when to check again.
-    pub(super) fn check_due(&self) -> Option<Deadline> {
+    pub(super) fn check_due(&self) -> Option<Moment> {
         let LocalWatcher::Lease(sender) = self else { return None };
         let until = sender.valid_until().filter(|_| !sender.is_released())?;
         if until.is_past() {

@@ -1,4 +1,4 @@
-//! Expiry in a `MemoryQuorum`: ends sessions, and deletes ephemeral, container and TTL nodes.
+//! Expiry in a `MemoryEnsemble`: ends sessions, and deletes ephemeral, container and TTL nodes.
 //!
 //! `Lifetime` is the lifetime of one node. `ExpiryIndex` indexes the nodes that are not persistent.
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
-use super::state::QuorumState;
+use super::state::EnsembleState;
 use crate::model::{Mode, SessionState, ZkPath};
 
 /// The lifetime of a node.
@@ -102,7 +102,7 @@ impl ExpiryIndex {
 /// The interval of container checks in milliseconds: ZooKeeper's default.
 pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
-impl QuorumState {
+impl EnsembleState {
     pub(super) fn set_container_check_interval(&mut self, interval: Duration) {
         self.container_check_interval = millis(interval).max(1);
         self.next_container_check = self.clock.now() + self.container_check_interval;
@@ -172,7 +172,7 @@ impl QuorumState {
 
     /// Only a served ensemble can lose its quorum.
     fn has_quorum(&self) -> bool {
-        return self.served.leader().is_some();
+        self.served.leader().is_some()
     }
 
     /// The time until `expire_due` may have something to do; `None` if nothing can expire.

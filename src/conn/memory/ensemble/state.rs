@@ -1,6 +1,6 @@
-//! `QuorumState`: the nodes, sessions and watches of a `MemoryQuorum`.
+//! `EnsembleState`: the nodes, sessions and watches of a `MemoryEnsemble`.
 //!
-//! `QuorumState::execute` runs each operation that a `MemoryConn` sends.
+//! `EnsembleState::execute` runs each operation that a `MemoryConn` sends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
 use crate::conn::engine::late_copy::Origin;
 use crate::model::{
-    Children, Deadline, Error, ErrorKind, Identity, Lease, LeaseFrom, MultiOp, Op, Perms, Reply,
+    Children, Error, ErrorKind, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms, Reply,
     Request, Session, SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
@@ -28,14 +28,14 @@ pub(super) struct LocalClient {
     pub(super) events: Arc<EventDelivery>,
     /// `None` while the client is disconnected; `Disconnected` holds the sender then.
     pub(super) sender: Option<SessionSender>,
-    /// The session's entry in [`QuorumState::expiry_queue`] while the client is disconnected.
+    /// The session's entry in [`EnsembleState::expiry_queue`] while the client is disconnected.
     pub(super) expiry_key: Option<(i64, i64)>,
     /// Whether it has asked for an ephemeral node, which makes a local session global.
     pub(super) is_upgraded: bool,
 }
 
 /// The mutable state of an ensemble, protected by one lock.
-pub(crate) struct QuorumState {
+pub(crate) struct EnsembleState {
     pub(crate) tree: DataTree,
     pub(super) clients: HashMap<i64, LocalClient>,
     /// The expiry time and id of each disconnected session, earliest first.
@@ -45,7 +45,7 @@ pub(crate) struct QuorumState {
     pub(crate) zxid: i64,
     /// The id of the first server. A server's id is the first byte of its session ids.
     pub(crate) first_server_id: i64,
-    /// The seed of `MemoryQuorum::with_age`.
+    /// The seed of `MemoryEnsemble::with_age`.
     pub(super) age: Option<u64>,
     pub(crate) local_sessions: LocalSessions,
     /// Clients that speak ZooKeeper's protocol.
@@ -60,11 +60,11 @@ pub(crate) struct QuorumState {
     pub(crate) container_check_interval: i64,
 }
 
-impl QuorumState {
+impl EnsembleState {
     pub(super) fn new() -> Self {
         let mut clock = Clock::new();
         let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
-        QuorumState {
+        EnsembleState {
             tree: DataTree::new(),
             clients: HashMap::new(),
             expiry_queue: BTreeSet::new(),
@@ -117,7 +117,7 @@ impl QuorumState {
         if let Some(sender) = &client.sender
             && (op.is_write() || matches!(op, Op::Sync))
         {
-            sender.committed(Deadline::now());
+            sender.committed(Moment::now());
         }
         self.expire_due();
         Ok(match op {

@@ -1,4 +1,4 @@
-//! `Transaction`: validates writes and applies them to the tree of a `MemoryQuorum`, all or none.
+//! `Transaction`: validates writes and applies them to the tree of a `MemoryEnsemble`, all or none.
 //!
 //! Checks are in the order of ZooKeeper's `PrepRequestProcessor`, because it decides which of two
 //! errors a caller sees.

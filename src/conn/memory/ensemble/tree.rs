@@ -1,4 +1,4 @@
-//! `DataTree`: the node store of a `MemoryQuorum`, with one `DataNode` per path.
+//! `DataTree`: the node store of a `MemoryEnsemble`, with one `DataNode` per path.
 //!
 //! Inserting, removing or setting a node returns an `Undo`, with which a failed transaction rolls back.
 

@@ -9,7 +9,7 @@ use pkcs8::der::Decode as _;
 use sha1::{Digest as _, Sha1};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-use super::{CONVERT_KEY, CONVERT_STORE, DAMAGED, StoreContent, StorePart, Unlock};
+use super::key_store::{CONVERT_KEY, CONVERT_STORE, DAMAGED, StoreContent, StorePart, Unlock};
 use crate::model::{Secret, StorePassword};
 
 impl Unlock<'_> {

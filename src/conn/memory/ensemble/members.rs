@@ -6,7 +6,7 @@ use zkcells_wire::server::outbox::ConnectionEnd;
 use zkcells_wire::server::status::MemberMode;
 
 use super::network_clients::{NetworkClient, NetworkClients};
-use super::state::QuorumState;
+use super::state::EnsembleState;
 use crate::model::ZkPath;
 
 /// One server of the ensemble.
@@ -50,7 +50,7 @@ impl NetworkClients {
     }
 }
 
-impl QuorumState {
+impl EnsembleState {
     /// Gives each member its mode, after members have started, stopped or lost contact.
     pub(crate) fn elect(&mut self) {
         let served = &mut self.served;

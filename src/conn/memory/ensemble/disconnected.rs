@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use super::state::QuorumState;
+use super::state::EnsembleState;
 use super::tree::DataNode;
 use super::watches::{Detached, LocalWatcher};
-use crate::model::{Deadline, SessionSender, SessionState};
+use crate::model::{Moment, SessionSender, SessionState};
 
 /// The client-side state of a disconnected session, including its watches and leases.
 pub(crate) struct Disconnected {
@@ -18,7 +18,7 @@ pub(crate) struct Disconnected {
 
 impl Disconnected {
     /// Ends the leases that were not renewed in time. Returns when to check again.
-    pub(crate) fn check_due(&self) -> Option<Deadline> {
+    pub(crate) fn check_due(&self) -> Option<Moment> {
         self.watches.iter().filter_map(|detached| detached.registration.watcher.check_due()).min()
     }
 
@@ -40,7 +40,7 @@ impl Disconnected {
     }
 }
 
-impl QuorumState {
+impl EnsembleState {
     /// Disconnects the client of a session. Returns `None` if there is no such session.
     pub(crate) fn disconnect(&mut self, session: i64) -> Option<Disconnected> {
         self.expire_due();
@@ -52,7 +52,7 @@ impl QuorumState {
         client.expiry_key = Some((due, session));
         self.expiry_queue.insert((due, session));
         sender.set(SessionState::Disconnected);
-        let until = Deadline::after(timeout / 2);
+        let until = Moment::after(timeout / 2);
         let watches =
             self.watches.disconnect(session, |path| self.tree.get(path).map(DataNode::stat));
         for detached in &watches {
@@ -80,7 +80,7 @@ impl QuorumState {
         }
         let Disconnected { sender, watches } = disconnected;
         // Servers commit a transaction to resume a session.
-        sender.committed(Deadline::now());
+        sender.committed(Moment::now());
         sender.set(SessionState::Connected);
         client.sender = Some(sender);
         for detached in watches {

@@ -1,8 +1,8 @@
 //! ZooKeeper's local sessions, which only the server that has opened them knows.
 
-use super::MemoryQuorum;
+use super::MemoryEnsemble;
 
-/// Whether an in-memory ensemble has local sessions. See [`MemoryQuorum::with_local_sessions`].
+/// Whether an in-memory ensemble has local sessions. See [`MemoryEnsemble::with_local_sessions`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LocalSessions {
@@ -16,7 +16,7 @@ pub enum LocalSessions {
     NotUpgrading,
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Gives the ensemble local sessions.
     ///
     /// A local session cannot move to another server, and a [`MemoryConn`](crate::MemoryConn) moves at each
@@ -24,9 +24,9 @@ impl MemoryQuorum {
     /// have ended.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{ConnExt, LocalSessions, MemoryQuorum};
-    /// let conn = MemoryQuorum::new().with_local_sessions(LocalSessions::Upgrading).connect();
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, LocalSessions, MemoryEnsemble};
+    /// let conn = MemoryEnsemble::new().with_local_sessions(LocalSessions::Upgrading).connect();
     /// let session = conn.session("/").await?;
     /// conn.cut();
     /// assert!(session.state().is_over());

@@ -1,4 +1,4 @@
-//! The clock of a `MemoryQuorum`: real time plus an offset that tests can advance.
+//! The clock of a `MemoryEnsemble`: real time plus an offset that tests can advance.
 
 use std::time::Duration;
 

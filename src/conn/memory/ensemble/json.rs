@@ -1,4 +1,4 @@
-//! Parses a JSON object of paths and values into nodes, for `MemoryQuorum::from_json` and `load`.
+//! Parses a JSON object of paths and values into nodes, for `MemoryEnsemble::from_json` and `load`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
-use super::state::QuorumState;
+use super::state::EnsembleState;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Version, ZkPath,
 };
@@ -39,7 +39,7 @@ pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>
     Ok(nodes)
 }
 
-impl QuorumState {
+impl EnsembleState {
     /// Creates nodes, parents first. Missing parents become empty nodes.
     pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<(), Error> {
         for (path, data) in nodes {

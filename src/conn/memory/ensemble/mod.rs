@@ -1,7 +1,7 @@
-//! `MemoryQuorum`: an in-process stand-in for a ZooKeeper ensemble.
+//! `MemoryEnsemble`: an in-process stand-in for a ZooKeeper ensemble.
 //!
 //! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and
-//! watches are in `QuorumState`, under one lock. `link` adds the methods that open connections, `served` the
+//! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections, `served` the
 //! server side.
 
 pub(super) mod access;
@@ -30,21 +30,21 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 
-use crate::model::{Deadline, Error, ErrorKind, Session, SessionState, paused_clock};
+use crate::model::{Error, ErrorKind, Moment, Session, SessionState, paused_clock};
 use crate::runtime::background::sleep;
 use events::EventDelivery;
 use session_params::SessionParams;
-use state::{LocalClient, QuorumState};
+use state::{EnsembleState, LocalClient};
 
 /// An in-process ensemble with ZooKeeper's semantics.
 ///
 /// Clones refer to the same ensemble. It exists while any clone or connection does.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-/// use zkcells::{ConnExt, MemoryQuorum, Mode};
-/// let quorum = MemoryQuorum::from_json(r#"{"/zk/nyc/motd": "hello"}"#)?;
-/// let (alice, bob) = (quorum.connect(), quorum.connect());
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{ConnExt, MemoryEnsemble, Mode};
+/// let ensemble = MemoryEnsemble::from_json(r#"{"/zk/nyc/motd": "hello"}"#)?;
+/// let (alice, bob) = (ensemble.connect(), ensemble.connect());
 /// alice.create("/zk/nyc/alice", "", Mode::Ephemeral).await?;
 /// assert_eq!(bob.children("/zk/nyc").await?.names, ["alice", "motd"]);
 /// alice.expire();
@@ -52,17 +52,17 @@ use state::{LocalClient, QuorumState};
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct MemoryQuorum(Arc<SharedQuorum>);
+pub struct MemoryEnsemble(Arc<SharedEnsemble>);
 
-/// The data that all clones of a `MemoryQuorum` share.
-struct SharedQuorum {
+/// The data that all clones of a `MemoryEnsemble` share.
+struct SharedEnsemble {
     /// The name in messages: a number, or the file from which the ensemble was loaded.
     name: String,
     last_session: AtomicI64,
-    state: Mutex<QuorumState>,
+    state: Mutex<EnsembleState>,
     listeners: Mutex<Vec<Weak<dyn ClockListener>>>,
     /// The task of `schedule_expiry`, and when it wakes up.
-    expiry_timer: Mutex<Option<(Deadline, AbortHandle)>>,
+    expiry_timer: Mutex<Option<(Moment, AbortHandle)>>,
 }
 
 /// The link of a `MemoryConn`, as far as the ensemble knows it.
@@ -71,7 +71,7 @@ pub(super) trait ClockListener: Send + Sync {
     fn clock_advanced(&self, by: Duration);
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// A new ensemble with only `/` and `/zookeeper`.
     pub fn new() -> Self {
         Self::with_name(None)
@@ -131,14 +131,14 @@ impl MemoryQuorum {
     /// without this setting.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{ConnExt, ErrorKind, MemoryQuorum, Mode};
-    /// let quorum = MemoryQuorum::from_json(r#"{
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, ErrorKind, MemoryEnsemble, Mode};
+    /// let ensemble = MemoryEnsemble::from_json(r#"{
     ///     "/app": "",
     ///     "/zookeeper/quota/app/zookeeper_limits": "count=-1,bytes=-1=;countHardLimit=2",
     ///     "/zookeeper/quota/app/zookeeper_stats": ""
     /// }"#)?;
-    /// let conn = quorum.with_enforced_quotas().connect();
+    /// let conn = ensemble.with_enforced_quotas().connect();
     /// conn.create("/app/a", "", Mode::Persistent).await?;
     /// let err = conn.create("/app/b", "", Mode::Persistent).await.unwrap_err();
     /// assert_eq!(err.kind(), ErrorKind::QuotaExceeded);
@@ -153,11 +153,11 @@ impl MemoryQuorum {
     fn with_name(file: Option<String>) -> Self {
         static QUORUMS: AtomicI64 = AtomicI64::new(0);
         let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
-        MemoryQuorum(Arc::new(SharedQuorum {
+        MemoryEnsemble(Arc::new(SharedEnsemble {
             name: file.unwrap_or_else(|| format!("#{number}")),
             // Different ensembles of a process never share session ids, so that mixing them up is detected.
             last_session: AtomicI64::new((number & 0xff_ffff) << 32),
-            state: Mutex::new(QuorumState::new()),
+            state: Mutex::new(EnsembleState::new()),
             listeners: Mutex::default(),
             expiry_timer: Mutex::default(),
         }))
@@ -165,12 +165,12 @@ impl MemoryQuorum {
 
     fn from_text(file: Option<String>, text: &str, source: &str) -> Result<Self, Error> {
         let nodes = json::parse(text, source)?;
-        let quorum = Self::with_name(file);
-        quorum.state().fill(nodes).map_err(|err| {
+        let ensemble = Self::with_name(file);
+        ensemble.state().fill(nodes).map_err(|err| {
             let detail = format!("key {:?}: {err}", err.path());
             Error::new("load", source, ErrorKind::BadData).with_detail(detail)
         })?;
-        Ok(quorum)
+        Ok(ensemble)
     }
 
     /// Advances the ensemble's clock, and deletes the containers and TTL nodes that expire by
@@ -199,17 +199,17 @@ impl MemoryQuorum {
             return;
         }
         let Some(wait) = self.state().until_next_expiry() else { return };
-        let (due, mut timer) = (Deadline::after(wait), self.0.expiry_timer.lock());
+        let (due, mut timer) = (Moment::after(wait), self.0.expiry_timer.lock());
         if timer.as_ref().is_some_and(|(at, task)| *at <= due && !task.is_finished()) {
             return;
         }
-        let quorum = Arc::downgrade(&self.0);
+        let ensemble = Arc::downgrade(&self.0);
         let task = tokio::spawn(async move {
             sleep(due.remaining()).await;
-            let Some(quorum) = quorum.upgrade().map(MemoryQuorum) else { return };
-            quorum.0.expiry_timer.lock().take();
-            quorum.state().expire_due();
-            quorum.schedule_expiry();
+            let Some(ensemble) = ensemble.upgrade().map(MemoryEnsemble) else { return };
+            ensemble.0.expiry_timer.lock().take();
+            ensemble.state().expire_due();
+            ensemble.schedule_expiry();
         });
         if let Some((_, later)) = timer.replace((due, task.abort_handle())) {
             later.abort();
@@ -237,7 +237,7 @@ impl MemoryQuorum {
         let timeout = params.options.session_timeout;
         let cell =
             params.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
-        let (sender, session) = Session::channel(cell, id, timeout, generation, Deadline::now());
+        let (sender, session) = Session::channel(cell, id, timeout, generation, Moment::now());
         let mut state = self.state();
         let version = state.version.map(|part| part.to_string()).join(".");
         sender.on_version_request(move || std::future::ready(Some(version.clone())));
@@ -262,7 +262,7 @@ impl MemoryQuorum {
     }
 
     /// Locks the state of the ensemble.
-    pub(super) fn state(&self) -> MutexGuard<'_, QuorumState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, EnsembleState> {
         self.0.state.lock()
     }
 
@@ -273,20 +273,20 @@ impl MemoryQuorum {
     }
 }
 
-impl Default for MemoryQuorum {
+impl Default for MemoryEnsemble {
     fn default() -> Self {
-        MemoryQuorum::new()
+        MemoryEnsemble::new()
     }
 }
 
-impl fmt::Display for MemoryQuorum {
+impl fmt::Display for MemoryEnsemble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory({})", self.0.name)
     }
 }
 
-impl fmt::Debug for MemoryQuorum {
+impl fmt::Debug for MemoryEnsemble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryQuorum").field("name", &self.0.name).finish_non_exhaustive()
+        f.debug_struct("MemoryEnsemble").field("name", &self.0.name).finish_non_exhaustive()
     }
 }

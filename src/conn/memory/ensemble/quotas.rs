@@ -120,16 +120,16 @@ mod tests {
     use std::time::Duration;
 
     use crate::conn::ConnExt as _;
-    use crate::conn::memory::{MemoryConn, MemoryQuorum};
+    use crate::conn::memory::{MemoryConn, MemoryEnsemble};
     use crate::model::{ErrorKind, Mode, Version};
 
-    fn limited_to_three_nodes() -> MemoryQuorum {
+    fn limited_to_three_nodes() -> MemoryEnsemble {
         let tree = r#"{
             "/app": "ab",
             "/zookeeper/quota/app/zookeeper_limits": "count=-1,bytes=-1=;countHardLimit=3",
             "/zookeeper/quota/app/zookeeper_stats": ""
         }"#;
-        MemoryQuorum::from_json(tree).unwrap()
+        MemoryEnsemble::from_json(tree).unwrap()
     }
 
     async fn usage(conn: &MemoryConn) -> bytes::Bytes {
@@ -158,7 +158,7 @@ mod tests {
         conn.create("/app/ttl", "x", Mode::Ttl(minute)).await.unwrap();
         conn.set("/app", "a", Version::Any).await.unwrap();
         assert_eq!(usage(&conn).await, "count=3,bytes=3");
-        conn.quorum().advance(minute);
+        conn.ensemble().advance(minute);
         assert_eq!(usage(&conn).await, "count=1,bytes=1");
     }
 }

@@ -2,9 +2,6 @@
 //!
 //! All errors are one line of text that names the file.
 
-#[cfg(feature = "key-stores")]
-mod encrypted;
-
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
@@ -19,7 +16,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_cert::Certificate;
 use zkcells_os::files::others_may_write;
 
-use self::encrypted::{decrypt_pem_key, read_jks, read_pkcs12};
+use super::encrypted::{decrypt_pem_key, read_jks, read_pkcs12};
 use super::verifier::public_key;
 use crate::model::StorePassword;
 
@@ -31,15 +28,16 @@ const JCEKS_MAGIC: [u8; 4] = [0xce; 4];
 /// The first byte of a certificate in DER, and of a PKCS12 file.
 const SEQUENCE: u8 = 0x30;
 
-const DAMAGED: &str = "its PEM is damaged or incomplete";
-const CONVERT_STORE: &str = "convert it with keytool -importkeystore -deststoretype pkcs12";
-const CONVERT_KEY: &str = "convert it with openssl pkcs8 -topk8 -v2 aes256";
+pub(super) const DAMAGED: &str = "its PEM is damaged or incomplete";
+pub(super) const CONVERT_STORE: &str =
+    "convert it with keytool -importkeystore -deststoretype pkcs12";
+pub(super) const CONVERT_KEY: &str = "convert it with openssl pkcs8 -topk8 -v2 aes256";
 
 type Certificates = Vec<CertificateDer<'static>>;
 
 /// What to read from a file. Keys are decrypted only if they are needed.
 #[derive(Clone, Copy, PartialEq)]
-enum StorePart {
+pub(super) enum StorePart {
     Trusted,
     Chain,
     ChainAndKey,
@@ -47,9 +45,9 @@ enum StorePart {
 
 /// The certificates and keys that were asked for.
 #[derive(Default)]
-struct StoreContent {
-    certificates: Certificates,
-    keys: Vec<PrivateKeyDer<'static>>,
+pub(super) struct StoreContent {
+    pub(super) certificates: Certificates,
+    pub(super) keys: Vec<PrivateKeyDer<'static>>,
 }
 
 /// A password, and the setting that error messages name for it.
@@ -175,32 +173,4 @@ fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreCont
         return Ok(StoreContent { certificates, keys: key.into_iter().collect() });
     };
     Ok(StoreContent { certificates, keys: vec![decrypt_pem_key(rest, unlock)?] })
-}
-
-#[cfg(not(feature = "key-stores"))]
-mod encrypted {
-    use super::{PrivateKeyDer, StoreContent, StorePart, Unlock};
-
-    fn unsupported<T>(what: &str) -> Result<T, String> {
-        Err(format!("this build cannot read {what}; enable the feature key-stores of zkcells"))
-    }
-
-    pub(super) fn decrypt_pem_key(
-        _: &str,
-        _: Unlock<'_>,
-    ) -> Result<PrivateKeyDer<'static>, String> {
-        unsupported("encrypted keys")
-    }
-
-    pub(super) fn read_pkcs12(
-        _: &[u8],
-        _: StorePart,
-        _: Unlock<'_>,
-    ) -> Result<StoreContent, String> {
-        unsupported("PKCS12")
-    }
-
-    pub(super) fn read_jks(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
-        unsupported("JKS")
-    }
 }

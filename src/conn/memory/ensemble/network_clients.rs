@@ -1,4 +1,4 @@
-//! The sessions, connections and watches of network clients, as part of the state of a `MemoryQuorum`.
+//! The sessions, connections and watches of network clients, as part of the state of a `MemoryEnsemble`.
 //!
 //! Committed changes notify these watches. The folder `served` executes the requests of these clients.
 

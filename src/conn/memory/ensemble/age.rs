@@ -1,9 +1,9 @@
-//! Gives a `MemoryQuorum` a past: high zxids and counters, other applications' nodes, and a copy to go back to.
+//! Gives a `MemoryEnsemble` a past: high zxids and counters, other applications' nodes, and a copy to go back to.
 
 use std::fmt;
 
-use super::MemoryQuorum;
-use super::state::QuorumState;
+use super::MemoryEnsemble;
+use super::state::EnsembleState;
 use super::transaction::is_system_node;
 use super::tree::{DataNode, DataTree};
 use crate::model::{Error, ErrorKind, IntoPath, SessionState, ZkPath};
@@ -16,7 +16,7 @@ const AGED_NODES: [(&str, &str); 4] = [
     ("/kafka/config/zookeeper", "zk1:2181"),
 ];
 
-/// The nodes and the zxid of a [`MemoryQuorum`] at one moment. See [`MemoryQuorum::restore`].
+/// The nodes and the zxid of a [`MemoryEnsemble`] at one moment. See [`MemoryEnsemble::restore`].
 #[derive(Clone)]
 pub struct MemorySnapshot {
     tree: DataTree,
@@ -29,7 +29,7 @@ impl fmt::Debug for MemorySnapshot {
     }
 }
 
-impl MemoryQuorum {
+impl MemoryEnsemble {
     /// Makes the ensemble look as if it had run for years. Give each cell of a test another `seed`.
     ///
     /// - The epoch and the zxid are high, and depend on `seed`.
@@ -39,9 +39,9 @@ impl MemoryQuorum {
     ///   From there on, sequence numbers repeat, and versions are negative.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
-    /// use zkcells::{ConnExt, MemoryQuorum};
-    /// let conn = MemoryQuorum::from_json(r#"{"/app/locks": ""}"#)?.with_age(7).connect();
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryEnsemble};
+    /// let conn = MemoryEnsemble::from_json(r#"{"/app/locks": ""}"#)?.with_age(7).connect();
     /// assert!(conn.session("/").await?.id() < 0);
     /// assert!(conn.get("/app/locks").await?.stat.next_sequence() > 2_147_483_640);
     /// # Ok(()) }
@@ -66,10 +66,10 @@ impl MemoryQuorum {
     /// between pipelined creates.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// # use zkcells::{ConnExt, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
-    /// conn.quorum().set_sequence("/", i32::MAX)?;
+    /// conn.ensemble().set_sequence("/", i32::MAX)?;
     /// assert_eq!(conn.create("/a-", "", Mode::PersistentSequential).await?.0, "/a-2147483647");
     /// assert_eq!(conn.create("/b-", "", Mode::PersistentSequential).await?.0, "/b-2147483647");
     /// # Ok(()) }
@@ -85,10 +85,10 @@ impl MemoryQuorum {
     /// Sets the data version of a node, as if it had been written that often. No watch fires.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// # use zkcells::{ConnExt, MemoryConn, Version};
     /// let conn = MemoryConn::new();
-    /// conn.quorum().set_data_version("/", i32::MAX)?;
+    /// conn.ensemble().set_data_version("/", i32::MAX)?;
     /// assert_eq!(conn.set("/", "", Version::Any).await?.version, i32::MIN);
     /// # Ok(()) }
     /// ```
@@ -112,12 +112,12 @@ impl MemoryQuorum {
     /// can be resumed for one session timeout.
     ///
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), zkcells::Error> {
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// # use zkcells::{ConnExt, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
-    /// let last_night = conn.quorum().snapshot();
+    /// let last_night = conn.ensemble().snapshot();
     /// conn.create("/new", "", Mode::Persistent).await?;
-    /// conn.quorum().restore(&last_night);
+    /// conn.ensemble().restore(&last_night);
     /// assert_eq!(conn.exists("/new").await?, None);
     /// # Ok(()) }
     /// ```
@@ -154,7 +154,7 @@ impl MemoryQuorum {
     }
 }
 
-impl QuorumState {
+impl EnsembleState {
     /// Applies the ensemble's age, if it has one, to the present nodes.
     pub(crate) fn age_tree(&mut self) {
         let Some(seed) = self.age else { return };
