@@ -89,10 +89,13 @@ fn memory() -> Result<f64, Failure> {
 
 /// Reads all nodes into memory.
 async fn first_read(server: &str, root: &str) -> Result<(), Failure> {
-    let (mut seconds, mut requests, mut grown) = (Vec::new(), 0.0, 0.0);
+    let mut seconds = Vec::new();
+    let mut requests = 0.0;
+    let mut grown = 0.0;
     for round in 0..ROUNDS {
         let conn = connect(server).await?;
-        let (memory_before, requests_before) = (memory()?, packets(server).await?);
+        let memory_before = memory()?;
+        let requests_before = packets(server).await?;
         let start = Instant::now();
         let view = TreeView::new(conn.clone(), root, ViewOptions::default())?;
         view.ready().await?;
@@ -112,7 +115,9 @@ async fn first_read(server: &str, root: &str) -> Result<(), Failure> {
     );
     for (mut side, goal) in Side::both(server).await?.into_iter().zip([50, 20]) {
         let theirs = side.measure(&format!("cache {root}"), "seconds").await?;
-        let (name, version, ratio) = (side.name, &side.version, theirs / ours);
+        let name = side.name;
+        let version = &side.version;
+        let ratio = theirs / ours;
         println!("  {name} {version}: {theirs:.1} s, {ratio:.0} times as long (goal: {goal})");
     }
     Ok(())
@@ -121,14 +126,16 @@ async fn first_read(server: &str, root: &str) -> Result<(), Failure> {
 /// Reads one node again and again.
 async fn gets(server: &str, root: &str) -> Result<(), Failure> {
     const ROUND: Duration = Duration::from_millis(300);
-    let (plain, path) = (connect(server).await?, format!("{root}/000"));
+    let plain = connect(server).await?;
+    let path = format!("{root}/000");
     let cached = CachedConn::new(plain.clone(), CacheOptions::default());
     let path = zkcells::ZkPath::new(path)?;
     cached.watched(&path).await;
-    let (mut rates, mut ratios) = (Vec::new(), Vec::new());
+    let mut rates = Vec::new();
+    let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
-        let (with, without) =
-            (rate(&cached, &path, ROUND).await?, rate(&plain, &path, ROUND).await?);
+        let with = rate(&cached, &path, ROUND).await?;
+        let without = rate(&plain, &path, ROUND).await?;
         rates.push(with);
         ratios.push(with / without);
     }
@@ -143,7 +150,8 @@ async fn gets(server: &str, root: &str) -> Result<(), Failure> {
 /// Gets per second, with `WINDOW` of them at the same time.
 async fn rate(conn: &impl Conn, path: &zkcells::ZkPath, time: Duration) -> Result<f64, Failure> {
     let mut running: FuturesUnordered<_> = (0..WINDOW).map(|_| conn.get(path)).collect();
-    let (start, mut done) = (Instant::now(), 0_u32);
+    let start = Instant::now();
+    let mut done = 0_u32;
     while start.elapsed() < time {
         for _ in 0..WINDOW {
             if let Some(node) = running.next().await {
@@ -163,8 +171,8 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     let hosts = servers.iter().cycle().map(|hosts| Value::from(hosts.as_str()));
     let config: Value = names.iter().cloned().zip(hosts).collect();
     let cells = Cells::builder().config_json(config.to_string()).local_cell(names[0].as_str());
-    let (writer, reader) =
-        (MetaConn::new(cells.clone().build()?), Arc::new(MetaConn::new(cells.build()?)));
+    let writer = MetaConn::new(cells.clone().build()?);
+    let reader = Arc::new(MetaConn::new(cells.build()?));
     for name in &names {
         let nodes = (0..NODES_PER_CELL).map(|n| (format!("/zk/{name}/hosts/{n:04}"), DATA));
         tree::create_many(&writer, nodes, Mode::Persistent).await?;
@@ -174,7 +182,8 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
         before += packets(server).await?;
     }
     let mut changes = view::watch(reader.clone(), "/zk/*/hosts/*", ViewOptions::default())?;
-    let (mut nodes, mut live) = (BTreeMap::new(), 0);
+    let mut nodes = BTreeMap::new();
+    let mut live = 0;
     let start = Instant::now();
     while live < CELLS {
         let change = changes.next().await.ok_or("the changes ended")?;
@@ -194,7 +203,8 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     let paths: Vec<_> = nodes.keys().cloned().collect();
     for _ in 0..CHANGES {
         let path = &paths[fastrand::usize(..paths.len())];
-        let (start, written) = (Instant::now(), writer.set(path, DATA, Version::Any));
+        let start = Instant::now();
+        let written = writer.set(path, DATA, Version::Any);
         while !matches!(changes.next().await, Some(Change::Updated(changed, _)) if changed == *path)
         {
         }

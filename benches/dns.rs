@@ -105,7 +105,9 @@ fn rate(address: &str) -> Result<f64, Failure> {
             let socket = UdpSocket::bind("127.0.0.1:0")?;
             socket.connect(address)?;
             socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-            let (start, mut done, mut reply) = (Instant::now(), 0, [0; 512]);
+            let start = Instant::now();
+            let mut done = 0;
+            let mut reply = [0; 512];
             for n in 0..WINDOW {
                 socket.send(&query(n as u16, n))?;
             }

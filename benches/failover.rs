@@ -24,7 +24,8 @@ async fn main() -> Result<(), Failure> {
     let servers = followers.map(|n| ensemble.addr(n)).join(",");
     let conn = ZkConn::connect(&servers, SessionOptions::default()).await?;
     let mut rivals = Side::both(&servers).await?;
-    let (mut ours, mut theirs) = (Vec::new(), [Vec::new(), Vec::new()]);
+    let mut ours = Vec::new();
+    let mut theirs = [Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {
         conn.sync("/").await?;
         let read = async {

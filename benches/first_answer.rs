@@ -75,7 +75,8 @@ fn answer(command: &mut Command) -> Result<Duration, Failure> {
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let mut output = child.stdout.take().ok_or("no output")?;
-    let (mut printed, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
+    let mut printed = Vec::<u8>::new();
+    let mut buffer = [0; 4096];
     while !printed.windows(DATA.len()).any(|text| text == DATA.as_bytes()) {
         match output.read(&mut buffer)? {
             0 => return Err(format!("{command:?} has printed no answer").into()),

@@ -148,7 +148,8 @@ struct Bench {
 impl Bench {
     /// Returns a figure of the server's reply to `srvr`.
     fn figure(&self, name: &str) -> Result<f64, Failure> {
-        let (mut stream, mut reply) = (TcpStream::connect(&self.server)?, String::new());
+        let mut stream = TcpStream::connect(&self.server)?;
+        let mut reply = String::new();
         stream.write_all(b"srvr")?;
         stream.read_to_string(&mut reply)?;
         let line = reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
@@ -173,7 +174,8 @@ impl Bench {
             let batch = |paths: &[String]| paths.iter().flat_map(|path| each(path)).collect();
             self.nodes.chunks(WINDOW).map(batch).collect()
         };
-        let (write, goal) = (set(&self.root), "goal: 0.9 × direct, CPU 0.25 × older");
+        let write = set(&self.root);
+        let goal = "goal: 0.9 × direct, CPU 0.25 × older";
         self.compare(&format!("relayed gets ({goal})"), &write, &batches(|path| get(path, false)))?;
         self.compare(&format!("relayed sets ({goal})"), &write, &batches(set))
     }
@@ -240,7 +242,8 @@ impl Bench {
 
     /// Returns the median time from a write until all `readers` have their events, in milliseconds.
     fn until_all(&self, readers: &mut Crowd) -> Result<f64, Failure> {
-        let (mut writer, mut times) = (connect(&self.server)?, Vec::new());
+        let mut writer = connect(&self.server)?;
+        let mut times = Vec::new();
         for _ in 0..ROUNDS {
             readers.ask(&get(&self.root, true))?;
             let begin = Instant::now();
@@ -297,14 +300,16 @@ impl Bench {
         let rate = |address: &str| rate_with(site.client(address), &[], &[get("/node", false)]);
         let mut rounds = Vec::new();
         for _ in 0..WARM_UP_ROUNDS + ROUNDS {
-            let (direct, cached) = (rate(&site.address)?, rate(gateway.address(Port::Main))?);
+            let direct = rate(&site.address)?;
+            let cached = rate(gateway.address(Port::Main))?;
             rounds.push([direct, cached, cached / direct]);
         }
         let [direct, cached, ratio] =
             [0, 1, 2].map(|at| median(rounds[WARM_UP_ROUNDS..].iter().map(|it| it[at]).collect()));
         println!("  direct: {direct:.0} a second");
         println!("  gateway: {cached:.0} a second ({ratio:.2} × direct)");
-        let (before, client) = (gateway.memory()?, site.client(gateway.address(Port::Main)));
+        let before = gateway.memory()?;
+        let client = site.client(gateway.address(Port::Main));
         let idle: Result<Vec<_>, _> = (0..OWNERS).map(|_| client()).collect();
         let size = (gateway.memory()? - before) / idle?.len() as f64;
         println!("  {OWNERS} idle clients: {size:.1} KiB each");
@@ -335,7 +340,8 @@ impl Bench {
             };
             let mut rounds = Vec::new();
             for _ in 0..ROUNDS {
-                let (without, with) = (cpu(&["--no-top"])?, cpu(&[])?);
+                let without = cpu(&["--no-top"])?;
+                let with = cpu(&[])?;
                 rounds.push([with, with / without]);
             }
             let [with, ratio] = [0, 1].map(|at| median(rounds.iter().map(|it| it[at]).collect()));
@@ -347,11 +353,13 @@ impl Bench {
     fn flood(&self) -> Result<(), Failure> {
         println!("one client floods the gateway with writes (goal: named in 2 s, p99 2 × quiet)");
         let build = self.builds.last().ok_or("no build")?;
-        let (path, others) = (&self.nodes[0], [get(&self.root, false), set(&self.nodes[1])]);
+        let path = &self.nodes[0];
+        let others = [get(&self.root, false), set(&self.nodes[1])];
         for limit in [&[][..], &["--rate-limit", "1000"]] {
             let options = [&["--http", "127.0.0.1:0"], limit].concat();
             let gateway = Gateway::start(build, &self.server, &options)?;
-            let (address, url) = (gateway.address(Port::Main), &gateway.addresses[2]);
+            let address = gateway.address(Port::Main);
+            let url = &gateway.addresses[2];
             let mut rounds = Vec::new();
             for _ in 0..ROUNDS {
                 let quiet = flood::p99(address, &others)?;
@@ -361,7 +369,8 @@ impl Bench {
                     let named = flood::until_named(&build.binary, url, path);
                     (others.join().map_err(|_| "a client failed"), named)
                 });
-                let (flooded, named) = (flooded??, named?);
+                let flooded = flooded??;
+                let named = named?;
                 flood.stop()?;
                 let ratios = [0, 1].map(|at| flooded[at] / quiet[at]);
                 rounds.push([named, flooded[0], ratios[0], flooded[1], ratios[1]]);
@@ -394,7 +403,8 @@ impl Bench {
             let mut older: Option<(f64, f64)> = None;
             for build in &self.builds {
                 let start = || Gateway::start(build, &self.server, &[]);
-                let (first, second) = (start()?, start()?);
+                let first = start()?;
+                let second = start()?;
                 Crowd::connect(first.address(port), 1, |_| set(&self.root))?.close()?;
                 let before = first.memory()?;
                 let mut owners = Crowd::connect(first.address(port), OWNERS, own)?;

@@ -29,7 +29,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), Failure> {
     cells::provide()?;
-    let (cells, mut servers) = (LocalCells::up()?, Vec::new());
+    let cells = LocalCells::up()?;
+    let mut servers = Vec::new();
     for cell in ["nyc", "sjc", "global"] {
         servers.extend(cells.addrs(cell)?.split(',').next().map(String::from));
     }
@@ -53,7 +54,8 @@ fn connect(servers: &[String], options: GlobalOptions) -> Result<GlobalConn, Err
 async fn writes(servers: &[String]) -> Result<(), Failure> {
     let proxies = try_join_all(servers.iter().map(|server| FaultProxy::start(server))).await?;
     let servers: Vec<_> = proxies.iter().map(FaultProxy::addr).collect();
-    let (cell, alone) = (new_cell()?, new_cell()?.top);
+    let cell = new_cell()?;
+    let alone = new_cell()?.top;
     let replicator = connect(&servers, cell.clone())?;
     replicator.init().await?;
     let client = cell.clone().with_replicate(Replicate::Never);
@@ -79,7 +81,8 @@ async fn writes(servers: &[String]) -> Result<(), Failure> {
             times.push(start.elapsed());
         }
         times.sort();
-        let (median, start) = (times[ROUNDS / 2], Instant::now());
+        let median = times[ROUNDS / 2];
+        let start = Instant::now();
         let writers = paths.iter().map(async |path| {
             for round in 0..ROUNDS {
                 conn.set(path, round.to_string(), Version::Any).await?;
@@ -97,10 +100,12 @@ async fn writes(servers: &[String]) -> Result<(), Failure> {
 
 async fn promotion(servers: &[String]) -> Result<(), Failure> {
     let nodes: usize = std::env::var("ZKCELLS_NODES").map_or(Ok(100_000), |text| text.parse())?;
-    let (cell, primary) = (new_cell()?, ZkConn::new(&servers[0], SessionOptions::default())?);
+    let cell = new_cell()?;
+    let primary = ZkConn::new(&servers[0], SessionOptions::default())?;
     let node = |n| (format!("{}/{}/{n}", cell.top, n / 1000), format!("{n:0100}"));
     tree::create_many(&primary, (0..nodes).map(node), Mode::Persistent).await?;
-    let (conn, start) = (connect(servers, cell.clone())?, Instant::now());
+    let conn = connect(servers, cell.clone())?;
+    let start = Instant::now();
     conn.init().await?;
     conn.settled().await?;
     println!("\nfirst copy of {nodes} nodes to two replicas: {:.1?}", start.elapsed());

@@ -40,7 +40,9 @@ async fn main() -> Result<(), Failure> {
         }
         let cells = FaultyCells::new(fault).await;
         let conn: Arc<dyn Conn> = Arc::new(cells.connect());
-        let (mut ratios, mut faulty, mut healthy) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ratios = Vec::new();
+        let mut faulty = Vec::new();
+        let mut healthy = Vec::new();
         for round in 0..=ROUNDS {
             // The order changes, because the first measurement might have an advantage.
             let mut pair = [Vec::new(), Vec::new()];
@@ -85,7 +87,8 @@ async fn main() -> Result<(), Failure> {
 async fn measure(conn: &Arc<dyn Conn>, cells: &FaultyCells) -> Result<(Vec<f64>, usize), Failure> {
     let end = Instant::now() + ROUND;
     let third = {
-        let (conn, path) = (WithTimeout::new(conn.clone(), ROUND), cells.at("bad", "/a"));
+        let conn = WithTimeout::new(conn.clone(), ROUND);
+        let path = cells.at("bad", "/a");
         tokio::spawn(async move {
             let mut calls = Vec::new();
             while Instant::now() < end {

@@ -68,12 +68,14 @@ async fn compare(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Fai
     }
     let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
     let mut per_cycle: [Vec<f64>; 3] = Default::default();
-    let (mut dropped, mut floor) = (Vec::new(), Vec::new());
+    let mut dropped = Vec::new();
+    let mut floor = Vec::new();
     // The first round warms up.
     for round in 0..=ROUNDS {
         for turn in 0..3 {
             let library = (round + turn) % 3;
-            let (cycled, passed) = (format!("{root}/c{library}"), format!("{root}/h{library}"));
+            let cycled = format!("{root}/c{library}");
+            let passed = format!("{root}/h{library}");
             let before = packets(server).await?;
             let cycled_per_second = match library {
                 0 => cycles(conn, &cycled, Release::Awaited).await?,
@@ -135,8 +137,8 @@ async fn permits(
             let path = format!("{root}/s{library}");
             let before = packets(server).await?;
             let per_second = if library == 0 {
-                let (semaphore, start) =
-                    (Semaphore::new(conn.clone(), path, PERMITS), Instant::now());
+                let semaphore = Semaphore::new(conn.clone(), path, PERMITS);
+                let start = Instant::now();
                 for _ in 0..CYCLES {
                     semaphore.acquire().await?.release().await;
                 }

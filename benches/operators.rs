@@ -27,7 +27,10 @@ const ROUNDS: usize = 3;
 const JAVA: (&str, &str) = ("_JAVA_OPTIONS", "-Xmx2g -Xmn256m -Xms512m -XX:TieredStopAtLevel=4");
 
 fn main() -> Result<(), Failure> {
-    let (mut parts, mut nodes, mut large, mut width) = (Vec::new(), 100_000, 1_000_000, 100);
+    let mut parts = Vec::new();
+    let mut nodes = 100_000;
+    let mut large = 1_000_000;
+    let mut width = 100;
     for arg in std::env::args().skip(1).filter(|arg| arg != "--bench") {
         match arg.split_once('=') {
             Some(("nodes", number)) => nodes = number.parse()?,
@@ -193,7 +196,8 @@ impl Bench {
     }
 
     fn memory(&self) -> Result<(), Failure> {
-        let (source, copy) = (&*self.source, &*self.copy);
+        let source = &*self.source;
+        let copy = &*self.copy;
         let file = format!("{}/peak-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
         for args in [&["sync", source, copy, "--yes"][..], &["diff", source, copy], &["du", source]]
         {
@@ -209,7 +213,8 @@ impl Bench {
 
     /// Fails unless both trees have the same numbers of bytes and nodes.
     fn check_copy(&self) -> Result<(), Failure> {
-        let (source, copy) = (zk(&["du", "-d0", &self.source])?, zk(&["du", "-d0", &self.copy])?);
+        let source = zk(&["du", "-d0", &self.source])?;
+        let copy = zk(&["du", "-d0", &self.copy])?;
         copy.check(copy.output == source.output.replace(&self.source, &self.copy))
     }
 }
@@ -264,7 +269,8 @@ fn median(rounds: usize, run: impl Fn() -> Result<Run, Failure>) -> Result<Run, 
 }
 
 fn compare(subcommand: &str, ours: &Run, rival: &str, theirs: &Run, goal: u32) {
-    let (ours, theirs) = (ours.seconds, theirs.seconds);
+    let ours = ours.seconds;
+    let theirs = theirs.seconds;
     println!(
         "{subcommand:4} {ours:7.3} s, {rival} {theirs:.2} s: {:.1} times (goal: {goal})",
         theirs / ours

@@ -74,10 +74,13 @@ async fn fill(queue: &Queue, count: usize) -> Result<(), Failure> {
 
 /// Items per second of a new worker, so that its first listing counts. The queue keeps about its length.
 async fn rate(conn: &Arc<ZkConn>, path: &str, batch: usize, count: usize) -> Result<f64, Failure> {
-    let (worker, producer) = (Queue::new(conn.clone(), path), Queue::new(conn.clone(), path));
-    let (mut done, mut took) = (0, Duration::ZERO);
+    let worker = Queue::new(conn.clone(), path);
+    let producer = Queue::new(conn.clone(), path);
+    let mut done = 0;
+    let mut took = Duration::ZERO;
     while done < count {
-        let (start, mut taken) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut taken = 0;
         while taken < STRETCH.max(10 * batch) {
             if batch == 1 {
                 worker.take().await?.ack().await?;
@@ -193,7 +196,8 @@ async fn requests(
     let (report, mut reports) = mpsc::unbounded_channel();
     let mut workers = JoinSet::new();
     for client in clients {
-        let (queue, report) = (Queue::new(client.clone(), path), report.clone());
+        let queue = Queue::new(client.clone(), path);
+        let report = report.clone();
         workers.spawn(async move {
             while report.send(async { queue.take().await?.ack().await }.await).is_ok() {}
         });

@@ -75,8 +75,8 @@ async fn compare(server: &str, root: &str) -> Result<(), Failure> {
     for round in 0..=ROUNDS {
         for turn in 0..3 {
             let library = (round + turn) % 3;
-            let (lock, barrier) =
-                (format!("{root}/l{library}"), format!("{root}/b{library}-{round}"));
+            let lock = format!("{root}/l{library}");
+            let barrier = format!("{root}/b{library}-{round}");
             let mut figures = Figures::default();
             if library == 0 {
                 (figures.reads, figures.writes) = contend(&clients, &lock).await?;
@@ -110,7 +110,9 @@ async fn compare(server: &str, root: &str) -> Result<(), Failure> {
     ];
     for (what, pick, higher) in rows {
         let of = |library: usize| median(rounds[library].iter().map(pick).collect());
-        let (ours, kazoo, curator) = (of(0), of(1), of(2));
+        let ours = of(0);
+        let kazoo = of(1);
+        let curator = of(2);
         let ratio = if higher { ours / curator } else { curator / ours };
         println!("{what:44} {ours:>9.1} {kazoo:>9.1} {curator:>9.1} {ratio:>8.2}x");
     }
@@ -119,12 +121,14 @@ async fn compare(server: &str, root: &str) -> Result<(), Failure> {
 
 /// Reads and writes per second.
 async fn contend(clients: &[Arc<ZkConn>], path: &str) -> Result<(f64, f64), Failure> {
-    let (reads, writes) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let reads = Arc::new(AtomicUsize::new(0));
+    let writes = Arc::new(AtomicUsize::new(0));
     let until = Instant::now() + Duration::from_secs(SECONDS);
     let mut tasks = Vec::new();
     for (n, client) in clients.iter().take(READERS + WRITERS).enumerate() {
         let lock = RwLock::new(client.clone(), path);
-        let (reads, writes) = (reads.clone(), writes.clone());
+        let reads = reads.clone();
+        let writes = writes.clone();
         tasks.push(tokio::spawn(async move {
             while Instant::now() < until {
                 if n < READERS {

@@ -264,12 +264,11 @@ fn run() -> Result<(), Failure> {
     let any = (-1_i32).to_be_bytes().to_vec();
     let set = request(5, &[text(&path), text("a value of some bytes"), any.clone()]);
     for (name, one, goal) in [("gets", get, 5), ("sets", set, 5)] {
-        let (mut ratios, mut rates) = (Vec::new(), Vec::new());
+        let mut ratios = Vec::new();
+        let mut rates = Vec::new();
         for _ in 0..ROUNDS {
-            let (theirs, ours) = (
-                rate(&real, std::slice::from_ref(&one))?,
-                rate(&server.address, std::slice::from_ref(&one))?,
-            );
+            let theirs = rate(&real, std::slice::from_ref(&one))?;
+            let ours = rate(&server.address, std::slice::from_ref(&one))?;
             ratios.push(ours / theirs);
             rates.push(ours);
         }

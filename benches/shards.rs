@@ -83,7 +83,8 @@ async fn measure(server: &str, root: &str) -> Result<(), Failure> {
     let mut costs = Vec::new();
     for (workers, original) in WORKERS {
         let each = |count: f64| count / workers as f64;
-        let (mut operations, mut rounds) = (Vec::new(), Vec::new());
+        let mut operations = Vec::new();
+        let mut rounds = Vec::new();
         for round in 0..ROUNDS {
             let path = format!("{root}/{workers}-{round}");
             rounds.push(together(server, &path, workers).await?);
@@ -114,7 +115,8 @@ async fn measure(server: &str, root: &str) -> Result<(), Failure> {
 /// The packets of simultaneous workers, and the time from the last call to the last range.
 async fn together(server: &str, path: &str, workers: usize) -> Result<Round, Failure> {
     let conns = try_join_all((0..workers).map(|_| connect(server))).await?;
-    let (before, start) = (packets(server).await?, Instant::now());
+    let before = packets(server).await?;
+    let start = Instant::now();
     assign(&conns, path, async || {
         let millis = start.elapsed().as_secs_f64() * 1e3;
         Ok(Round { packets: packets(server).await? - before, millis })

@@ -150,7 +150,8 @@ async fn resolve(conn: &MetaConn, kazoo: &mut Kazoo) -> Result<(), Failure> {
 
 async fn write(conn: &MetaConn, kazoo: &mut Kazoo, cell: &str) -> Result<(), Failure> {
     let count = WRITTEN.count();
-    let (ours_at, theirs_at) = (format!("/zk/{cell}/ours"), format!("/zk/{cell}/theirs"));
+    let ours_at = format!("/zk/{cell}/ours");
+    let theirs_at = format!("/zk/{cell}/theirs");
     let create_theirs = |command: &str| {
         json!({"do": command, "path": theirs_at, "data": DATA,
                "directories": WRITTEN.directories, "leaves": WRITTEN.leaves})
@@ -181,7 +182,8 @@ async fn write(conn: &MetaConn, kazoo: &mut Kazoo, cell: &str) -> Result<(), Fai
 
 async fn walk(conn: &MetaConn, kazoo: &mut Kazoo, cell: &str) -> Result<(), Failure> {
     const AT_ONCE: usize = 100;
-    let (top, count) = (format!("/zk/{cell}/walked"), WALKED.count());
+    let top = format!("/zk/{cell}/walked");
+    let count = WALKED.count();
     for from in (0..WALKED.directories).step_by(AT_ONCE) {
         let nodes = WALKED.nodes(&top, from, from + AT_ONCE);
         tree::create_many(conn, nodes, Mode::Persistent).await?;

@@ -30,8 +30,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).init();
     // Signals are handled before anything else, so that none is lost during the start.
-    let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let cells = match std::env::var_os("ZK_CLIENT_CONFIG") {
         Some(_) => Cells::from_env()?,
         None => Cells::builder()

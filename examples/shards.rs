@@ -147,7 +147,9 @@ async fn work(name: &'static str, shard: Shard, table: Table) -> ControlFlow<()>
     let mut stopped = pin!(shard.stopped());
     loop {
         let pass = *passes.borrow_and_update();
-        let (from, to, of) = (shard.from(), shard.to(), shard.count());
+        let from = shard.from();
+        let to = shard.to();
+        let of = shard.count();
         let due = table.due(&shard, pass);
         println!("  {name}: [{from:.3}, {to:.3}), one of {of}: {} rows due", due.len());
         for row in due {
@@ -193,7 +195,8 @@ async fn until(
 /// processed once.
 async fn complete(table: &Table, pass: usize, workers: &[Worker]) -> Result<(), Failure> {
     until(workers, async || Ok(table.done(pass) == ROWS)).await?;
-    let (mut once, mut each) = (true, BTreeMap::<_, usize>::new());
+    let mut once = true;
+    let mut each = BTreeMap::<_, usize>::new();
     for row in table.rows().iter() {
         let names = row.done.get(&pass).map(Vec::as_slice).unwrap_or_default();
         once &= names.len() == 1;
@@ -211,7 +214,8 @@ async fn complete(table: &Table, pass: usize, workers: &[Worker]) -> Result<(), 
 ///
 /// The distribution of the rows depends on the time. But in the end each row has been processed once.
 pub async fn three_passes(connect: Connect, path: &str) -> Result<(), Failure> {
-    let (table, witness) = (Table::new(), connect().await?);
+    let table = Table::new();
+    let witness = connect().await?;
     let there = async |workers: &[Worker], is_so: fn(&ShardContender) -> bool| {
         until(workers, async || {
             let all = shard_contenders(&witness, path).await?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::conn::Conn;
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Moment, Node, Op,
-    Reply, Request, Stat, Version, ZkPath,
+    Reply, Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
 
@@ -78,8 +78,8 @@ pub fn retry_change<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
-) -> impl Future<Output = Result<Outcome, Error>> {
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
+) -> impl Future<Output = Result<Outcome>> {
     retry_change_with_error(conn, path, options, None, compute)
 }
 
@@ -96,8 +96,8 @@ pub fn retry_change_by<D: Into<Bytes>>(
     path: impl IntoPath,
     options: impl Into<CreateOptions>,
     deadline: Moment,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, Error>,
-) -> impl Future<Output = Result<Outcome, Error>> {
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
+) -> impl Future<Output = Result<Outcome>> {
     retry_change_with_error(conn, path, options, Some(deadline), compute)
 }
 
@@ -180,7 +180,7 @@ struct ChangeAttempt<'a> {
 }
 
 impl ChangeAttempt<'_> {
-    async fn get(&self) -> Result<Option<Node>, Error> {
+    async fn get(&self) -> Result<Option<Node>> {
         match self.call(Op::Get(LeaveWatch::No)).await {
             Ok(Reply::Node(node, _)) => Ok(Some(node)),
             Err(err) if err.kind() == ErrorKind::NoNode => Ok(None),
@@ -189,7 +189,7 @@ impl ChangeAttempt<'_> {
     }
 
     /// Creates the node; `None` if another client was faster.
-    async fn create(&self, data: Bytes) -> Result<Option<Outcome>, Error> {
+    async fn create(&self, data: Bytes) -> Result<Option<Outcome>> {
         let op = Op::Create { data: data.clone(), options: self.options.clone() };
         match self.call(op).await {
             Ok(Reply::Created(_, stat)) => Ok(Some(Outcome::Created(Node { data, stat }))),
@@ -199,7 +199,7 @@ impl ChangeAttempt<'_> {
     }
 
     /// Sets the data; `None` if another client was faster.
-    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Outcome>, Error> {
+    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Outcome>> {
         let op = Op::Set { data: data.clone(), version: Version::Exact(old.version) };
         match self.call(op).await {
             Ok(Reply::Stat(stat)) => Ok(Some(Outcome::Set(Node { data, stat }))),
@@ -208,12 +208,12 @@ impl ChangeAttempt<'_> {
         }
     }
 
-    async fn call(&self, op: Op) -> Result<Reply, Error> {
+    async fn call(&self, op: Op) -> Result<Reply> {
         let request = Request::new(op, self.path.clone()).no_later_than(self.limit).reorderable();
         self.conn.call(request).await
     }
 
-    fn error(&self, reply: Result<Reply, Error>) -> Error {
+    fn error(&self, reply: Result<Reply>) -> Error {
         match reply {
             // The conflicts have used up the time, not the connection.
             Err(err) if err.kind() == ErrorKind::NotSent && self.is_out_of_time() => {
@@ -225,7 +225,7 @@ impl ChangeAttempt<'_> {
     }
 
     /// Waits after repeated conflicts, so that other clients can finish.
-    async fn pause(&self) -> Result<(), Error> {
+    async fn pause(&self) -> Result<()> {
         backoff::after_conflicts(self.conflicts, self.deadline.remaining()).await;
         if self.is_out_of_time() { Err(self.contended()) } else { Ok(()) }
     }
@@ -251,7 +251,7 @@ mod tests {
     use crate::model::{Acl, Mode, Perms};
     use crate::spy::Spy;
 
-    type Never = Result<Option<&'static str>, Error>;
+    type Never = Result<Option<&'static str>>;
 
     fn file() -> CreateOptions {
         CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)])

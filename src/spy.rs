@@ -46,7 +46,8 @@ impl Spy {
     /// Delays each reply until all other tasks had a turn.
     pub fn slow(inner: MemoryConn) -> Self {
         Spy::with(inner, |request, inner, in_flight| {
-            let (answer, in_flight) = (inner.call(request.clone()), in_flight.clone());
+            let answer = inner.call(request.clone());
+            let in_flight = in_flight.clone();
             let now = in_flight.now.fetch_add(1, Ordering::SeqCst) + 1;
             in_flight.most.fetch_max(now, Ordering::SeqCst);
             Some(Pending::new(async move {
@@ -63,8 +64,11 @@ impl Spy {
         + Send
         + 'static,
     ) -> Self {
-        let (inner, log, in_flight) = (Arc::new(inner), Arc::default(), Arc::default());
-        let (recorded, counted) = (Arc::<Mutex<Vec<_>>>::clone(&log), Arc::clone(&in_flight));
+        let inner = Arc::new(inner);
+        let log = Arc::default();
+        let in_flight = Arc::default();
+        let recorded = Arc::<Mutex<Vec<_>>>::clone(&log);
+        let counted = Arc::clone(&in_flight);
         let conn = Intercept::new(inner.clone()).on(move |request| {
             recorded.lock().push(request.clone());
             handler(request, &inner, &counted)

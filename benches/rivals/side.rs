@@ -40,7 +40,8 @@ impl Side {
         let lines = String::from_utf8(output.stdout)?;
         let mut lines = lines.lines();
         let mut line = || lines.next().ok_or("the install script printed too few lines");
-        let (kazoo, curator) = (line()?, line()?);
+        let kazoo = line()?;
+        let curator = line()?;
         Ok([
             Side::start("Kazoo", kazoo, servers).await?,
             Side::start("Curator", curator, servers).await?,

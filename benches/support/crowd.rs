@@ -151,7 +151,8 @@ impl Crowd {
 
     /// Resumes all sessions at `address`, without a backoff. Returns the clients that are told "expired".
     fn resume(&mut self, address: &str, deadline: Instant) -> Result<Vec<usize>, Failure> {
-        let (mut waiting, mut expired) = (Vec::from_iter(0..self.clients.len()), Vec::new());
+        let mut waiting = Vec::from_iter(0..self.clients.len());
+        let mut expired = Vec::new();
         while !waiting.is_empty() {
             if Instant::now() > deadline {
                 return Err("handshakes are not answered".into());

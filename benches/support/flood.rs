@@ -30,7 +30,8 @@ impl Flood {
         let mut stream = TcpStream::from(socket);
         stream.write_all(&handshake(0, 0, &[0; 16]))?;
         reply(&mut stream)?;
-        let (mut writer, mut reader) = (stream.try_clone()?, BufReader::new(stream.try_clone()?));
+        let mut writer = stream.try_clone()?;
+        let mut reader = BufReader::new(stream.try_clone()?);
         let batch = request.repeat(WINDOW);
         let threads = [
             spawn(move || while writer.write_all(&batch).is_ok() {}),
@@ -73,7 +74,8 @@ pub(crate) fn p99(address: &str, requests: &[Vec<u8>; 2]) -> Result<[f64; 2], Fa
 
 /// Returns the seconds until `zk top` has the flooding client and `path` in its first rows.
 pub(crate) fn until_named(zk: &str, url: &str, path: &str) -> Result<f64, Failure> {
-    let (start, mut top) = (Instant::now(), Command::new(zk));
+    let start = Instant::now();
+    let mut top = Command::new(zk);
     let top = top.args(["top", url, "--json", "--interval", "100ms"]);
     let mut child = top.stdout(Stdio::piped()).spawn()?;
     let lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();

@@ -107,7 +107,8 @@ pub(crate) fn rate_with<S: Read + Write>(
     batches: &[Vec<u8>],
 ) -> Result<f64, Failure> {
     let client = |batch: Vec<u8>| {
-        let (connect, first) = (connect.clone(), first.to_vec());
+        let connect = connect.clone();
+        let first = first.to_vec();
         move || -> Result<usize, Failure> {
             let requests = count(&batch);
             // A single request stands for a window of identical requests.
@@ -124,7 +125,8 @@ pub(crate) fn rate_with<S: Read + Write>(
                 length += 4 + success(&mut stream)?.len();
             }
             let mut replies = vec![0; length];
-            let (start, mut done) = (Instant::now(), 0);
+            let start = Instant::now();
+            let mut done = 0;
             while start.elapsed() < ROUND {
                 stream.write_all(&batch)?;
                 stream.read_exact(&mut replies)?;

@@ -49,7 +49,8 @@ impl TlsSite {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let (address, config) = (address.to_string(), Arc::new(config));
+        let address = address.to_string();
+        let config = Arc::new(config);
         Ok(TlsSite { ensemble, address, key_store, config, _runtime: runtime })
     }
 
@@ -58,7 +59,8 @@ impl TlsSite {
         &self,
         address: &str,
     ) -> impl Fn() -> Result<TlsStream, Failure> + Clone + Send + use<> {
-        let (config, address) = (self.config.clone(), address.to_string());
+        let config = self.config.clone();
+        let address = address.to_string();
         move || {
             let address: SocketAddr = address.parse()?;
             let socket = TcpStream::connect(address)?;

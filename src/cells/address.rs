@@ -89,7 +89,8 @@ impl fmt::Display for Address {
 /// Checks the address of a read server: hosts with ports, without a chroot.
 pub(super) fn parse_read_server(text: &str) -> Result<String, String> {
     hosts_and_ports(text.trim(), None).map(|hosts| hosts.join(",")).map_err(|why| {
-        let (why, text) = (safe_reason(text, why), without_credentials(text));
+        let why = safe_reason(text, why);
+        let text = without_credentials(text);
         format!("{why} in {text:?}; expected \"host:port,host:port\"")
     })
 }

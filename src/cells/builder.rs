@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{Auth, Error, ErrorKind, Tls};
+use crate::model::{Auth, Error, ErrorKind, Result, Tls};
 
 use super::address::Address;
 use super::embedded::Embedded;
@@ -182,11 +182,11 @@ impl CellsBuilder {
     ///
     /// `Config` if the configuration is missing or invalid. The message has one line, with the file, the
     /// key, and what was expected.
-    pub fn build(self) -> Result<Cells, Error> {
+    pub fn build(self) -> Result<Cells> {
         self.build_with(Embedded::default())
     }
 
-    pub(super) fn build_with(self, embedded: Embedded) -> Result<Cells, Error> {
+    pub(super) fn build_with(self, embedded: Embedded) -> Result<Cells> {
         let (mut entries, files) = self.read()?;
         let context = FileContext { directory: Path::new(""), environment: &self.environment };
         for (name, addrs) in &self.cells {
@@ -213,7 +213,7 @@ impl CellsBuilder {
         Ok(Cells(Arc::new(CellTable { entries, files, global_addrs, local, settings, embedded })))
     }
 
-    fn read(&self) -> Result<(FileEntries, Vec<PathBuf>), Error> {
+    fn read(&self) -> Result<(FileEntries, Vec<PathBuf>)> {
         let file = match &self.source {
             ConfigSource::File(file) => file.clone(),
             ConfigSource::Text(text) => {
@@ -248,7 +248,7 @@ impl CellsBuilder {
     }
 
     /// Reads the system's file and the user's own. A file that replaced the other would hide cells from backups.
-    fn read_default(&self) -> Result<(FileEntries, Vec<PathBuf>), Error> {
+    fn read_default(&self) -> Result<(FileEntries, Vec<PathBuf>)> {
         let system_file = &self.environment.default_file;
         // A service may have no access to its home directory.
         let user_file = self.environment.user_file().filter(|file| file.exists());
@@ -284,7 +284,7 @@ impl CellsBuilder {
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf, Error> {
+    pub(crate) fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf> {
         let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
         let named = self.explicit_file().or(variable.map(PathBuf::from));
         let system_file = named.is_none().then_some(&self.environment.default_file);
@@ -308,7 +308,7 @@ impl CellsBuilder {
         Ok(target)
     }
 
-    fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries, Error> {
+    fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries> {
         let directory = file.parent().unwrap_or(Path::new(""));
         let context = FileContext { directory, environment: &self.environment };
         FileEntries::parse(text, &context).map_err(|why| config_error(&file.to_string_lossy(), why))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::address::Address;
-use crate::model::{CellName, Error};
+use crate::model::{CellName, Result};
 
 /// The in-memory ensembles of one configuration, shared by all its connections.
 ///
@@ -30,8 +30,8 @@ impl Embedded {
     pub(crate) fn ensemble<Q: Clone + Send + Sync + 'static>(
         &self,
         key: Key,
-        make: impl FnOnce() -> Result<Q, Error>,
-    ) -> Result<Q, Error> {
+        make: impl FnOnce() -> Result<Q>,
+    ) -> Result<Q> {
         let mut ensembles = self.0.lock();
         if let Some(ensemble) =
             ensembles.get(&key).and_then(|ensemble| ensemble.downcast_ref::<Q>())

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::model::{
-    Acl, Auth, CellName, Error, KERBEROS, Perms, Secret, StorePassword, Tls, ZkPath,
+    Acl, Auth, CellName, KERBEROS, Perms, Result, Secret, StorePassword, Tls, ZkPath,
     without_password,
 };
 
@@ -150,9 +150,14 @@ fn read_cell(
 ) -> Result<CellConfig, String> {
     let mut address = None;
     let mut root = None;
-    let (mut auth, mut tls, mut acl) = (Vec::new(), None, None);
-    let (mut session_timeout, mut max_request) = (None, None);
-    let (mut replicas, mut require, mut reads) = (None, None, None);
+    let mut auth = Vec::new();
+    let mut tls = None;
+    let mut acl = None;
+    let mut session_timeout = None;
+    let mut max_request = None;
+    let mut replicas = None;
+    let mut require = None;
+    let mut reads = None;
     let mut allow_read_only = false;
     for (key, value) in fields {
         match key.as_str() {
@@ -255,7 +260,7 @@ fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
     };
     let parse = |item| match item {
         ConfigValue::Text(text) => {
-            let parsed: Result<Acl, Error> = text.parse();
+            let parsed: Result<Acl> = text.parse();
             parsed.map_err(|err| {
                 format!("acl: \"{}\": {}", err.path(), err.detail().unwrap_or_default())
             })
@@ -271,7 +276,8 @@ fn read_tls(value: ConfigValue, context: &FileContext<'_>) -> Result<Option<Tls>
         ConfigValue::Object(fields) => fields,
         other => return Err(format!("tls: found {}; {EXPECTED_TLS}", other.describe())),
     };
-    let (mut tls, mut from_java) = (Tls::default(), Tls::default());
+    let mut tls = Tls::default();
+    let mut from_java = Tls::default();
     for (name, value) in fields {
         let shown = display_key(&name);
         let text = |value| read_string(&format!("tls: {shown}"), value, "a string");
@@ -354,7 +360,10 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         // The value may be the secret, so the message has only its type.
         return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));
     };
-    let (mut scheme, mut file, mut env, mut principal) = (None, None, None, None);
+    let mut scheme = None;
+    let mut file = None;
+    let mut env = None;
+    let mut principal = None;
     for (name, value) in fields {
         let slot = match name.as_str() {
             "scheme" => &mut scheme,

@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::model::{Auth, Error, ErrorKind, Secret};
+use crate::model::{Auth, Error, ErrorKind, Result, Secret};
 
 const MALFORMED: &str =
     "the JAAS file is malformed; expected Client { MODULE required name=\"value\"; };";
@@ -36,7 +36,7 @@ impl Auth {
     /// # Errors
     ///
     /// `Config` if the file cannot be read, other users may write it, or it has no usable section `Client`.
-    pub fn from_jaas(file: impl AsRef<Path>) -> Result<Auth, Error> {
+    pub fn from_jaas(file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
         let read = Secret::from_file(file).and_then(|text| credentials(text.expose()));
         read.map_err(|why| {

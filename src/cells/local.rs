@@ -1,6 +1,6 @@
 //! Finds the local cell: from a setting, the environment, or the host name.
 
-use crate::model::{CellName, Error, ErrorKind};
+use crate::model::{CellName, Error, ErrorKind, Result};
 
 use super::environment::Environment;
 use super::file::FileEntries;
@@ -11,7 +11,7 @@ pub(super) const HOW_TO_SET: &str = "set the local cell (--local-cell, or ZK_CLI
 /// The local cell, and where its name came from.
 #[derive(Clone, Debug)]
 pub(super) struct Local {
-    pub(super) cell: Result<CellName, Error>,
+    pub(super) cell: Result<CellName>,
     /// The source of the name for error messages, such as `from the host name nyc-db-1`.
     pub(super) origin: String,
     /// Whether the name comes from the host name.
@@ -61,7 +61,7 @@ fn unknown(why: impl Into<String>) -> Error {
     Error::new("cell", "local", ErrorKind::UnknownCell).with_detail(why)
 }
 
-fn parse_from(name: &str, source: &str) -> Result<CellName, Error> {
+fn parse_from(name: &str, source: &str) -> Result<CellName> {
     match parse(name) {
         Ok(cell) => Ok(cell),
         Err(why) => Err(unknown(format!("{source} is {name:?}, but {why}"))),
@@ -82,7 +82,7 @@ fn parse(name: &str) -> Result<CellName, String> {
 ///
 /// Vitess takes the leading letters. Until 2014, it took the part before the first `-`, or else two characters.
 /// Sites have both, so the second guess applies if only that one is configured.
-fn cell_of_host(host: &str, is_configured: impl Fn(&str) -> bool) -> Result<CellName, Error> {
+fn cell_of_host(host: &str, is_configured: impl Fn(&str) -> bool) -> Result<CellName> {
     let lower = host.to_lowercase();
     let short = lower.split('.').next().unwrap_or_default();
     let letters: String = short.chars().take_while(|c| c.is_alphabetic()).collect();

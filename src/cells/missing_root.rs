@@ -1,7 +1,7 @@
 //! Decides whether a cell without its root node is new, or configured wrongly.
 
 use super::{Address, CellConfig, Cells};
-use crate::model::{Children, Error, ErrorKind, Stat};
+use crate::model::{Children, ErrorKind, Result, Stat};
 
 /// The top-level nodes that ZooKeeper, ClickHouse Keeper and zkcells create for themselves.
 const RESERVED: [&str; 3] = ["zookeeper", "keeper", "zkcells"];
@@ -21,7 +21,7 @@ pub enum TopLevel {
 
 impl TopLevel {
     /// Converts the reply to a listing of `/`. Errors that say nothing about the tree are returned.
-    pub fn of(reply: Result<Children, Error>) -> Result<TopLevel, Error> {
+    pub fn of(reply: Result<Children>) -> Result<TopLevel> {
         match reply {
             Ok(children) => Ok(TopLevel::Names(children.names)),
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(TopLevel::Denied),

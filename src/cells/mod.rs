@@ -88,7 +88,7 @@ pub use builder::CellsBuilder;
 pub use replicas::{Reads, Replicas, Require};
 pub use subprocess::Subprocess;
 
-use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Tls, ZkPath};
+use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, Tls, ZkPath};
 
 use embedded::Embedded;
 use file::FileEntries;
@@ -202,7 +202,7 @@ impl Cells {
     /// `Config` if the file is missing or invalid. An unknown local cell is an error only when it is
     /// used.
     #[doc(alias = "DefaultZkConfigPaths")]
-    pub fn from_env() -> Result<Cells, Error> {
+    pub fn from_env() -> Result<Cells> {
         Cells::builder().build()
     }
 
@@ -211,7 +211,7 @@ impl Cells {
     /// # Errors
     ///
     /// `Config` if the file cannot be read or is invalid.
-    pub fn load(path: impl Into<PathBuf>) -> Result<Cells, Error> {
+    pub fn load(path: impl Into<PathBuf>) -> Result<Cells> {
         Cells::builder().config_file(path).build()
     }
 
@@ -228,7 +228,7 @@ impl Cells {
 
     /// Returns this configuration with other TLS settings and credentials for all cells, where they are given.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells, Error> {
+    pub(crate) fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.tls = tls.or(settings.tls);
         if !auth.is_empty() {
@@ -239,7 +239,7 @@ impl Cells {
 
     /// Returns this configuration, in which `cells` are empty rather than wrong while their roots are missing.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells, Error> {
+    pub(crate) fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.new_cells = cells;
         settings.build_with(self.0.embedded.clone())
@@ -252,7 +252,7 @@ impl Cells {
     /// # Errors
     ///
     /// `Config` if the file cannot be read or is invalid.
-    pub fn reload(&self) -> Result<Cells, Error> {
+    pub fn reload(&self) -> Result<Cells> {
         self.0.settings.clone().build_with(self.0.embedded.clone())
     }
 
@@ -277,7 +277,7 @@ impl Cells {
     ///
     /// `UnknownCell` if the settings, the environment and the host name contain no valid name.
     #[doc(alias = "GuessLocalCell")]
-    pub fn local(&self) -> Result<CellName, Error> {
+    pub fn local(&self) -> Result<CellName> {
         self.0.local.cell.clone()
     }
 
@@ -341,7 +341,7 @@ impl Cells {
     ///
     /// `UnknownCell` if `path` is not below `/zk`, or has no valid cell name.
     #[doc(alias = "ZkCellFromZkPath")]
-    pub fn cell_of(path: &ZkPath) -> Result<CellName, Error> {
+    pub fn cell_of(path: &ZkPath) -> Result<CellName> {
         let refused = |why: &str| Err(unknown(path.as_str(), why));
         let mut components = path.components();
         if components.next() != Some("zk") {
@@ -358,7 +358,7 @@ impl Cells {
     /// # Errors
     ///
     /// `UnknownCell` if `cell` is `local` and the local cell is unknown.
-    pub fn resolve(&self, cell: &CellName) -> Result<CellName, Error> {
+    pub fn resolve(&self, cell: &CellName) -> Result<CellName> {
         if cell.is_local() { self.local() } else { Ok(cell.clone()) }
     }
 
@@ -367,7 +367,7 @@ impl Cells {
     /// # Errors
     ///
     /// `UnknownCell` if there is no such cell. The message lists the known ones.
-    pub fn cell(&self, cell: &CellName) -> Result<CellConfig, Error> {
+    pub fn cell(&self, cell: &CellName) -> Result<CellConfig> {
         let name = self.resolve(cell)?;
         let entry = if name.is_global() {
             self.global()?
@@ -399,7 +399,7 @@ impl Cells {
     ///
     /// The errors of [`cell_of`](Self::cell_of) and [`cell`](Self::cell).
     #[doc(alias = "ZkPathToZkAddr")]
-    pub fn address_of(&self, path: &ZkPath) -> Result<Address, Error> {
+    pub fn address_of(&self, path: &ZkPath) -> Result<Address> {
         let cell = Self::cell_of(path)?;
         Ok(self.cell(&cell).map_err(|err| err.at(path))?.address)
     }
@@ -412,7 +412,7 @@ impl Cells {
     /// # Errors
     ///
     /// `UnknownCell` if the local cell is needed and unknown.
-    pub fn read_server_of(&self, cell: &CellName) -> Result<Option<&str>, Error> {
+    pub fn read_server_of(&self, cell: &CellName) -> Result<Option<&str>> {
         let name = self.resolve(cell)?;
         let key = if !name.is_global() {
             Some(name.to_string())
@@ -425,7 +425,7 @@ impl Cells {
     }
 
     /// Returns the entry of the cell `global`. `global_addrs` overrides its address.
-    fn global(&self) -> Result<Option<CellConfig>, Error> {
+    fn global(&self) -> Result<Option<CellConfig>> {
         let cells = &self.0.entries.cells;
         let configured_key = self.global_key(|key| cells.contains_key(key));
         match &self.0.global_addrs {
@@ -443,7 +443,7 @@ impl Cells {
     }
 
     /// Returns the key of the cell `global`: `global`, or `<cell>-global` of the local cell.
-    fn global_key(&self, has: impl Fn(&str) -> bool) -> Result<Option<String>, Error> {
+    fn global_key(&self, has: impl Fn(&str) -> bool) -> Result<Option<String>> {
         if has("global") {
             return Ok(Some("global".into()));
         }

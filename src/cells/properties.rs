@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use crate::model::{Error, ErrorKind, Secret, StorePassword, Tls};
+use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 
 /// A larger file is not a configuration.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -32,7 +32,7 @@ impl Tls {
     ///
     /// `Config` if the file cannot be read, has no TLS settings, or has one that cannot be honoured:
     /// revocation checks, or an unknown setting.
-    pub fn from_properties(file: impl AsRef<Path>) -> Result<Tls, Error> {
+    pub fn from_properties(file: impl AsRef<Path>) -> Result<Tls> {
         let file = file.as_ref();
         let err = || Error::new("config", file.display().to_string(), ErrorKind::Config);
         read(file).map_err(|why| err().with_detail(why))
@@ -143,7 +143,8 @@ fn parse(text: &str) -> BTreeMap<String, String> {
 }
 
 fn unescape(text: &str) -> String {
-    let (mut units, mut chars) = (Vec::new(), text.chars());
+    let mut units = Vec::new();
+    let mut chars = text.chars();
     while let Some(c) = chars.next() {
         let unescaped = match (c == '\\').then(|| chars.next()).flatten() {
             Some('u') => {

@@ -6,7 +6,7 @@ use super::{Conn, Pending};
 use crate::model::{
     Acl, Children, CreateOptions, Error, ErrorKind, Identity, IntoPath, Lease, LeaseFrom,
     LeaveWatch, Moment, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
-    Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
+    Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -254,10 +254,7 @@ pub trait ConnExt: Conn {
     ///
     /// Errors of single reads are in the list. An unreachable cell fails only its own reads.
     #[doc(alias = "GetV")]
-    fn read_many(
-        &self,
-        reads: impl IntoIterator<Item = Read>,
-    ) -> Pending<Vec<Result<ReadReply, Error>>> {
+    fn read_many(&self, reads: impl IntoIterator<Item = Read>) -> Pending<Vec<Result<ReadReply>>> {
         let reads: Vec<Read> = reads.into_iter().collect();
         let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
         let path = first.path().clone();
@@ -318,8 +315,9 @@ pub trait ConnExt: Conn {
         &self,
         path: impl IntoPath,
         wait: Duration,
-    ) -> impl Future<Output = Result<(), Error>> + Send {
-        let (path, deadline) = (path.into_path(), Moment::after(wait));
+    ) -> impl Future<Output = Result<()>> + Send {
+        let path = path.into_path();
+        let deadline = Moment::after(wait);
         async move {
             let sync = Request::new(Op::Sync, path?).with_deadline(deadline);
             let mut pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
@@ -391,7 +389,7 @@ fn missing_parent(err: Error, is_create: impl FnOnce(Option<usize>) -> bool) -> 
 fn send<C: Conn + ?Sized, T: Send + 'static>(
     conn: &C,
     op: Op,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     extract: fn(Reply) -> Option<T>,
 ) -> Pending<T> {
     let name = op.name();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Conn, Pending, rebase};
 use crate::model::{
-    Error, ErrorKind, Hosts, IntoPath, LeaveWatch, Mode, Op, Rebase, Reply, Request, ZkPath,
+    Error, ErrorKind, Hosts, IntoPath, LeaveWatch, Mode, Op, Rebase, Reply, Request, Result, ZkPath,
 };
 
 /// A connection whose `/` is a node of another connection, so that code written for `/svc/…` runs on any cell.
@@ -38,7 +38,7 @@ use crate::model::{
 #[doc(alias = "usingNamespace")]
 pub struct MountedConn {
     inner: Arc<dyn Conn>,
-    chroot: Result<Arc<Chroot>, Error>,
+    chroot: Result<Arc<Chroot>>,
 }
 
 impl MountedConn {
@@ -130,7 +130,8 @@ impl Chroot {
             ancestors.iter().rev().map(|path| send_subrequest(create(), path)).collect();
         let check = request.subrequest(Op::Exists(LeaveWatch::No), self.rebase.to().clone());
         let result = rebase::call(&self.rebase, request, |request| send(conn, request));
-        let (conn, chroot) = (conn.clone(), self.clone());
+        let conn = conn.clone();
+        let chroot = self.clone();
         Pending::new(async move {
             let result = result.await;
             // Dropping these earlier would cancel the unsent requests. Their errors show in `result`.

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::model::Error;
+use crate::model::{Error, Result};
 
 /// The future reply to a request. It borrows nothing.
 ///
@@ -19,19 +19,19 @@ use crate::model::Error;
 pub struct Pending<T>(PendingState<T>);
 
 enum PendingState<T> {
-    Ready(Option<Result<T, Error>>),
+    Ready(Option<Result<T>>),
     /// The mutex is never locked. It makes the type `Sync`.
-    Running(Mutex<BoxFuture<'static, Result<T, Error>>>),
+    Running(Mutex<BoxFuture<'static, Result<T>>>),
 }
 
 impl<T: Send + 'static> Pending<T> {
     /// A reply that is available at once.
-    pub fn ready(reply: Result<T, Error>) -> Self {
+    pub fn ready(reply: Result<T>) -> Self {
         Pending(PendingState::Ready(Some(reply)))
     }
 
     /// The reply that `future` returns.
-    pub fn new(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
+    pub fn new(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
         Pending(PendingState::Running(Mutex::new(Box::pin(future))))
     }
 
@@ -45,7 +45,7 @@ impl<T: Send + 'static> Pending<T> {
     /// Maps a successful reply with `next`, which may fail.
     pub fn and_then<U: Send + 'static>(
         self,
-        next: impl FnOnce(T) -> Result<U, Error> + Send + 'static,
+        next: impl FnOnce(T) -> Result<U> + Send + 'static,
     ) -> Pending<U> {
         self.map(|reply| reply.and_then(next))
     }
@@ -57,7 +57,7 @@ impl<T: Send + 'static> Pending<T> {
 
     fn map<U: Send + 'static>(
         self,
-        change: impl FnOnce(Result<T, Error>) -> Result<U, Error> + Send + 'static,
+        change: impl FnOnce(Result<T>) -> Result<U> + Send + 'static,
     ) -> Pending<U> {
         match self.0 {
             PendingState::Ready(reply) => Pending(PendingState::Ready(reply.map(change))),
@@ -73,7 +73,7 @@ impl<T: Send + 'static> Pending<T> {
 impl<T> Unpin for Pending<T> {}
 
 impl<T> Future for Pending<T> {
-    type Output = Result<T, Error>;
+    type Output = Result<T>;
 
     /// # Panics
     ///
@@ -97,11 +97,11 @@ impl<T> fmt::Debug for Pending<T> {
 
 /// Sends the reply of a [`Pending`].
 #[derive(Debug)]
-pub struct Responder<T>(oneshot::Sender<Result<T, Error>>);
+pub struct Responder<T>(oneshot::Sender<Result<T>>);
 
 impl<T> Responder<T> {
     /// Sends the reply. Does nothing if the [`Pending`] was dropped.
-    pub fn send(self, reply: Result<T, Error>) {
+    pub fn send(self, reply: Result<T>) {
         // The caller may have dropped the `Pending`.
         let _ = self.0.send(reply);
     }

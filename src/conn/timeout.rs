@@ -41,7 +41,8 @@ impl<C: Conn> Conn for WithTimeout<C> {
     /// Closes the inner connection, but waits at most `wait`. Closing then continues in the
     /// background.
     fn close(&self) -> Pending<()> {
-        let (closed, wait) = (self.inner.close(), self.wait);
+        let closed = self.inner.close();
+        let wait = self.wait;
         Pending::new(async move {
             tokio::select! {
                 biased;

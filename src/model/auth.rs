@@ -7,7 +7,7 @@ use std::path::Path;
 
 use zkcells_os::files::others_may_write;
 
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 
 /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
 pub const KERBEROS: &str = "kerberos";
@@ -143,7 +143,7 @@ impl Auth {
     /// # Errors
     ///
     /// `Config` for any other form. The realm follows from `krb5.conf`, and cannot be named.
-    pub fn kerberos_for(server_principal: &str) -> Result<Self, Error> {
+    pub fn kerberos_for(server_principal: &str) -> Result<Self> {
         Auth::with_secret(KERBEROS, Secret::new(server_principal))
             .map_err(|why| Error::new(KERBEROS, "", ErrorKind::Config).with_detail(why))
     }

@@ -45,7 +45,8 @@ pub(crate) struct Commits {
 impl Commits {
     /// Commits of a session that was opened by a request sent at `opened`.
     pub(crate) fn new(timeout: Duration, opened: Moment) -> Self {
-        let (tick, until) = (timeout / 2, opened.plus(timeout / 2));
+        let tick = timeout / 2;
+        let until = opened.plus(timeout / 2);
         Commits { timeout, tick, last_sent: opened, until, recent: VecDeque::new() }
     }
 

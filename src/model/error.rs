@@ -385,7 +385,7 @@ impl From<ErrorKind> for Error {
 }
 
 /// Turns the error `NoNode` into `Ok(None)`.
-pub fn if_exists<T>(found: Result<T, Error>) -> Result<Option<T>, Error> {
+pub fn if_exists<T>(found: Result<T>) -> Result<Option<T>> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(err) if err.kind() == ErrorKind::NoNode => Ok(None),

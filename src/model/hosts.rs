@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 use super::path::ZkPath;
 
 /// The cell name of an ensemble that is known only by its address.
@@ -120,7 +120,7 @@ impl FromStr for Hosts {
     /// # Errors
     ///
     /// `Config` with the text and the part that is not valid.
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self> {
         Hosts::parse(text).map_err(|why| {
             let shown: String = without_credentials(text).escape_debug().take(200).collect();
             Error::new("address", format!("\"{shown}\""), ErrorKind::Config)

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 use super::node::{Acl, CreateOptions, Mode, Version};
 use super::path::ZkPath;
 use super::request::{MultiOp, Op, Read, Request};
@@ -49,7 +49,7 @@ impl Request {
     /// - `InvalidAcl` if an ACL is empty.
     /// - `BadArguments` if a TTL is not between 1 ms and 2^40 − 1 ms, or if a check or an ACL change expects version -1.
     /// - `NodeExists` for a create of `/` that is not sequential.
-    pub fn check(&self, largest: usize) -> Result<(), Error> {
+    pub fn check(&self, largest: usize) -> Result<()> {
         match &self.op {
             Op::Create { options, .. } => self.check_create(&self.path, options)?,
             Op::SetAcl { acl, .. } if acl.is_empty() => {
@@ -96,7 +96,7 @@ impl Request {
         Ok(())
     }
 
-    fn check_create(&self, path: &ZkPath, options: &CreateOptions) -> Result<(), Error> {
+    fn check_create(&self, path: &ZkPath, options: &CreateOptions) -> Result<()> {
         let op = self.op.name();
         if path.is_bare_prefix() && !options.mode.is_sequential() {
             return Err(bare_prefix(op, path));

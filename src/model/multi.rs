@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::Error;
+use super::error::{Error, Result};
 use super::node::{CreateOptions, Stat, Version};
 use super::null;
 use super::path::{IntoPath, ZkPath};
@@ -167,7 +167,7 @@ impl Multi {
         self.push(path.into_path().map(|path| MultiOp::Check { path, version }))
     }
 
-    fn push(mut self, op: Result<MultiOp, Error>) -> Self {
+    fn push(mut self, op: Result<MultiOp>) -> Self {
         let index = self.ops.len();
         match op {
             Ok(op) if self.error.is_none() => self.ops.push(op),
@@ -184,7 +184,7 @@ impl Multi {
     /// # Errors
     ///
     /// `BadPath` for the first invalid path, with its index.
-    pub fn into_ops(self) -> Result<Vec<MultiOp>, Error> {
+    pub fn into_ops(self) -> Result<Vec<MultiOp>> {
         match self.error {
             None => Ok(self.ops),
             Some(err) => Err(err),

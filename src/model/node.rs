@@ -13,7 +13,7 @@ use sha1::{Digest as _, Sha1};
 
 pub use zkcells_wire::Stat;
 
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 
 /// A node's data together with its [`Stat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -234,7 +234,7 @@ impl FromStr for Acl {
     ///
     /// `InvalidAcl`, also for a password in place of a hash, which would lock everyone out. The error
     /// contains no password.
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self> {
         let parse = || {
             let (who, letters) = text.rsplit_once(':')?;
             let (scheme, id) = who.split_once(':')?;

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 
 /// A valid absolute path, for example `/zk/nyc/vt/tablets`.
 ///
@@ -29,7 +29,7 @@ impl ZkPath {
     /// # Errors
     ///
     /// `BadPath` with the text and the reason.
-    pub fn new(text: impl AsRef<str>) -> Result<Self, Error> {
+    pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         match why_not_a_path(text) {
             None => Ok(ZkPath(text.into())),
@@ -48,7 +48,7 @@ impl ZkPath {
     /// # Errors
     ///
     /// `BadPath` with the text and the reason.
-    pub fn sequence_prefix(text: impl AsRef<str>) -> Result<Self, Error> {
+    pub fn sequence_prefix(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         let stem = match text.strip_suffix('/') {
             Some("") => return Ok(Self::root()),
@@ -108,7 +108,7 @@ impl ZkPath {
     /// # Errors
     ///
     /// `BadPath` if the result is not a valid path.
-    pub fn join(&self, relative: impl AsRef<str>) -> Result<ZkPath, Error> {
+    pub fn join(&self, relative: impl AsRef<str>) -> Result<ZkPath> {
         ZkPath::new(self.concat(relative.as_ref()))
     }
 
@@ -233,7 +233,7 @@ pub trait IntoPath: Sized {
     /// # Errors
     ///
     /// `BadPath` with the text and the reason.
-    fn into_path(self) -> Result<ZkPath, Error> {
+    fn into_path(self) -> Result<ZkPath> {
         let path = self.into_sequence_prefix()?;
         if path.is_bare_prefix() { ZkPath::new(path) } else { Ok(path) }
     }
@@ -243,13 +243,13 @@ pub trait IntoPath: Sized {
     /// # Errors
     ///
     /// `BadPath` with the text and the reason.
-    fn into_sequence_prefix(self) -> Result<ZkPath, Error>;
+    fn into_sequence_prefix(self) -> Result<ZkPath>;
 }
 
 macro_rules! texts_are_paths {
     ($($text:ty)*) => {$(
         impl IntoPath for $text {
-            fn into_sequence_prefix(self) -> Result<ZkPath, Error> {
+            fn into_sequence_prefix(self) -> Result<ZkPath> {
                 ZkPath::sequence_prefix(self)
             }
         }
@@ -259,13 +259,13 @@ macro_rules! texts_are_paths {
 texts_are_paths! { &str String &String }
 
 impl IntoPath for ZkPath {
-    fn into_sequence_prefix(self) -> Result<ZkPath, Error> {
+    fn into_sequence_prefix(self) -> Result<ZkPath> {
         Ok(self)
     }
 }
 
 impl IntoPath for &ZkPath {
-    fn into_sequence_prefix(self) -> Result<ZkPath, Error> {
+    fn into_sequence_prefix(self) -> Result<ZkPath> {
         Ok(self.clone())
     }
 }
@@ -349,7 +349,7 @@ impl CellName {
     /// # Errors
     ///
     /// `UnknownCell` with the text and the reason.
-    pub fn new(text: impl AsRef<str>) -> Result<Self, Error> {
+    pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         let plain = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
         let why = match text.as_bytes() {

@@ -4,28 +4,28 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::error::Error;
+use super::error::{Error, Result};
 use super::path::{CellName, ZkPath};
 
 macro_rules! text_conversions {
     ($($name:ident)*) => {$(
         impl FromStr for $name {
             type Err = Error;
-            fn from_str(text: &str) -> Result<Self, Error> {
+            fn from_str(text: &str) -> Result<Self> {
                 $name::new(text)
             }
         }
 
         impl TryFrom<&str> for $name {
             type Error = Error;
-            fn try_from(text: &str) -> Result<Self, Error> {
+            fn try_from(text: &str) -> Result<Self> {
                 $name::new(text)
             }
         }
 
         impl TryFrom<String> for $name {
             type Error = Error;
-            fn try_from(text: String) -> Result<Self, Error> {
+            fn try_from(text: String) -> Result<Self> {
                 $name::new(text)
             }
         }

@@ -12,7 +12,7 @@ pub(crate) use super::limits::largest_request;
 pub use super::multi::{Multi, MultiOp, MultiReply};
 
 use super::auth::Identity;
-use super::error::{Error, ErrorKind};
+use super::error::{Error, ErrorKind, Result};
 use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
@@ -262,7 +262,7 @@ impl Read {
 
     /// The result of this read, from the reply to its [`op`](Self::op).
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn reply(&self, reply: Reply) -> Result<ReadReply, Error> {
+    pub(crate) fn reply(&self, reply: Reply) -> Result<ReadReply> {
         match reply {
             Reply::Node(node, _) => Ok(ReadReply::Node(node)),
             Reply::Children(children, _) => Ok(ReadReply::Children(children.names)),
@@ -309,7 +309,7 @@ pub enum Reply {
     /// Reply to [`Op::WhoAmI`], sorted.
     Identities(Vec<Identity>),
     /// Reply to [`Op::ReadMany`], in the order of the reads.
-    Many(Vec<Result<ReadReply, Error>>),
+    Many(Vec<Result<ReadReply>>),
     /// Reply to [`Op::Multi`], in the order of the operations.
     Multi(Vec<MultiReply>),
     /// Reply to [`Op::Session`].
@@ -417,7 +417,7 @@ impl Request {
     }
 
     /// Fails with `SessionExpired` if the request is for another session than `id`.
-    pub(crate) fn check_session(&self, id: i64) -> Result<(), Error> {
+    pub(crate) fn check_session(&self, id: i64) -> Result<()> {
         match self.session {
             Some(own) if own != id => Err(self
                 .error(ErrorKind::SessionExpired)
@@ -545,7 +545,7 @@ fn rebase_prefix(path: &ZkPath, rebase: &Rebase) -> Result<ZkPath, ZkPath> {
 }
 
 /// Checks the path of a create. A sequential create's path may end in a slash.
-pub(crate) fn create_path(path: impl IntoPath, options: &CreateOptions) -> Result<ZkPath, Error> {
+pub(crate) fn create_path(path: impl IntoPath, options: &CreateOptions) -> Result<ZkPath> {
     if options.mode.is_sequential() { path.into_sequence_prefix() } else { path.into_path() }
 }
 

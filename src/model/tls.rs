@@ -85,7 +85,8 @@ impl Tls {
     /// Sets the client certificate and its private key.
     #[must_use]
     pub fn with_identity(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        (self.cert, self.key) = (Some(cert.into()), Some(key.into()));
+        self.cert = Some(cert.into());
+        self.key = Some(key.into());
         self
     }
 
@@ -102,7 +103,8 @@ impl Tls {
     /// ```
     #[must_use]
     pub fn with_key_store(mut self, store: impl Into<PathBuf>) -> Self {
-        (self.cert, self.key) = (Some(store.into()), None);
+        self.cert = Some(store.into());
+        self.key = None;
         self
     }
 

@@ -105,7 +105,8 @@ impl Service {
     /// assert_eq!(bad, [r#"entry 2: ipv4: "10.0.0.1.2" is not an IP address"#]);
     /// ```
     pub fn parse(data: &[u8]) -> (Service, Vec<String>) {
-        let (mut service, mut bad) = (Service::default(), Vec::new());
+        let mut service = Service::default();
+        let mut bad = Vec::new();
         if data.is_empty() {
             return (service, bad);
         }
@@ -359,8 +360,11 @@ mod tests {
     #[test]
     fn what_is_written_can_be_read() {
         let mut all = ServiceEntry::address("10.0.0.1".parse().unwrap()).with_port("_vt", 1);
-        (all.ipv6, all.priority, all.weight) = ("::1".parse().ok(), 3, 0);
-        (all.ttl, all.txt) = (Some(0), vec!["a \"b\"".into()]);
+        all.ipv6 = "::1".parse().ok();
+        all.priority = 3;
+        all.weight = 0;
+        all.ttl = Some(0);
+        all.txt = vec!["a \"b\"".into()];
         let service = Service::from([all, ServiceEntry::host("h")]);
         assert_eq!(Service::parse(service.to_json().as_bytes()), (service, vec![]));
     }

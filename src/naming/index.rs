@@ -48,11 +48,13 @@ impl Index {
         let (service, bad) = Service::parse(&node.data);
         if !bad.is_empty() {
             // The reasons quote the node's data.
-            let (path, entries) = (path.as_str(), bad.len());
+            let path = path.as_str();
+            let entries = bad.len();
             tracing::warn!(path, entries, "bad entries of a name; zk dns get shows them");
         }
         self.remove(cell, root, path);
-        let (labels, mut names) = (labels_of(path.name()), names_of(root, path));
+        let labels = labels_of(path.name());
+        let mut names = names_of(root, path);
         let is_member = is_member(node);
         let depth = path.components().count() - root.components().count();
         let mut add = |name: &str, depth: usize, member: Option<&str>, entries: &[ServiceEntry]| {
@@ -68,7 +70,9 @@ impl Index {
                     "two nodes have one DNS name; the longer path is used"
                 );
             }
-            let (path, member, entries) = (path.clone(), member.map(Into::into), entries.into());
+            let path = path.clone();
+            let member = member.map(Into::into);
+            let entries = entries.into();
             sources.push(NameSource { cell, generation, path, depth, member, entries });
         };
         if path != root {
@@ -140,7 +144,8 @@ mod tests {
 
     #[test]
     fn names_that_no_query_can_ask_for_take_no_memory() {
-        let (root, mut index) = (ZkPath::root(), Index::default());
+        let root = ZkPath::root();
+        let mut index = Index::default();
         let path = root.child(&"x".repeat(300)).child(&["a"; 100].join("."));
         index.set(0, 0, &root, &path, &Node { data: "".into(), stat: Default::default() });
         assert_eq!(index.0.len(), 0);

@@ -3,7 +3,8 @@
 use super::entry::{Service, ServiceEntry, is_label};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Stat, Version, ZkPath, if_exists,
+    Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Result, Stat, Version, ZkPath,
+    if_exists,
 };
 use crate::recipes::{PidGuard, PidNode};
 use crate::tree;
@@ -28,13 +29,13 @@ pub struct ServiceTarget {
 ///
 /// The errors of `get`, and `BadData` with each bad entry.
 #[doc(alias = "ReadAddrs")]
-pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<(Service, Stat), Error> {
+pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<(Service, Stat)> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
     let node = conn.get(&path).await.map_err(|err| err.with_op("name"))?;
     Ok((parse(&path, &node)?, node.stat))
 }
 
-fn parse(path: &ZkPath, node: &Node) -> Result<Service, Error> {
+fn parse(path: &ZkPath, node: &Node) -> Result<Service> {
     let (service, bad) = Service::parse(&node.data);
     if bad.is_empty() {
         Ok(service)
@@ -55,7 +56,7 @@ pub async fn write(
     path: impl IntoPath,
     service: &Service,
     version: Version,
-) -> Result<(), Error> {
+) -> Result<()> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
     let text = service.to_json();
     let (_, bad) = Service::parse(text.as_bytes());
@@ -94,7 +95,7 @@ pub(super) fn is_member(node: &Node) -> bool {
 ///
 /// `NoNode` if there is no such node, or no good entry with this port. Otherwise the errors of `get`.
 #[doc(alias = "LookupName")]
-pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>, Error> {
+pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>> {
     let (path, port) = match path.rsplit_once(':') {
         Some((path, port)) if !port.contains('/') => (path, Some(port.to_ascii_lowercase())),
         _ => (path, None),
@@ -124,7 +125,8 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>, E
         let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
         let host = ip.filter(|_| entry.host.is_empty()).map(|ip| ip.to_string());
         let host = host.unwrap_or_else(|| entry.host.clone());
-        let (priority, weight) = (entry.priority, entry.weight);
+        let priority = entry.priority;
+        let weight = entry.weight;
         (!host.is_empty()).then_some(ServiceTarget { host, port, priority, weight })
     });
     let targets: Vec<ServiceTarget> = targets.collect();
@@ -177,7 +179,7 @@ pub async fn register(
     conn: impl Conn,
     path: impl IntoPath,
     entry: ServiceEntry,
-) -> Result<PidGuard, Error> {
+) -> Result<PidGuard> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
     let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
     let host = ip.map(|ip| ip.to_string()).unwrap_or_else(|| entry.host.clone());

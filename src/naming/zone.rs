@@ -14,7 +14,7 @@ use super::entry::{ServiceEntry, is_label};
 use super::index::Index;
 use crate::cells::Cells;
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, Moment, ZkPath, wall_clock};
+use crate::model::{Error, ErrorKind, Moment, Result, ZkPath, wall_clock};
 use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
@@ -198,7 +198,7 @@ impl Zone {
         domain: &str,
         root: &str,
         options: ZoneOptions,
-    ) -> Result<Zone, Error> {
+    ) -> Result<Zone> {
         let domain = domain.trim_matches('.').to_ascii_lowercase();
         if !domain.split('.').all(is_label) {
             let error = Error::new("zone", &*domain, ErrorKind::BadArguments);
@@ -219,10 +219,12 @@ impl Zone {
         };
         let shared = Arc::new(ZoneData { domain, options, names: RwLock::new(names) });
         let conn: Arc<dyn Conn> = Arc::new(conn);
-        let (mut views, mut tasks) = (Vec::new(), Vec::new());
+        let mut views = Vec::new();
+        let mut tasks = Vec::new();
         for (cell, root) in roots.into_iter().enumerate() {
             let view = TreeView::new(conn.clone(), &root, ViewOptions::default())?;
-            let (mut changes, shared) = (view.changes(), shared.clone());
+            let mut changes = view.changes();
+            let shared = shared.clone();
             let apply_changes = async move {
                 while let Some(change) = changes.next().await {
                     shared.apply(cell, &root, change);
@@ -283,7 +285,8 @@ impl ZoneData {
             Change::State(_, State::Live) => {
                 names.index.keep_generation(cell, names.cells[cell].generation);
                 let cell = &mut names.cells[cell];
-                (cell.seen, cell.is_live) = (Some(Moment::now()), true);
+                cell.seen = Some(Moment::now());
+                cell.is_live = true;
             }
             Change::State(_, state) => {
                 let known = &mut names.cells[cell];
@@ -298,9 +301,10 @@ impl ZoneData {
     }
 
     fn soa(&self) -> Record {
-        let (server, contact) =
-            (self.options.server.clone(), format!("hostmaster.{}", self.domain));
-        let (serial, ttl) = (self.names.read().serial, self.ttl());
+        let server = self.options.server.clone();
+        let contact = format!("hostmaster.{}", self.domain);
+        let serial = self.names.read().serial;
+        let ttl = self.ttl();
         Record { ttl, data: RecordData::Soa { server, contact, serial, negative_ttl: ttl } }
     }
 
@@ -324,7 +328,8 @@ impl ZoneData {
         let service_labels: Vec<&str> = labels.drain(..service_len).collect();
         let base =
             name[service_labels.iter().map(|label| label.len() + 1).sum::<usize>()..].to_string();
-        let (is_apex, key) = (labels.is_empty(), labels.join("."));
+        let is_apex = labels.is_empty();
+        let key = labels.join(".");
         let names = self.names.read();
         let max_stale = self.options.max_stale;
         let is_usable = |cell: &ZoneCell| match cell.seen {
@@ -391,7 +396,8 @@ impl ZoneData {
                         }
                         (true, _) => base.clone(),
                     };
-                    let (priority, weight) = (entry.priority, entry.weight);
+                    let priority = entry.priority;
+                    let weight = entry.weight;
                     let data = RecordData::Srv { priority, weight, port, target };
                     records.push(Record { ttl: ttl(entry), data });
                 }

@@ -26,7 +26,9 @@ use super::common::{
     wait_for_session, watched_read,
 };
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Stat, Version, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath,
+};
 use crate::tree;
 
 /// A barrier at a path. It is closed while the node exists.
@@ -51,7 +53,7 @@ use crate::tree;
 #[doc(alias = "DistributedBarrier")]
 pub struct Barrier {
     conn: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     mode: Mode,
     acl: Vec<Acl>,
     /// The id of a `set` with an unknown outcome.
@@ -115,7 +117,8 @@ impl Barrier {
     /// use zkcells::recipes::Barrier;
     /// use zkcells::{MemoryEnsemble, Mode};
     /// let ensemble = MemoryEnsemble::new();
-    /// let (owner, other) = (Arc::new(ensemble.connect()), ensemble.connect());
+    /// let owner = Arc::new(ensemble.connect());
+    /// let other = ensemble.connect();
     /// Barrier::new(owner.clone(), "/app/migration").with_mode(Mode::Ephemeral).set().await?;
     /// owner.expire();
     /// Barrier::new(other, "/app/migration").wait().await?;
@@ -147,7 +150,7 @@ impl Barrier {
     ///
     /// If the future is dropped, the barrier may be closed or not. Another `set` recognizes its node in the
     /// same way.
-    pub async fn set(&self) -> Result<(), Error> {
+    pub async fn set(&self) -> Result<()> {
         const OP: &str = "set";
         let path = self.path(OP)?;
         if self.mode.is_sequential() {
@@ -166,7 +169,7 @@ impl Barrier {
         closed
     }
 
-    async fn close(&self, path: &ZkPath, attempt: &SetAttempt<'_>) -> Result<(), Error> {
+    async fn close(&self, path: &ZkPath, attempt: &SetAttempt<'_>) -> Result<()> {
         let id = attempt.id.as_str();
         let options = CreateOptions::from(self.mode).with_acl(self.acl.clone()).with_id(id);
         let data = BarrierData::here(id).to_json();
@@ -214,7 +217,7 @@ impl Barrier {
     /// # Cancel safety
     ///
     /// If the future is dropped, the barrier may be open or not.
-    pub async fn unset(&self) -> Result<(), Error> {
+    pub async fn unset(&self) -> Result<()> {
         const OP: &str = "unset";
         let path = self.path(OP)?;
         // The czxid of the node whose deletion has an unknown outcome.
@@ -229,7 +232,8 @@ impl Barrier {
                 None => err.with_op(OP),
             };
             // Earlier requests are applied before the read, and no server lags.
-            let (synced, read) = (self.conn.sync(&path), self.conn.exists(&path));
+            let synced = self.conn.sync(&path);
+            let read = self.conn.exists(&path);
             synced.await.map_err(describe)?;
             let closed = match (read.await.map_err(describe)?, in_doubt) {
                 (None, None) => return Err(Error::new(OP, &path, ErrorKind::NoNode)),
@@ -272,7 +276,7 @@ impl Barrier {
         })
     }
 
-    async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<(), Error> {
+    async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<()> {
         let path = &limit.path;
         let mut closed = None;
         loop {
@@ -301,11 +305,7 @@ impl Barrier {
         }
     }
 
-    async fn read_stat(
-        &self,
-        path: &ZkPath,
-        sync_first: bool,
-    ) -> Result<(Option<Stat>, Hint), Error> {
+    async fn read_stat(&self, path: &ZkPath, sync_first: bool) -> Result<(Option<Stat>, Hint)> {
         let synced = sync_first.then(|| self.conn.sync(path));
         let read = watched_read::exists(&self.conn, path.clone());
         if let Some(synced) = synced {
@@ -314,7 +314,7 @@ impl Barrier {
         read.await
     }
 
-    fn path(&self, op: &'static str) -> Result<ZkPath, Error> {
+    fn path(&self, op: &'static str) -> Result<ZkPath> {
         self.path.clone().map_err(|err| err.with_op(op))
     }
 }

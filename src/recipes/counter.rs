@@ -14,7 +14,7 @@ use super::common::receipt::{Receipt, sweep, write_once};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, MultiOp, Node,
-    Version, ZkPath, if_exists,
+    Result, Version, ZkPath, if_exists,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -86,7 +86,7 @@ impl CounterEncoding {
 #[doc(alias = "DistributedAtomicLong", alias = "DistributedAtomicInteger", alias = "SharedCount")]
 pub struct Counter {
     conn: Arc<dyn Conn>,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     encoding: CounterEncoding,
     acl: Vec<Acl>,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -126,7 +126,7 @@ impl Counter {
     /// # Errors
     ///
     /// `BadData` if the data is not valid in the chosen encoding, and the errors of [`ConnExt::get`].
-    pub async fn get(&self) -> Result<i64, Error> {
+    pub async fn get(&self) -> Result<i64> {
         let path = self.path.clone().map_err(|err| err.with_op("get"))?;
         let node = if_exists(self.conn.get(&path).await)?;
         node.map_or(Ok(0), |node| self.value(&path, &node))
@@ -149,7 +149,7 @@ impl Counter {
     ///
     /// If the future is dropped, the add counts once or not at all.
     #[doc(alias = "increment")]
-    pub async fn add(&self, delta: i64) -> Result<i64, Error> {
+    pub async fn add(&self, delta: i64) -> Result<i64> {
         self.change(delta).await.map_err(|err| err.with_op("add"))
     }
 
@@ -165,7 +165,7 @@ impl Counter {
     /// # Cancel safety
     ///
     /// If the future is dropped, a range may stay unused.
-    pub async fn reserve(&self, count: u32) -> Result<RangeInclusive<i64>, Error> {
+    pub async fn reserve(&self, count: u32) -> Result<RangeInclusive<i64>> {
         if count == 0 {
             let path = self.path.clone().map_err(|err| err.with_op("reserve"))?;
             let err = Error::new("reserve", &path, ErrorKind::BadArguments);
@@ -175,7 +175,7 @@ impl Counter {
         Ok(last - (i64::from(count) - 1)..=last)
     }
 
-    async fn change(&self, delta: i64) -> Result<i64, Error> {
+    async fn change(&self, delta: i64) -> Result<i64> {
         let path = self.path.clone()?;
         // The clones ahead may each wait for a server, so the wait for a turn has its own limit.
         let _turn = tokio::select! {
@@ -211,7 +211,7 @@ impl Counter {
     }
 
     /// Sets `data` if the node is still `old`.
-    async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<(), Error> {
+    async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<()> {
         let is_first = !self.has_written.swap(true, Ordering::Relaxed);
         if old.stat.num_children > 0 && (is_first || old.stat.version % VERSIONS_PER_SWEEP == 0) {
             sweep(&self.conn, path).await;
@@ -236,7 +236,7 @@ impl Counter {
     }
 
     /// Creates the node with the value 0, because Curator's `SharedCount` fails on empty data.
-    async fn create(&self, path: &ZkPath) -> Result<(), Error> {
+    async fn create(&self, path: &ZkPath) -> Result<()> {
         let zero = self.encoding.encode(0).unwrap_or_default();
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         match tree::create_all(&self.conn, path, zero, options).await {
@@ -251,7 +251,7 @@ impl Counter {
         }
     }
 
-    fn value(&self, path: &ZkPath, node: &Node) -> Result<i64, Error> {
+    fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {
         self.encoding.decode(&node.data).ok_or_else(|| {
             Error::new("get", path, ErrorKind::BadData).with_detail(format!(
                 "its {} bytes are not an integer in the encoding {:?}; choose the encoding of its other clients",

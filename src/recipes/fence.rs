@@ -18,7 +18,7 @@ use super::common::{Json, LockMode, Token, directory, random_id};
 use crate::change::{Outcome, retry_change};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, ZkPath, if_exists,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, ZkPath, if_exists,
 };
 
 /// The maximum number of attempts of one `write`. An attempt is repeated after an unknown outcome.
@@ -54,7 +54,7 @@ const MAX_WRITE_ATTEMPTS: u32 = 4;
 #[derive(Clone, Debug)]
 pub struct FencedRegister {
     conn: Arc<dyn Conn>,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     acl: Vec<Acl>,
 }
 
@@ -117,11 +117,12 @@ impl FencedRegister {
     /// # Cancel safety
     ///
     /// A write that was sent is applied even if the future is dropped.
-    pub async fn write(&self, token: &Token, data: impl AsRef<[u8]>) -> Result<Stat, Error> {
+    pub async fn write(&self, token: &Token, data: impl AsRef<[u8]>) -> Result<Stat> {
         const OP: &str = "write";
         let path = self.path(OP)?;
         let id = random_id();
-        let (mut unknown_outcome, mut tried_version) = (None, None);
+        let mut unknown_outcome = None;
+        let mut tried_version = None;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let changed = self
                 .change(&path, &id, |old| {
@@ -169,7 +170,7 @@ impl FencedRegister {
     /// # Errors
     ///
     /// `BadData` if the node holds something else, and the errors of `get`.
-    pub async fn read(&self) -> Result<Option<FencedValue>, Error> {
+    pub async fn read(&self) -> Result<Option<FencedValue>> {
         const OP: &str = "read";
         let path = self.path(OP)?;
         let found = if_exists(self.conn.get(&path).await).map_err(|err| err.with_op(OP))?;
@@ -190,7 +191,7 @@ impl FencedRegister {
     /// # Errors
     ///
     /// `NoNode`, and the errors of [`change::retry_change`](crate::change::retry_change).
-    pub async fn reset(&self) -> Result<(), Error> {
+    pub async fn reset(&self) -> Result<()> {
         const OP: &str = "reset";
         let path = self.path(OP)?;
         let changed = retry_change(&self.conn, &path, Mode::Persistent, |old| {
@@ -201,7 +202,7 @@ impl FencedRegister {
         changed.await.map(drop).map_err(|err| err.with_op(OP))
     }
 
-    fn path(&self, op: &'static str) -> Result<ZkPath, Error> {
+    fn path(&self, op: &'static str) -> Result<ZkPath> {
         self.path.clone().map_err(|err| err.with_op(op))
     }
 
@@ -210,8 +211,8 @@ impl FencedRegister {
         &self,
         path: &ZkPath,
         id: &str,
-        mut compute: impl FnMut(Option<&Node>) -> Result<Option<Bytes>, Error>,
-    ) -> Result<Outcome, Error> {
+        mut compute: impl FnMut(Option<&Node>) -> Result<Option<Bytes>>,
+    ) -> Result<Outcome> {
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone()).with_id(id);
         let changed = retry_change(&self.conn, path, &options, &mut compute).await;
         match (changed, path.parent()) {
@@ -226,7 +227,7 @@ impl FencedRegister {
 
 impl Fence {
     /// Records `token`, or returns why it is rejected.
-    fn admit(&mut self, token: &Token) -> Result<(), Error> {
+    fn admit(&mut self, token: &Token) -> Result<()> {
         let refusal = |kind| Error::new("write", "", kind);
         let newest: Option<Token> = self.newest.as_deref().map(str::parse).transpose()?;
         let exclusive: Option<Token> = self.exclusive.as_deref().map(str::parse).transpose()?;
@@ -261,7 +262,7 @@ fn is_at_least(token: &Token, seen: &Token) -> bool {
 }
 
 /// Splits the data of `node` into the stored tokens and the value.
-fn decode(op: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes), Error> {
+fn decode(op: &'static str, path: &ZkPath, node: Option<&Node>) -> Result<(Fence, Bytes)> {
     let Some(node) = node else { return Ok((Fence::default(), Bytes::new())) };
     let end = node.data.iter().position(|byte| *byte == b'\n');
     let header = end.and_then(|end| FenceHeader::from_json(&node.data[..end]));
@@ -296,7 +297,8 @@ mod tests {
     #[tokio::test]
     async fn an_older_token_is_rejected_and_an_equal_token_accepted() {
         let register = register(&MemoryEnsemble::new());
-        let (old, new) = (token(LockMode::Exclusive, 5), token(LockMode::Exclusive, 7));
+        let old = token(LockMode::Exclusive, 5);
+        let new = token(LockMode::Exclusive, 7);
         register.write(&new, "a").await.unwrap();
         let err = register.write(&old, "b").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::StaleToken);
@@ -338,7 +340,8 @@ mod tests {
     #[tokio::test]
     async fn foreign_data_is_kept_until_a_reset() {
         let quorum = MemoryEnsemble::new();
-        let (conn, register) = (quorum.connect(), register(&quorum));
+        let conn = quorum.connect();
+        let register = register(&quorum);
         tree::create_all(&conn, "/app/state", "theirs", Mode::Persistent).await.unwrap();
         let err = register.write(&token(LockMode::Exclusive, 1), "").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadData);

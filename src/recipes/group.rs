@@ -28,7 +28,7 @@ use super::common::permits::PermitName;
 use super::pid_node::{PidGuard, PidLoss, PidNode, PidState};
 use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Stat, ZkPath, if_exists};
+use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
     ContenderName, PrimaryAckConn, Released, Token, Wait, directory, json, retry_after_expiry,
 };
@@ -73,7 +73,7 @@ impl GroupLayout {
     }
 
     /// Fails if the node at `path`, with `stat` if that is known, cannot be a member in this layout.
-    fn check(self, path: &ZkPath, stat: Option<&Stat>) -> Result<(), Error> {
+    fn check(self, path: &ZkPath, stat: Option<&Stat>) -> Result<()> {
         let what = match GroupLayout::of(path.name()) {
             Err(what) => what,
             Ok(_) if stat.is_some_and(|stat| !stat.is_ephemeral()) => {
@@ -112,7 +112,7 @@ impl Member {
     /// # Errors
     ///
     /// `BadData` if the data is not a valid `T`. The error has the position, and never the data.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         json::decode("members", self.path.as_str(), &self.data)
     }
 }
@@ -133,7 +133,7 @@ impl Members {
     /// # Errors
     ///
     /// The first error in [`failed`](Self::failed).
-    pub fn complete(self) -> Result<Vec<Member>, Error> {
+    pub fn complete(self) -> Result<Vec<Member>> {
         self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
     }
 
@@ -187,7 +187,7 @@ impl Members {
 #[doc(alias = "Party")]
 pub struct Group {
     conn: PrimaryAckConn,
-    dirs: Result<Pattern, Error>,
+    dirs: Result<Pattern>,
     layout: GroupLayout,
     jitter: Option<Duration>,
     acl: Vec<Acl>,
@@ -196,7 +196,8 @@ pub struct Group {
 impl Group {
     /// The group at `path`, which may have wildcards, as in `/zk/*/svc/web`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPattern) -> Self {
-        let (conn, dirs) = (PrimaryAckConn::new(conn), path.into_pattern());
+        let conn = PrimaryAckConn::new(conn);
+        let dirs = path.into_pattern();
         Group { conn, dirs, layout: GroupLayout::default(), jitter: None, acl: Vec::new() }
     }
 
@@ -277,7 +278,7 @@ impl Group {
     }
 
     /// Returns the path and the contents of a member's node.
-    fn node_of(&self, id: &str, data: Bytes) -> Result<(ZkPath, Bytes), Error> {
+    fn node_of(&self, id: &str, data: Bytes) -> Result<(ZkPath, Bytes)> {
         let dirs = self.dirs.as_ref().map_err(Error::clone)?;
         let refuse = |why: String| {
             Error::new("join", dirs.as_str(), ErrorKind::BadArguments).with_detail(why)
@@ -304,7 +305,7 @@ impl Group {
     }
 
     /// Creates the directory of `member`, or checks the layout of its children.
-    async fn prepare(&self, member: &ZkPath) -> Result<(), Error> {
+    async fn prepare(&self, member: &ZkPath) -> Result<()> {
         let dir = member.parent().unwrap_or_else(ZkPath::root);
         let Some(found) = if_exists(Directory::read(&self.conn, &dir).await)? else {
             return directory::make(&self.conn, &dir, GROUP_MARKER, &[], Mode::Persistent).await;
@@ -328,7 +329,7 @@ impl Group {
     ///
     /// Whatever makes the list incomplete: an unreachable cell, `NoAuth`, or `BadArguments` for a node of
     /// another layout. [`available_members`](Self::available_members) returns the rest in these cases.
-    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+    pub async fn members(&self) -> Result<Vec<Member>> {
         self.available_members().await?.complete()
     }
 
@@ -337,7 +338,7 @@ impl Group {
     /// # Errors
     ///
     /// `BadPattern`. All other errors are in [`Members::failed`].
-    pub async fn available_members(&self) -> Result<Members, Error> {
+    pub async fn available_members(&self) -> Result<Members> {
         let resolved = wildcard::resolve(&self.conn, [self.member_pattern()?]).await?;
         let mut members = Members::default();
         resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
@@ -372,8 +373,9 @@ impl Group {
     /// # Panics
     ///
     /// Outside of a Tokio runtime.
-    pub fn follow(&self) -> Result<LiveMembers, Error> {
-        let (conn, pattern) = (Arc::new(self.conn.clone()), self.member_pattern()?);
+    pub fn follow(&self) -> Result<LiveMembers> {
+        let conn = Arc::new(self.conn.clone());
+        let pattern = self.member_pattern()?;
         let views = MergedViews::new(conn, pattern, ViewOptions::default());
         let mut unread = Members::default();
         unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
@@ -382,7 +384,7 @@ impl Group {
         Ok(LiveMembers { latest })
     }
 
-    fn member_pattern(&self) -> Result<Pattern, Error> {
+    fn member_pattern(&self) -> Result<Pattern> {
         let dirs = self.dirs.as_ref().map_err(|err| err.clone().with_op("members"))?;
         Pattern::new(format!("{}/*", dirs.as_str().trim_end_matches('/')))
     }
@@ -580,7 +582,9 @@ impl MemberViews {
 
     /// The members in all views; `None` if all views are being read.
     fn current(&self) -> Option<Members> {
-        let (mut members, mut views, mut reading) = (Members::default(), 0, 0);
+        let mut members = Members::default();
+        let mut views = 0;
+        let mut reading = 0;
         for (root, view) in self.views.views() {
             let error = |path: &ZkPath, kind| Error::new("members", path, kind);
             views += 1;

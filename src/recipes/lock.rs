@@ -16,7 +16,7 @@ use super::common::{
     contenders,
 };
 use crate::conn::Conn;
-use crate::model::{Acl, Error, IntoPath};
+use crate::model::{Acl, IntoPath, Result};
 
 /// A lock at a path. At most one [`Guard`] of it is valid at a time.
 ///
@@ -51,7 +51,8 @@ impl Lock {
     /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     #[doc(alias = "CreateMutex")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let path = path.into_path();
         Lock {
             queue: ContenderQueue::new(conn, path, LockNames::Vitess, LockRole::Lock, "acquire"),
         }
@@ -112,7 +113,7 @@ impl Lock {
     /// # Cancel safety
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
+    pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         self.acquire().without_waiting().await
     }
 
@@ -121,7 +122,7 @@ impl Lock {
     /// # Errors
     ///
     /// The errors of `children`, except `NoNode`: a missing path has no contenders.
-    pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
+    pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await
     }

@@ -25,7 +25,7 @@ use super::common::{
 };
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, MultiReply, Node, Stat, ZkPath};
+use crate::model::{ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
@@ -62,7 +62,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 #[doc(alias = "ObtainQueueLock")]
 pub struct QueueLock {
     conn: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
 }
 
 /// Deletes the lock's node in the background if a wait ends before `look_up` has a definite result.
@@ -106,7 +106,7 @@ impl QueueLock {
     /// # Cancel safety
     ///
     /// Same as [`wait`](Self::wait).
-    pub async fn try_take(&self) -> Result<Option<Guard>, Error> {
+    pub async fn try_take(&self) -> Result<Option<Guard>> {
         self.wait().without_waiting().await
     }
 
@@ -131,11 +131,7 @@ impl QueueLock {
         })
     }
 
-    async fn acquire_once(
-        &self,
-        limit: &WaitLimit,
-        cleanup: &LookupCleanup<'_>,
-    ) -> Result<Guard, Error> {
+    async fn acquire_once(&self, limit: &WaitLimit, cleanup: &LookupCleanup<'_>) -> Result<Guard> {
         cleanup.is_armed.store(true, Ordering::Relaxed);
         let found = self.look_up(limit).await;
         // A node that does not exist or cannot have a turn is not to be deleted later.
@@ -167,7 +163,7 @@ impl QueueLock {
     }
 
     /// Finds this client's node. Returns its waiter and the path of the queue.
-    async fn look_up(&self, limit: &WaitLimit) -> Result<(Waiter, ZkPath), Error> {
+    async fn look_up(&self, limit: &WaitLimit) -> Result<(Waiter, ZkPath)> {
         let Some(dir) = limit.path.parent() else {
             return Err(limit
                 .error(ErrorKind::BadArguments)
@@ -227,7 +223,7 @@ fn belongs_to_other_session(waiter: &Waiter) -> bool {
 }
 
 /// Waits for the grant.
-async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
+async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
     let token = |stat: &Stat| Token::of(&waiter.session, LockMode::Exclusive, stat.mzxid);
     loop {
         match read_position(waiter, dir).await {
@@ -260,9 +256,11 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token, Error> {
 
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
-async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition, Error> {
-    let (read, listed) = (waiter.conn.get(dir), waiter.conn.children(dir));
-    let (node, names) = (read.await?, listed.await?.names);
+async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
+    let read = waiter.conn.get(dir);
+    let listed = waiter.conn.children(dir);
+    let node = read.await?;
+    let names = listed.await?.names;
     let own = waiter.path.name();
     if !names.iter().any(|name| name == own) {
         return Ok(LockPosition::Missing);
@@ -350,7 +348,8 @@ mod tests {
     async fn tokens_are_ordered_by_grant_and_not_by_creation() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
-        let (late, early) = (node(&conn, "z").await, node(&conn, "b").await);
+        let late = node(&conn, "z").await;
+        let early = node(&conn, "b").await;
         let first = early.wait().await.unwrap();
         let old = first.token().clone();
         first.release().await;
@@ -392,7 +391,8 @@ mod tests {
     #[tokio::test]
     async fn a_node_of_another_session_gives_a_turn_and_no_guard() {
         let ensemble = MemoryEnsemble::new();
-        let (conn, other) = (queue(&ensemble).await, queue(&ensemble).await);
+        let conn = queue(&ensemble).await;
+        let other = queue(&ensemble).await;
         conn.create("/queue/a", "", Mode::Ephemeral).await.unwrap();
         let theirs = QueueLock::new(other.clone(), "/queue/a");
         let err = theirs.wait().await.unwrap_err();

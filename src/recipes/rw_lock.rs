@@ -35,7 +35,7 @@ use super::common::{
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Result, Version, ZkPath,
 };
 use crate::recipes::common::{Grant, grant_methods};
 
@@ -48,7 +48,8 @@ use crate::recipes::common::{Grant, grant_methods};
 /// use zkcells::recipes::RwLock;
 /// let conn = Arc::new(MemoryConn::new());
 /// let lock = RwLock::new(conn.clone(), "/app/table");
-/// let (one, two) = (lock.read().await?, lock.read().await?);
+/// let one = lock.read().await?;
+/// let two = lock.read().await?;
 /// assert!(lock.try_write().await?.is_none());
 /// one.release().await;
 /// two.release().await;
@@ -74,7 +75,8 @@ pub struct RwLock {
 impl RwLock {
     /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let path = path.into_path();
         RwLock {
             queue: ContenderQueue::new(conn, path, LockNames::Zksync, LockRole::Writer, "write"),
         }
@@ -131,7 +133,7 @@ impl RwLock {
     /// # Cancel safety
     ///
     /// Same as [`read`](Self::read).
-    pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
+    pub async fn try_read(&self) -> Result<Option<Guard>> {
         self.read().without_waiting().await
     }
 
@@ -173,7 +175,7 @@ impl RwLock {
     /// # Cancel safety
     ///
     /// Same as [`read`](Self::read).
-    pub async fn try_write(&self) -> Result<Option<WriteGuard>, Error> {
+    pub async fn try_write(&self) -> Result<Option<WriteGuard>> {
         self.write().without_waiting().await
     }
 
@@ -182,7 +184,7 @@ impl RwLock {
     /// # Errors
     ///
     /// The errors of `children`, except `NoNode`: a missing path has no contenders.
-    pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
+    pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await
     }
@@ -230,11 +232,13 @@ impl WriteGuard {
     /// # Cancel safety
     ///
     /// Dropping the future releases in the background.
-    pub async fn downgrade(self) -> Result<Guard, Error> {
+    pub async fn downgrade(self) -> Result<Guard> {
         const OP: &str = "downgrade";
         let WriteGuard { guard, acl } = self;
         let (writer, mut own_node) = guard.into_parts();
-        let (path, session, token) = (writer.path(), writer.session(), writer.token());
+        let path = writer.path();
+        let session = writer.session();
+        let token = writer.token();
         if let Some(loss) = writer.loss() {
             return Err(loss_error(OP, path, loss));
         }

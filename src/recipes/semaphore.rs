@@ -28,7 +28,7 @@ use super::semaphore_layout::{Directory, SemaphoreLayout, store_first_limit};
 use crate::change::retry_change;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Stat, Version, ZkPath, if_exists,
+    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Result, Stat, Version, ZkPath, if_exists,
 };
 
 /// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
@@ -107,7 +107,8 @@ impl Semaphore {
     ///
     /// No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath, limit: u32) -> Self {
-        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let path = path.into_path();
         Semaphore {
             queue: ContenderQueue::new(conn, path, LockNames::Kazoo, LockRole::Lock, "acquire"),
             limit,
@@ -165,7 +166,7 @@ impl Semaphore {
     }
 
     /// Acquires in one session. A refusal is the inner error, so that an earlier expiry does not replace it.
-    async fn attempt(&self, wait: &WaitLimit, count: u32) -> Result<Result<Guard, Error>, Error> {
+    async fn attempt(&self, wait: &WaitLimit, count: u32) -> Result<Result<Guard>> {
         let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
         let acquired = match (self.layout, count) {
             (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
@@ -194,7 +195,7 @@ impl Semaphore {
     /// # Cancel safety
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
+    pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         self.acquire().without_waiting().await
     }
 
@@ -203,7 +204,7 @@ impl Semaphore {
     /// # Errors
     ///
     /// `BadArguments` if the path has another layout or other data. The errors of reads, except `NoNode`.
-    pub async fn limit(&self) -> Result<u32, Error> {
+    pub async fn limit(&self) -> Result<u32> {
         const OP: &str = "limit";
         let (dir, found) = self.read_directory(OP).await?;
         if let Some(why) = found.as_ref().and_then(|found| self.layout.conflict(found)) {
@@ -226,7 +227,7 @@ impl Semaphore {
     /// # Cancel safety
     ///
     /// If the future is dropped, the limit may or may not be changed.
-    pub async fn set_limit(&self, limit: u32) -> Result<(), Error> {
+    pub async fn set_limit(&self, limit: u32) -> Result<()> {
         const OP: &str = "set_limit";
         let (dir, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
@@ -236,7 +237,8 @@ impl Semaphore {
                 self.layout
             )));
         }
-        let (conn, record) = (&self.queue.conn, LimitRecord { permits: limit }.to_json());
+        let conn = &self.queue.conn;
+        let record = LimitRecord { permits: limit }.to_json();
         let is_in_use = found.iter().flat_map(|it| &it.names).any(|it| self.layout.has_child(it));
         let conflict = found.as_ref().and_then(|found| self.layout.conflict(found));
         if let Some(why) = conflict.filter(|_| !is_in_use) {
@@ -259,14 +261,14 @@ impl Semaphore {
     }
 
     /// Returns the path of the directory, and its contents if it exists.
-    async fn read_directory(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>), Error> {
+    async fn read_directory(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>)> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op(op))?;
         let found = if_exists(Directory::read(&self.queue.conn, &dir).await);
         Ok((dir, found.map_err(|err| err.with_op(op))?))
     }
 
     /// Enters the queue, and waits until `count` permits fit in the limit.
-    async fn acquire_native(&self, wait: &WaitLimit, count: u32) -> Result<Guard, Error> {
+    async fn acquire_native(&self, wait: &WaitLimit, count: u32) -> Result<Guard> {
         let stem = |id: &str| Ok(PermitName::stem(count, id));
         let entered = self.queue.enter_as(wait, stem, |conn| Directory::read(conn, &wait.path));
         let (waiter, read) = entered.await?;
@@ -295,9 +297,10 @@ impl Semaphore {
     async fn check_on_arrival(
         &self,
         waiter: &Waiter,
-        mut read: Result<Directory, Error>,
-    ) -> Result<Directory, Error> {
-        let (conn, dir) = (&waiter.conn, &waiter.limit.path);
+        mut read: Result<Directory>,
+    ) -> Result<Directory> {
+        let conn = &waiter.conn;
+        let dir = &waiter.limit.path;
         let own = PermitName::parse(waiter.path.name()).map_or(0, |own| own.sequence);
         // A later contender of a lock sees this client's node, and leaves.
         let is_later_lock = |name: &str| {
@@ -358,8 +361,9 @@ enum Step {
 
 impl Turn {
     /// Waits until the permits fit in the limit. Returns `false` if that needs waiting, which is not allowed.
-    async fn until_admitted(&mut self, first: Directory) -> Result<bool, Error> {
-        let (conn, dir) = (self.waiter.conn.clone(), self.waiter.limit.path.clone());
+    async fn until_admitted(&mut self, first: Directory) -> Result<bool> {
+        let conn = self.waiter.conn.clone();
+        let dir = self.waiter.limit.path.clone();
         let mut read = Ok((first, Vec::new()));
         loop {
             let step = match read {
@@ -380,7 +384,7 @@ impl Turn {
     }
 
     /// Acts on `found`. `hints` are the watches that were set by that read.
-    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<Step, Error> {
+    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<Step> {
         let wait = self.waiter.limit.clone();
         let queue = PermitName::queue(&found.names);
         let position = queue.iter().position(|(one, _)| one.name == self.waiter.path.name());
@@ -437,7 +441,7 @@ impl Turn {
     /// Polls until the limit has changed since `found` was read, or `departures` contenders have left.
     ///
     /// It reads only the stat, because a listing is large if many contenders wait.
-    async fn poll_directory(&self, found: &Directory, departures: u64) -> Result<(), Error> {
+    async fn poll_directory(&self, found: &Directory, departures: u64) -> Result<()> {
         // `cversion` counts the creations and the deletions of children.
         let twice_deleted = |stat: &Stat| stat.cversion.wrapping_sub(stat.num_children);
         let old = &found.node.stat;
@@ -455,7 +459,7 @@ impl Turn {
         }
     }
 
-    async fn until_due(&self, hints: Vec<Hint>) -> Result<Step, Error> {
+    async fn until_due(&self, hints: Vec<Hint>) -> Result<Step> {
         let due = async {
             any_due(hints).await;
             Ok(())
@@ -464,7 +468,7 @@ impl Turn {
     }
 
     /// Marks this client's node as waiting.
-    async fn mark(&mut self) -> Result<(), Error> {
+    async fn mark(&mut self) -> Result<()> {
         if self.is_marked {
             return Ok(());
         }
@@ -481,7 +485,7 @@ impl Turn {
     }
 
     /// Removes the mark, unless the limit has changed since `found` was read.
-    async fn unmark(&mut self, found: &Directory) -> Result<Step, Error> {
+    async fn unmark(&mut self, found: &Directory) -> Result<Step> {
         let Some(owner) = &self.owner else { return Ok(Step::Admitted) };
         let grant = Multi::new()
             .check(&self.waiter.limit.path, Version::Exact(found.node.stat.version))

@@ -21,8 +21,8 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Stat, Version,
-    ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Stat,
+    Version, ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -169,7 +169,8 @@ pub(crate) struct Directory {
 impl Directory {
     /// Reads `dir`, in one request if the servers have multi-read. It is queued before this returns.
     pub(crate) fn read(conn: &dyn Conn, dir: &ZkPath) -> Pending<Directory> {
-        let (reads, dir) = ([Read::Children(dir.clone()), Read::Get(dir.clone())], dir.clone());
+        let reads = [Read::Children(dir.clone()), Read::Get(dir.clone())];
+        let dir = dir.clone();
         conn.read_many(reads).and_then(move |replies| {
             let mut replies = replies.into_iter();
             match (replies.next().transpose()?, replies.next().transpose()?) {
@@ -182,10 +183,11 @@ impl Directory {
     }
 
     /// Reads `dir`, and watches its children and its data.
-    pub(super) async fn watch(conn: &dyn Conn, dir: &ZkPath) -> Result<(Self, Vec<Hint>), Error> {
+    pub(super) async fn watch(conn: &dyn Conn, dir: &ZkPath) -> Result<(Self, Vec<Hint>)> {
         let children = watched_read::children(conn, dir.clone());
         let data = watched_read::get(conn, dir.clone());
-        let ((children, on_children), (node, on_data)) = (children.await?, data.await?);
+        let (children, on_children) = children.await?;
+        let (node, on_data) = data.await?;
         Ok((Directory { names: children.names, node }, vec![on_children, on_data]))
     }
 }
@@ -197,7 +199,7 @@ pub(super) async fn store_first_limit(
     layout: SemaphoreLayout,
     limit: u32,
     stat: &Stat,
-) -> Result<(), Error> {
+) -> Result<()> {
     let data = match layout {
         SemaphoreLayout::Kazoo => limit.to_string().into_bytes(),
         _ => {
@@ -212,7 +214,7 @@ pub(super) async fn store_first_limit(
 }
 
 /// The directory of Kazoo's mutex, if it exists. On a path that already existed, Kazoo leaves nothing else.
-async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>, Error> {
+async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>> {
     let Some(mutex) = SemaphoreLayout::Kazoo.mutex_dir(&wait.path) else { return Ok(None) };
     match conn.exists(&mutex).await {
         Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => Ok(None),
@@ -221,7 +223,7 @@ async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>
 }
 
 /// Fails if Kazoo has used the path.
-async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<(), Error> {
+async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<()> {
     let Some(mutex) = kazoo_mutex(conn, wait).await? else { return Ok(()) };
     let why = format!("{mutex} exists, so {}", SemaphoreLayout::Kazoo.refusal());
     Err(wait.error(ErrorKind::BadArguments).with_detail(why))
@@ -229,7 +231,7 @@ async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<(), Erro
 
 impl Semaphore {
     /// Acquires one permit as Curator does.
-    pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard, Error> {
+    pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
         let layout = SemaphoreLayout::Curator;
         let found = self.checked_directory(&self.queue.conn, wait, layout).await?;
         if found.is_some_and(|found| found.names.is_empty()) {
@@ -289,11 +291,13 @@ impl Semaphore {
     }
 
     /// Acquires one permit as Kazoo does.
-    pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard, Error> {
-        let (layout, dir) = (SemaphoreLayout::Kazoo, &wait.path);
+    pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
+        let layout = SemaphoreLayout::Kazoo;
+        let dir = &wait.path;
         self.kazoo_directory(&self.queue.conn, wait).await?;
         let mutex = self.acquire_mutex(wait, layout, LockNames::Kazoo).await?;
-        let (conn, session) = (mutex.grant().conn.clone(), mutex.session().clone());
+        let conn = mutex.grant().conn.clone();
+        let session = mutex.session().clone();
         let mut is_watching = false;
         loop {
             if let Some(loss) = mutex.loss() {
@@ -328,12 +332,9 @@ impl Semaphore {
     }
 
     /// Creates a Kazoo lease, if there is room for it.
-    async fn create_kazoo_lease(
-        &self,
-        mutex: &Guard,
-        wait: &WaitLimit,
-    ) -> Result<Option<Waiter>, Error> {
-        let (conn, session) = (&mutex.grant().conn, mutex.session());
+    async fn create_kazoo_lease(&self, mutex: &Guard, wait: &WaitLimit) -> Result<Option<Waiter>> {
+        let conn = &mutex.grant().conn;
+        let session = mutex.session();
         if !self.has_room(self.kazoo_directory(conn, wait).await?.names.len()) {
             return Ok(None);
         }
@@ -354,11 +355,12 @@ impl Semaphore {
     }
 
     /// Reads the directory of Kazoo's leases. Creates it and stores the limit if necessary.
-    async fn kazoo_directory(&self, conn: &dyn Conn, wait: &WaitLimit) -> Result<Directory, Error> {
+    async fn kazoo_directory(&self, conn: &dyn Conn, wait: &WaitLimit) -> Result<Directory> {
         let layout = SemaphoreLayout::Kazoo;
         loop {
             let Some(found) = self.checked_directory(conn, wait, layout).await? else {
-                let (limit, acl) = (self.limit.to_string(), &self.queue.acl);
+                let limit = self.limit.to_string();
+                let acl = &self.queue.acl;
                 directory::make(conn, &wait.path, limit, acl, Mode::Persistent).await?;
                 continue;
             };
@@ -388,7 +390,7 @@ impl Semaphore {
         conn: &dyn Conn,
         wait: &WaitLimit,
         layout: SemaphoreLayout,
-    ) -> Result<Option<Directory>, Error> {
+    ) -> Result<Option<Directory>> {
         let found = if_exists(Directory::read(conn, &wait.path).await)?;
         match found.as_ref().and_then(|found| layout.conflict(found)) {
             Some(why) => Err(wait.error(ErrorKind::BadArguments).with_detail(why)),
@@ -403,7 +405,7 @@ impl Semaphore {
         wait: &WaitLimit,
         layout: SemaphoreLayout,
         names: LockNames,
-    ) -> Result<Guard, Error> {
+    ) -> Result<Guard> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
         let (queue, in_queue) = self.queue_in(dir, names, wait);
         if wait.may_wait {
@@ -413,7 +415,8 @@ impl Semaphore {
             SemaphoreLayout::Curator => wait.path.child(CURATOR_LEASES),
             _ => wait.path.clone(),
         };
-        let (deadline, mut conflicts) = (Moment::after(MUTEX_PATIENCE), 0);
+        let deadline = Moment::after(MUTEX_PATIENCE);
+        let mut conflicts = 0;
         while !deadline.is_past() {
             // A failure that is recorded in `wait` would end it.
             let mut once = WaitLimit::none(wait.op, in_queue.path.clone());
@@ -440,7 +443,9 @@ impl Semaphore {
     ) -> (ContenderQueue, WaitLimit) {
         let mut wait = wait.clone();
         wait.path = dir.clone();
-        let (dir, names, role) = (Ok(dir), NameChoice::fixed(names), LockRole::Lock);
+        let dir = Ok(dir);
+        let names = NameChoice::fixed(names);
+        let role = LockRole::Lock;
         (ContenderQueue { dir, names, role, ..self.queue.clone() }, wait)
     }
 
@@ -451,7 +456,7 @@ impl Semaphore {
 }
 
 /// Releases the mutex, and returns the guard of the lease that `waiter` has created.
-async fn into_permit(mut waiter: Waiter, mutex: Guard) -> Result<Guard, Error> {
+async fn into_permit(mut waiter: Waiter, mutex: Guard) -> Result<Guard> {
     // The permit does not depend on the mutex any more, so the result of the release does not matter.
     let _ = mutex.release().await;
     let lease = waiter.lease().await?;

@@ -18,7 +18,7 @@ use tracing::warn;
 use crate::change::retry_change;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Stat, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{Wait, directory, json};
 use crate::view::{State, TreeView, ViewOptions};
@@ -59,7 +59,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 /// `#[serde(deny_unknown_fields)]`.
 pub struct TypedNode<T> {
     conn: Arc<dyn Conn>,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     acl: Vec<Acl>,
     check: Arc<Check<T>>,
 }
@@ -77,7 +77,8 @@ pub struct Versioned<T> {
 impl<T> TypedNode<T> {
     /// The node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let (conn, path) = (Arc::new(conn), path.into_path());
+        let conn = Arc::new(conn);
+        let path = path.into_path();
         TypedNode { conn, path, acl: Vec::new(), check: Arc::new(|_| Ok(())) }
     }
 
@@ -98,7 +99,7 @@ impl<T> TypedNode<T> {
         self
     }
 
-    fn path(&self, op: &'static str) -> Result<&ZkPath, Error> {
+    fn path(&self, op: &'static str) -> Result<&ZkPath> {
         self.path.as_ref().map_err(|err| err.clone().with_op(op))
     }
 }
@@ -109,7 +110,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// # Errors
     ///
     /// `BadData` if the data is not a valid `T`. Otherwise the errors of `get`, such as `NoNode`.
-    pub async fn get(&self) -> Result<Versioned<T>, Error> {
+    pub async fn get(&self) -> Result<Versioned<T>> {
         let Node { data, stat } = self.conn.get(self.path("get")?).await?;
         Ok(Versioned { value: self.decode("get", &data)?, stat })
     }
@@ -183,7 +184,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
         }
     }
 
-    fn decode(&self, op: &'static str, data: &[u8]) -> Result<T, Error> {
+    fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {
         let path = self.path(op)?;
         let error = |why| Error::new(op, path, ErrorKind::BadData).with_detail(why);
         let value = json::decode(op, path.as_str(), data)?;
@@ -203,7 +204,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the value may or may not be written.
-    pub async fn set(&self, value: &T) -> Result<Stat, Error> {
+    pub async fn set(&self, value: &T) -> Result<Stat> {
         let data = self.encode("set", value)?;
         match self.conn.set(self.path("set")?, data.clone(), Version::Any).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
@@ -226,9 +227,10 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// # Cancel safety
     ///
     /// The same as for [`set`](Self::set).
-    pub async fn compare_and_set(&self, expected: Option<&Stat>, value: &T) -> Result<Stat, Error> {
+    pub async fn compare_and_set(&self, expected: Option<&Stat>, value: &T) -> Result<Stat> {
         const OP: &str = "compare_and_set";
-        let (path, data) = (self.path(OP)?, self.encode(OP, value)?);
+        let path = self.path(OP)?;
+        let data = self.encode(OP, value)?;
         self.write(OP, |node| {
             // Versions begin again if a node is deleted and created; zxids do not.
             if node.map(|node| node.stat.mzxid) != expected.map(|stat| stat.mzxid) {
@@ -254,8 +256,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// The same as for [`set`](Self::set).
     pub async fn update(
         &self,
-        compute: impl FnMut(Option<T>) -> Result<T, Error>,
-    ) -> Result<Versioned<T>, Error> {
+        compute: impl FnMut(Option<T>) -> Result<T>,
+    ) -> Result<Versioned<T>> {
         self.update_with_error(compute).await
     }
 
@@ -318,7 +320,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     }
 
     /// Returns `value` as JSON, if readers would accept that.
-    fn encode(&self, op: &'static str, value: &T) -> Result<Vec<u8>, Error> {
+    fn encode(&self, op: &'static str, value: &T) -> Result<Vec<u8>> {
         let path = self.path(op)?;
         let data = json::encode(op, path.as_str(), value)?;
         self.decode(op, &data)?;
@@ -375,7 +377,7 @@ impl<T> LiveValue<T> {
     /// # Cancel safety
     ///
     /// Dropping the future loses no change.
-    pub async fn next(&mut self) -> Option<Result<Arc<T>, Error>> {
+    pub async fn next(&mut self) -> Option<Result<Arc<T>>> {
         self.latest.changed().await.ok()?;
         let latest = self.latest.borrow_and_update();
         Some(latest.error.clone().map_or_else(|| Ok(latest.value.clone()), Err))

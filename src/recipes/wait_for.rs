@@ -2,7 +2,7 @@
 
 use super::common::{Wait, WaitLimit, pause_or_reopen, watched_read};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, IntoPath, Node};
+use crate::model::{ErrorKind, IntoPath, Node, Result};
 
 /// Waits until `is_met` is true for the node at `path`, or for `None` while there is no node. Returns that
 /// node. Use [`Wait`] to set a timeout.
@@ -56,7 +56,7 @@ async fn check_or_wait(
     conn: &dyn Conn,
     limit: &WaitLimit,
     is_met: &(impl Fn(Option<&Node>) -> bool + Sync),
-) -> Result<Option<Option<Node>>, Error> {
+) -> Result<Option<Option<Node>>> {
     let path = &limit.path;
     let (node, changed) = match watched_read::get(conn, path.clone()).await {
         Ok((node, changed)) => (Some(node), changed),

@@ -106,7 +106,8 @@ impl Background {
             .on_thread_unpark(self.on_wake)
             .build()
             .map_err(|err| err.to_string())?;
-        let (handle, on_wake) = (runtime.handle().clone(), self.on_wake);
+        let handle = runtime.handle().clone();
+        let on_wake = self.on_wake;
         std::thread::Builder::new()
             .name(self.name.into())
             .spawn(move || {

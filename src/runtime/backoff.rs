@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn delays_grow_up_to_a_limit_and_can_be_reset() {
-        let (first, longest) = (Duration::from_millis(100), Duration::from_millis(350));
+        let first = Duration::from_millis(100);
+        let longest = Duration::from_millis(350);
         let mut backoff = Backoff::new(first, longest);
         for most in [100, 200, 350, 350].map(Duration::from_millis) {
             let pause = backoff.next_delay();

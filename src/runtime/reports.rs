@@ -49,7 +49,7 @@ pub fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool {
     sent.is_ok()
 }
 
-/// Waits until the reports sent before are done, at most for [`FLUSH_TIMEOUT`].
+/// Waits until the reports sent before are done, at most for `FLUSH_TIMEOUT`.
 pub async fn flush() {
     if QUEUED.load(Ordering::Relaxed) == 0 {
         return;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::read::{BatchReader, Window};
 use crate::conn::Conn;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, Result, ZkPath,
 };
 
 /// Returns the ancestors of `path`, from its parent upwards, without the root.
@@ -39,7 +39,7 @@ pub(super) async fn missing(
     conn: &dyn Conn,
     path: &ZkPath,
     operation: &'static str,
-) -> Result<Vec<ZkPath>, Error> {
+) -> Result<Vec<ZkPath>> {
     let ancestors: Vec<ZkPath> = ancestors(path).collect();
     let exists = exist(conn, &ancestors, operation).await?;
     let mut missing = Vec::new();
@@ -58,7 +58,7 @@ pub(super) async fn exist(
     conn: &dyn Conn,
     paths: &[ZkPath],
     operation: &'static str,
-) -> Result<Vec<Result<bool, Error>>, Error> {
+) -> Result<Vec<Result<bool>>> {
     let mut exists = Vec::with_capacity(paths.len());
     let reads = paths.iter().cloned().map(Read::Exists).collect();
     // Several batches of writes call this at the same time.

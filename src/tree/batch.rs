@@ -13,7 +13,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, Pending};
 use crate::model::{
     Acl, CellName, CreateOptions, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Reply,
-    Request, Version, ZkPath,
+    Request, Result, Version, ZkPath,
 };
 
 /// The maximum number of operations in a batch of a `Wave`.
@@ -152,7 +152,7 @@ pub async fn write(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     operation: &'static str,
-) -> Result<Vec<Skipped>, Error> {
+) -> Result<Vec<Skipped>> {
     // A batch cannot span cells.
     let mut cells: BTreeMap<Option<CellName>, Vec<MultiOp>> = BTreeMap::new();
     for op in ops {
@@ -182,7 +182,7 @@ async fn write_batch(
     conn: &dyn Conn,
     mut ops: Vec<MultiOp>,
     operation: &'static str,
-) -> Result<Vec<Skipped>, Error> {
+) -> Result<Vec<Skipped>> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
         match send_batch(conn, ops.clone()).await {
@@ -205,10 +205,11 @@ async fn remove_unneeded(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     operation: &'static str,
-) -> Result<(Vec<MultiOp>, Vec<Skipped>), Error> {
+) -> Result<(Vec<MultiOp>, Vec<Skipped>)> {
     let paths: Vec<ZkPath> = ops.iter().map(|op| op.path().clone()).collect();
     let exists = ancestors::exist(conn, &paths, operation).await?;
-    let (mut left, mut skipped) = (Vec::new(), Vec::new());
+    let mut left = Vec::new();
+    let mut skipped = Vec::new();
     for ((op, path), exists) in ops.into_iter().zip(paths).zip(exists) {
         let kind = if exists? { ErrorKind::NodeExists } else { ErrorKind::NoNode };
         if is_skippable(&op, kind) {
@@ -225,7 +226,7 @@ async fn write_individually(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     operation: &'static str,
-) -> Result<Vec<Skipped>, Error> {
+) -> Result<Vec<Skipped>> {
     let mut replies: FuturesOrdered<_> =
         ops.iter().map(|op| conn.call(to_request(op.clone()).reorderable())).collect();
     let mut skipped = Vec::new();

@@ -4,7 +4,7 @@ use std::future::Future;
 
 use super::{Step, Subtree, SyncOptions, sync};
 use crate::conn::Conn;
-use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, Mode};
+use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, Mode, Result};
 
 /// The result of [`copy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub fn copy(
     from: impl IntoPath,
     to: impl IntoPath,
     options: impl Into<CreateOptions>,
-) -> impl Future<Output = Result<Copied, Error>> + Send {
+) -> impl Future<Output = Result<Copied>> + Send {
     let paths = from.into_path().and_then(|from| Ok((from, to.into_path()?)));
     let options = options.into();
     async move {
@@ -74,7 +74,8 @@ pub fn copy(
             acl: options.acl,
             ..SyncOptions::default()
         };
-        let (source, target) = (Subtree::at(conn, from)?, Subtree::at(conn, to)?);
+        let source = Subtree::at(conn, from)?;
+        let target = Subtree::at(conn, to)?;
         let mut done = Copied::default();
         let mut tries = 0;
         let mut has_written = false;

@@ -9,8 +9,8 @@ use super::batch::{self, attribute_error};
 use super::{MAX_ATTEMPTS, ancestors};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Stat, Version, ZkPath,
-    create_path, null,
+    CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Result, Stat, Version,
+    ZkPath, create_path, null,
 };
 use crate::runtime::backoff;
 
@@ -49,7 +49,7 @@ pub fn create_all(
     path: impl IntoPath,
     data: impl AsRef<[u8]>,
     options: impl Into<CreateOptions>,
-) -> impl Future<Output = Result<(ZkPath, Stat), Error>> + Send {
+) -> impl Future<Output = Result<(ZkPath, Stat)>> + Send {
     let options = options.into();
     let path = create_path(path, &options);
     let data = null::copy(data.as_ref());
@@ -68,7 +68,7 @@ async fn create_with_ancestors(
     data: Bytes,
     options: &CreateOptions,
     operation: &'static str,
-) -> Result<(ZkPath, Stat), Error> {
+) -> Result<(ZkPath, Stat)> {
     // Directly below the root, `NoNode` means that the chroot of the connection is missing.
     let has_ancestors = ancestors::ancestors(&path).next().is_some();
     let mut top_missing = path.clone();
@@ -130,7 +130,7 @@ async fn create_with_ancestors(
 pub fn ensure_path(
     conn: &dyn Conn,
     path: impl IntoPath,
-) -> impl Future<Output = Result<(), Error>> + Send {
+) -> impl Future<Output = Result<()>> + Send {
     const OPERATION: &str = "ensure_path";
     let path = path.into_path();
     async move {
@@ -172,7 +172,7 @@ async fn last_created(
     mut replies: Vec<MultiReply>,
     path: &ZkPath,
     operation: &'static str,
-) -> Result<(ZkPath, Stat), Error> {
+) -> Result<(ZkPath, Stat)> {
     let (path, stat) = match replies.pop() {
         Some(MultiReply::Created { path, stat: Some(stat) }) => return Ok((path, stat)),
         // Servers before 3.8.2 return no stat for a create in a `multi`.
@@ -224,7 +224,7 @@ pub fn put(
     path: impl IntoPath,
     data: impl AsRef<[u8]>,
     options: impl Into<CreateOptions>,
-) -> impl Future<Output = Result<Stat, Error>> + Send {
+) -> impl Future<Output = Result<Stat>> + Send {
     const OPERATION: &str = "put";
     let options = options.into();
     let path = path.into_path();

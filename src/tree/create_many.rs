@@ -7,7 +7,9 @@ use bytes::Bytes;
 
 use super::{ancestors, batch, put};
 use crate::conn::Conn;
-use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, MultiOp, Version, ZkPath, null};
+use crate::model::{
+    CreateOptions, Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath, null,
+};
 
 /// The result of [`create_many`] and [`put_many`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +55,7 @@ pub fn create_many<P: IntoPath, D: AsRef<[u8]>>(
     conn: &dyn Conn,
     nodes: impl IntoIterator<Item = (P, D)>,
     options: impl Into<CreateOptions>,
-) -> impl Future<Output = Result<Created, Error>> + Send {
+) -> impl Future<Output = Result<Created>> + Send {
     let nodes = parse(nodes);
     let options = options.into();
     async move {
@@ -66,7 +68,7 @@ const OPERATION: &str = "create_many";
 
 fn parse<P: IntoPath, D: AsRef<[u8]>>(
     nodes: impl IntoIterator<Item = (P, D)>,
-) -> Result<Vec<(ZkPath, Bytes)>, Error> {
+) -> Result<Vec<(ZkPath, Bytes)>> {
     let bytes = |data: D| null::copy(data.as_ref());
     nodes.into_iter().map(|(path, data)| Ok((path.into_path()?, bytes(data)))).collect()
 }
@@ -77,13 +79,15 @@ async fn create_missing(
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
     operation: &'static str,
-) -> Result<Created, Error> {
+) -> Result<Created> {
     if options.mode.is_sequential() {
         let path = nodes.first().map_or_else(ZkPath::root, |(path, _)| path.clone());
         let why = "each sequential node gets a new name; use create";
         return Err(Error::new(operation, &path, ErrorKind::BadArguments).with_detail(why));
     }
-    let (mut given, mut existed, mut ops) = (HashSet::new(), Vec::new(), Vec::new());
+    let mut given = HashSet::new();
+    let mut existed = Vec::new();
+    let mut ops = Vec::new();
     for (path, data) in nodes {
         if given.insert(path.clone()) {
             ops.push(MultiOp::Create { path, data, options: options.clone() });
@@ -105,7 +109,7 @@ async fn missing_ancestors(
     conn: &dyn Conn,
     given: &HashSet<ZkPath>,
     operation: &'static str,
-) -> Result<Vec<ZkPath>, Error> {
+) -> Result<Vec<ZkPath>> {
     let mut implied = HashSet::new();
     for path in given {
         for ancestor in ancestors::ancestors(path) {
@@ -155,7 +159,7 @@ pub fn put_many<P: IntoPath, D: AsRef<[u8]>>(
     conn: &dyn Conn,
     nodes: impl IntoIterator<Item = (P, D)>,
     options: impl Into<CreateOptions>,
-) -> impl Future<Output = Result<Created, Error>> + Send {
+) -> impl Future<Output = Result<Created>> + Send {
     let nodes = parse(nodes);
     let options = options.into();
     async move {
@@ -170,11 +174,12 @@ async fn create_or_set(
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
     operation: &'static str,
-) -> Result<Created, Error> {
+) -> Result<Created> {
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
     let created = create_missing(conn, nodes, options, operation).await?;
     let sets = created.existed.iter().filter_map(|path| {
-        let (path, data) = (path.clone(), data.get(path)?.clone());
+        let data = data.get(path)?.clone();
+        let path = path.clone();
         Some(MultiOp::Set { path, data, version: Version::Any })
     });
     let skipped = batch::write(conn, sets.collect(), operation).await;

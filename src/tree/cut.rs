@@ -42,7 +42,8 @@ use super::read::{NODES_PER_REQUEST, nodes_that_fit};
 use super::scan::{Entry, get_all};
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Stat, TreeEvent, ZkPath,
+    Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Result, Stat, TreeEvent,
+    ZkPath,
 };
 
 /// How many rounds one cut may take.
@@ -67,7 +68,7 @@ const MAX_CHANGED_BYTES: usize = 512 << 20;
 const OPERATION: &str = "cut";
 
 /// A node at one time: `None` if it does not exist, `NoAuth` if it cannot be read.
-pub type Value = Result<Option<Entry>, Error>;
+pub type Value = Result<Option<Entry>>;
 
 /// The result of [`Tracker::cut`].
 #[derive(Debug)]
@@ -325,7 +326,8 @@ impl Tracker {
 
     /// Returns a receiver for `TreeWatch::deliver_to`. The watches must be set before any old value is read.
     pub fn recorder(&self) -> impl FnMut(TreeEvent) + Send + 'static {
-        let (scope, events) = (self.scope.clone(), self.events.clone());
+        let scope = self.scope.clone();
+        let events = self.events.clone();
         move |event| events.lock().record(&scope, event)
     }
 
@@ -366,7 +368,7 @@ impl Tracker {
     ///
     /// `Contended` if the tree is too busy or events are missing, and the errors of reads. A later call
     /// continues the work, unless events are missing.
-    pub async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes, Error> {
+    pub async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes> {
         let mut hot = HotPaths::new(&self.full);
         let mut last_shrunk = usize::MAX;
         let mut slow_shrinks = 0;
@@ -398,7 +400,7 @@ impl Tracker {
     }
 
     /// Fails with `Contended` if the values need too much memory.
-    fn check_size(&self) -> Result<(), Error> {
+    fn check_size(&self) -> Result<()> {
         if self.known.is_too_large() {
             return Err(self.contended("too much data changed while the tree was read"));
         }
@@ -406,7 +408,7 @@ impl Tracker {
     }
 
     /// Takes `requests` requests for `paths` from the budget, or fails.
-    fn spend(&mut self, requests: usize, paths: &[ZkPath]) -> Result<(), Error> {
+    fn spend(&mut self, requests: usize, paths: &[ZkPath]) -> Result<()> {
         let busy = if self.busy.is_empty() { paths } else { &self.busy };
         self.budget = self.budget.checked_sub(requests).ok_or_else(|| self.too_fast(busy))?;
         Ok(())
@@ -421,11 +423,11 @@ impl Tracker {
     }
 
     /// Fails with `Contended` if events are missing.
-    pub fn check_events(&self) -> Result<(), Error> {
+    pub fn check_events(&self) -> Result<()> {
         self.events.lock().gap.map_or(Ok(()), |why| Err(self.contended(why)))
     }
 
-    async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool, Error> {
+    async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool> {
         let request: usize = paths.iter().map(|path| path.as_str().len() + 16).sum();
         Ok(paths.len() <= MAX_ATOMIC_PATHS
             && request <= MAX_ATOMIC_REQUEST
@@ -433,7 +435,7 @@ impl Tracker {
     }
 
     /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
-    async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>, Error> {
+    async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>> {
         let mut sizes: Vec<_> =
             paths.iter().filter_map(|path| self.known.values.get(path).map(size)).collect();
         let unknown = paths.iter().filter(|path| !self.known.values.contains_key(*path));
@@ -455,11 +457,7 @@ impl Tracker {
     }
 
     /// Reads `paths` with ordinary requests, in one round trip. The result is that of `with_acls`.
-    async fn read(
-        &mut self,
-        conn: &dyn Conn,
-        paths: &[ZkPath],
-    ) -> Result<Vec<Option<Value>>, Error> {
+    async fn read(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Option<Value>>> {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
         let values = get_all(conn, paths).await.into_iter().map(value).collect();
@@ -467,7 +465,7 @@ impl Tracker {
     }
 
     /// Reads the marked paths one chunk after another. Each is clean then, until its next event.
-    async fn shrink(&mut self, conn: &dyn Conn) -> Result<(), Error> {
+    async fn shrink(&mut self, conn: &dyn Conn) -> Result<()> {
         let paths: Vec<_> = self.known.marked.iter().cloned().collect();
         for paths in paths.chunks(CHUNK_PATHS) {
             let largest = self.sizes(conn, paths).await?.into_iter().max().unwrap_or(0);
@@ -487,7 +485,7 @@ impl Tracker {
         conn: &dyn Conn,
         dirty: Vec<ZkPath>,
         hot: &mut HotPaths,
-    ) -> Result<Vec<ZkPath>, Error> {
+    ) -> Result<Vec<ZkPath>> {
         let (atomic, acls) = self.read_dirty(conn, &dirty, hot).await?;
         // Events precede replies, so these include all changes up to the multi-read. Nothing else is awaited before
         // the late read: the longer that waits, the more paths change twice.
@@ -512,7 +510,7 @@ impl Tracker {
         conn: &dyn Conn,
         dirty: &[ZkPath],
         hot: &HotPaths,
-    ) -> Result<(AtomicRead, SurroundingAcls), Error> {
+    ) -> Result<(AtomicRead, SurroundingAcls)> {
         let repeated_acls = if self.known.acls.is_enabled { hot.replaced.len() } else { 0 };
         // A large multi-read counts as several requests, because it costs the server as much.
         self.spend(dirty.len().div_ceil(CHUNK_PATHS) + repeated_acls, dirty)?;
@@ -528,7 +526,7 @@ impl Tracker {
         conn: &dyn Conn,
         dirty: &[ZkPath],
         events: &BTreeMap<ZkPath, Counts>,
-    ) -> Result<Vec<LateRead>, Error> {
+    ) -> Result<Vec<LateRead>> {
         let mut before = events.clone();
         before.retain(|path, _| dirty.binary_search(path).is_err());
         self.known.acls.forget_replaced(&before);
@@ -545,7 +543,7 @@ impl Tracker {
     }
 
     /// Returns the ACLs of `paths`, and pays for those that are not remembered.
-    fn request_acls(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<AclReply>, Error> {
+    fn request_acls(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<AclReply>> {
         self.spend(self.known.acls.cost(paths), paths)?;
         Ok(self.known.acls.get(conn, paths))
     }
@@ -559,7 +557,7 @@ struct SurroundingAcls {
 
 impl SurroundingAcls {
     /// Gives each of `values` the ACL that belongs to its stat. A node becomes `None` if neither does.
-    async fn add_to(self, values: &[Value]) -> Result<Vec<Option<Value>>, Error> {
+    async fn add_to(self, values: &[Value]) -> Result<Vec<Option<Value>>> {
         let after = with_acls(values.to_vec(), self.after).await?;
         let before = with_acls(values.to_vec(), self.before).await?;
         Ok(before.into_iter().zip(after).map(|(before, after)| before.or(after)).collect())
@@ -567,7 +565,7 @@ impl SurroundingAcls {
 }
 
 /// Adds the ACLs to `values`. A node becomes `None` if its ACL belongs to another time than its data.
-async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option<Value>>, Error> {
+async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option<Value>>> {
     let mut acls = acls.into_iter();
     let mut joined = Vec::new();
     for value in values {
@@ -603,7 +601,7 @@ fn is_about_node(err: &Error) -> bool {
     matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth)
 }
 
-fn value(read: Result<Entry, Error>) -> Value {
+fn value(read: Result<Entry>) -> Value {
     crate::model::if_exists(read)
 }
 
@@ -643,7 +641,7 @@ impl AtomicRead {
         })
     }
 
-    fn parse(reads: Vec<Read>, replies: Vec<Result<ReadReply, Error>>) -> Result<Self, Error> {
+    fn parse(reads: Vec<Read>, replies: Vec<Result<ReadReply>>) -> Result<Self> {
         let mut found = Self::default();
         for (read, reply) in reads.into_iter().zip(replies) {
             match (read, reply) {

@@ -14,7 +14,7 @@ use super::scan::{Entries, Entry, ScanOptions, scan_all};
 use super::versions::Versions;
 use super::walk::depth_first;
 use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Stat, ZkPath, null};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, Stat, ZkPath, null};
 
 /// Which nodes belong to a [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl<'a> Subtree<'a> {
     /// # Errors
     ///
     /// `BadPath` if `path` is not valid.
-    pub fn at(conn: &'a dyn Conn, path: impl IntoPath) -> Result<Self, Error> {
+    pub fn at(conn: &'a dyn Conn, path: impl IntoPath) -> Result<Self> {
         Ok(Subtree { conn, scope: Scope::new([path.into_path()?]) })
     }
 }
@@ -252,7 +252,8 @@ impl Pair {
 /// use futures::TryStreamExt;
 /// use zkcells::tree::{self, Aspects, Subtree};
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
-/// let (a, b) = (Subtree::at(&conn, "/a")?, Subtree::at(&conn, "/b")?);
+/// let a = Subtree::at(&conn, "/a")?;
+/// let b = Subtree::at(&conn, "/b")?;
 /// let found: Vec<_> = tree::diff(&a, &b, Aspects::default()).try_collect().await?;
 /// assert!(found.len() == 1 && found[0].path == "/b/motd" && found[0].data_differs());
 /// # Ok(()) }
@@ -271,7 +272,7 @@ pub fn diff<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
-) -> impl Stream<Item = Result<Pair, Error>> + Send + Unpin + 'a {
+) -> impl Stream<Item = Result<Pair>> + Send + Unpin + 'a {
     let aspects = aspects.common(source, target);
     pairs(source, target, aspects)
         .try_filter_map(move |pair| future::ok(pair.into_difference(aspects)))
@@ -306,7 +307,7 @@ pub fn pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
-) -> impl Stream<Item = Result<Pair, Error>> + Send + Unpin + 'a {
+) -> impl Stream<Item = Result<Pair>> + Send + Unpin + 'a {
     stream::once(open_pairs(source, target, aspects)).try_flatten().boxed()
 }
 
@@ -321,7 +322,7 @@ pub fn no_acls(path: &ZkPath) -> Error {
 /// Replaces the nodes at the paths that the other tree has `reserved` with errors, so that none is dropped silently.
 fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
     let why = "the other ensemble reserves this name; choose another path, or use --exclude";
-    let check = move |entry: Result<Entry, Error>| match entry {
+    let check = move |entry: Result<Entry>| match entry {
         Ok(entry) if reserved.contains(&entry.path) => {
             Err(Error::new("diff", entry.path, ErrorKind::NoAuth).with_detail(why))
         }
@@ -334,11 +335,12 @@ async fn open_pairs<'a>(
     source: &'a dyn Source,
     target: &'a dyn Source,
     aspects: Aspects,
-) -> Result<BoxStream<'a, Result<Pair, Error>>, Error> {
+) -> Result<BoxStream<'a, Result<Pair>>> {
     let only_data = [source.has_only_data(), target.has_only_data()];
     let mut aspects = aspects;
     if only_data.contains(&true) {
-        (aspects.acl, aspects.counters) = (false, false);
+        aspects.acl = false;
+        aspects.counters = false;
     }
     if aspects.acl
         && let Some(bare) = [source, target].into_iter().find(|tree| !tree.has_acls())
@@ -398,7 +400,7 @@ fn complete(bare: &mut Entry, other: &Entry) {
 
 impl Merge<'_> {
     /// Returns the next pair or unreadable subtree. The outer error ends the comparison.
-    async fn next(&mut self) -> Result<Option<Result<Pair, Error>>, Error> {
+    async fn next(&mut self) -> Result<Option<Result<Pair>>> {
         let skip = self.unreadable.as_ref();
         let (source, target) = join(self.source.peek(skip), self.target.peek(skip)).await;
         let (order, path) = match (source?, target?) {
@@ -440,12 +442,12 @@ struct MergeSide<'a> {
     /// Maps this side's paths to the target's paths; `None` for the target itself.
     to_target: Option<Rebase>,
     /// The next node, and its path in the target.
-    head: Option<(ZkPath, Result<Entry, Error>)>,
+    head: Option<(ZkPath, Result<Entry>)>,
 }
 
 impl MergeSide<'_> {
     /// Returns the path in the target of the next node outside of `skip`.
-    async fn peek(&mut self, skip: Option<&ZkPath>) -> Result<Option<ZkPath>, Error> {
+    async fn peek(&mut self, skip: Option<&ZkPath>) -> Result<Option<ZkPath>> {
         loop {
             self.head.take_if(|(path, _)| skip.is_some_and(|skip| path.is_in(skip)));
             if let Some((path, _)) = &self.head {

@@ -4,7 +4,7 @@
 //! to do with events, and which errors are final.
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, TreeWatch, ZkPath};
+use crate::model::{Error, Result, TreeWatch, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
@@ -18,7 +18,7 @@ pub trait WatchConsumer: Send {
         &mut self,
         watch: TreeWatch,
         backoff: &mut Backoff,
-    ) -> impl Future<Output = Result<(), Error>> + Send;
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Called when there is no watch: after `err`, or without an error after the end of the session.
     fn interrupted(&mut self, err: Option<Error>) -> impl Future<Output = Rewatch> + Send;

@@ -8,7 +8,7 @@ use super::diff::{Pair, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::model::{CellName, Error, ErrorKind, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Result, ZkPath};
 
 /// Whether `path` of `tree` is on Keeper. If no server is reachable, the reads of the tree report that.
 async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {
@@ -29,7 +29,7 @@ impl<'a> Counters<'a> {
     }
 
     /// Fails with `Unsupported` if the counter of `entry` is unknown.
-    async fn check(&mut self, entry: &Entry) -> Result<(), Error> {
+    async fn check(&mut self, entry: &Entry) -> Result<()> {
         // Then no child was ever deleted or set.
         if entry.stat.cversion == entry.stat.num_children {
             return Ok(());
@@ -55,7 +55,7 @@ pub(super) async fn check_counters(
     pair: &Pair,
     source: &mut Counters<'_>,
     target: &mut Counters<'_>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let Some(from) = &pair.source else { return Ok(()) };
     source.check(from).await?;
     match &pair.target {

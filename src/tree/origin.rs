@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::diff::{Scope, Source};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Session, Stat, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
 
 /// Where and when a saved tree was read.
 ///
@@ -55,7 +55,7 @@ impl Place {
 }
 
 /// Ignores the errors that concern only one node. The reads of the tree report them.
-fn if_visible<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {
     use ErrorKind::{BadPath, NoAuth, NoNode, UnknownCell};
     match read {
         Err(err) if matches!(err.kind(), NoNode | NoAuth | UnknownCell | BadPath) => Ok(None),
@@ -78,7 +78,7 @@ pub struct CellList(Option<ZkPath>);
 
 impl CellList {
     /// Looks for the list at `/zk`, and at `/`, where the chroot `/zk` puts it.
-    pub async fn find(conn: &dyn Conn) -> Result<Self, Error> {
+    pub async fn find(conn: &dyn Conn) -> Result<Self> {
         let list = ZkPath::new(Cells::PREFIX)?;
         let root = ZkPath::root();
         let (of_list, of_root, of_quota) =
@@ -101,7 +101,7 @@ impl CellList {
     /// Fails with `NoCellRoot` if `path` is a cell without a root node.
     ///
     /// Connections take such a cell for a new one, but its nodes may have been lost.
-    pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
+    pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
             let why = format!(
                 "the cell is new, or its nodes were deleted; if it is new, run `zk touch {path}`"
@@ -112,7 +112,7 @@ impl CellList {
     }
 
     /// Returns the paths of the cells.
-    pub async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>, Error> {
+    pub async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>> {
         let Some(list) = &self.0 else { return Ok(Vec::new()) };
         Ok(conn.children(list).await?.names.iter().map(|name| list.child(name)).collect())
     }
@@ -129,7 +129,7 @@ impl CellList {
     }
 
     /// Returns the roots of `scope` that are not excluded, with the cells in place of a root above them.
-    pub async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>, Error> {
+    pub async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>> {
         let mut roots = Vec::new();
         for root in &scope.roots {
             match &self.0 {
@@ -143,11 +143,7 @@ impl CellList {
 }
 
 /// Whether two paths are known to be in the same cell.
-pub(super) async fn is_one_cell(
-    conn: &dyn Conn,
-    from: &ZkPath,
-    to: &ZkPath,
-) -> Result<bool, Error> {
+pub(super) async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
     let (source, target, cells) =
         tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
     Ok(cells.history_of(from, &source) == cells.history_of(to, &target))
@@ -166,7 +162,7 @@ pub struct Reserved {
 
 impl Reserved {
     /// Finds the reserved subtrees that `scope` does not exclude yet. A tree without a connection has none.
-    pub async fn find(conn: Option<&dyn Conn>, scope: &Scope) -> Result<Self, Error> {
+    pub async fn find(conn: Option<&dyn Conn>, scope: &Scope) -> Result<Self> {
         let mut all = Reserved::default();
         let Some(conn) = conn else { return Ok(all) };
         let mut tops = scope.roots.clone();
@@ -185,7 +181,7 @@ impl Reserved {
     }
 
     /// Whether `path` is in a reserved subtree.
-    pub async fn includes(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
+    pub async fn includes(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
         let mut node = path.clone();
         while let Some(top) = node.parent() {
             let has_name = node.name() == "keeper" || Scope::reserved(&top).contains(&node);
@@ -198,7 +194,7 @@ impl Reserved {
     }
 
     /// Finds the reserved children of `top`. Only `/` and the top of a cell have any.
-    pub async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Self, Error> {
+    pub async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<Self> {
         let mut found = Reserved::default();
         if !is_mount(top) {
             return Ok(found);
@@ -236,7 +232,7 @@ pub fn is_mount(path: &ZkPath) -> bool {
 }
 
 /// Whether `dir` has the records of a gateway or of a replicated cell, which keep them below their chroot.
-async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool, Error> {
+async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool> {
     let Some(children) = if_visible(conn.children(dir).await)? else { return Ok(false) };
     if children.names.iter().any(|name| name == "sessions") {
         return Ok(true);
@@ -254,7 +250,7 @@ async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool, Error> {
 }
 
 /// Returns the scope of `tree` without its [`Reserved`] subtrees.
-pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope, Error> {
+pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
     let mut scope = tree.scope().clone();
     scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
     Ok(scope)

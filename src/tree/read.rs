@@ -9,7 +9,7 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use super::MAX_IN_FLIGHT;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Error, Read, ReadReply, ZkPath};
+use crate::model::{Error, Read, ReadReply, Result, ZkPath};
 
 /// The number of nodes whose data one multi-read returns.
 pub const NODES_PER_REQUEST: usize = 32;
@@ -52,10 +52,10 @@ impl Window {
     }
 }
 
-type Replies = Vec<Result<ReadReply, Error>>;
+type Replies = Vec<Result<ReadReply>>;
 
 /// The path of a read, and its reply.
-type PathReply = (ZkPath, Result<ReadReply, Error>);
+type PathReply = (ZkPath, Result<ReadReply>);
 
 /// The result of one `read_many`.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ pub struct ReadBatch {
     /// The paths of its reads.
     pub paths: Vec<ZkPath>,
     /// Their replies, or the error of the whole batch.
-    pub replies: Result<Replies, Error>,
+    pub replies: Result<Replies>,
 }
 
 impl ReadBatch {
@@ -123,7 +123,7 @@ impl<'a> BatchReader<'a> {
     }
 
     /// Returns all replies, or the error of the first batch that fails as a whole.
-    pub(crate) async fn read_to_end(mut self) -> Result<Replies, Error> {
+    pub(crate) async fn read_to_end(mut self) -> Result<Replies> {
         let mut replies = Vec::with_capacity(self.unsent.len());
         while let Some(batch) = self.next().await {
             replies.extend(batch.replies?);
@@ -157,7 +157,7 @@ impl<'a> LevelWalk<'a> {
     }
 
     /// Returns the next reply; `None` if no read is left. An outer error means that a whole batch has failed.
-    pub(crate) async fn next(&mut self) -> Result<Option<PathReply>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<PathReply>> {
         loop {
             if let Some(reply) = self.ready.next() {
                 return Ok(Some(reply));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Version, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath};
 use crate::runtime::backoff;
 
 /// Deletes `path` and all its descendants. Returns the number of nodes that this call deleted.
@@ -38,7 +38,7 @@ use crate::runtime::backoff;
 pub fn remove_all(
     conn: &dyn Conn,
     path: impl IntoPath,
-) -> impl Future<Output = Result<usize, Error>> + Send {
+) -> impl Future<Output = Result<usize>> + Send {
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
@@ -56,11 +56,7 @@ pub fn remove_all(
 }
 
 /// Deletes the subtree `path`, and counts the deleted nodes in `removed`.
-async fn remove_with_children(
-    conn: &dyn Conn,
-    path: &ZkPath,
-    removed: &mut usize,
-) -> Result<(), Error> {
+async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, removed: &mut usize) -> Result<()> {
     let mut contended = path.clone();
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;

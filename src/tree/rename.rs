@@ -18,8 +18,8 @@ use super::versions::Versions;
 use super::{MAX_ATTEMPTS, ensure_path};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, Stat, Version,
-    ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, Result, Stat,
+    Version, ZkPath,
 };
 
 /// The largest transaction. Its reply and its log record are larger, and must fit `jute.maxbuffer`, too.
@@ -91,7 +91,8 @@ pub struct Renamed {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::{self, RenameOptions, Subtree};
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
-/// let (old, new) = (Subtree::at(&conn, "/old")?, Subtree::at(&conn, "/new")?);
+/// let old = Subtree::at(&conn, "/old")?;
+/// let new = Subtree::at(&conn, "/new")?;
 /// assert!(tree::rename(&old, &new, &RenameOptions::default(), |_| {}).await?.is_atomic);
 /// assert_eq!(tree::walk(&conn, "/new").await?, ["/new/motd"]);
 /// # Ok(()) }
@@ -116,7 +117,7 @@ pub async fn rename(
     target: &Subtree<'_>,
     options: &RenameOptions,
     mut report: impl FnMut(RenamePhase) + Send,
-) -> Result<Renamed, Error> {
+) -> Result<Renamed> {
     let run = async {
         let source = Subtree { conn: source.conn, scope: scope_without_reserved(source).await? };
         Move { source, target, options }.run(&mut report).await
@@ -147,7 +148,7 @@ struct Transaction {
 }
 
 impl Move<'_> {
-    async fn run(&mut self, report: Report<'_>) -> Result<Renamed, Error> {
+    async fn run(&mut self, report: Report<'_>) -> Result<Renamed> {
         let to = self.target.scope.top();
         if self.source.scope.roots.len() != 1 || self.target.scope.roots.len() != 1 {
             let err = Error::new(OPERATION, to, ErrorKind::BadArguments);
@@ -184,8 +185,9 @@ impl Move<'_> {
     }
 
     /// Returns whether the target exists, and fails if it must not.
-    async fn check_target(&self) -> Result<bool, Error> {
-        let (conn, to) = (self.target.conn, self.target.scope.top());
+    async fn check_target(&self) -> Result<bool> {
+        let conn = self.target.conn;
+        let to = self.target.scope.top();
         let (synced, stat) = tokio::join!(conn.sync(&to), conn.exists(&to));
         let exists = stat?.is_some();
         if exists && !self.options.resume {
@@ -194,12 +196,13 @@ impl Move<'_> {
         synced.map(|()| exists)
     }
 
-    async fn is_one_cell(&self) -> Result<bool, Error> {
+    async fn is_one_cell(&self) -> Result<bool> {
         let conn = self.source.conn;
         if !std::ptr::addr_eq(conn, self.target.conn) {
             return Ok(false);
         }
-        let (from, to) = (self.source.scope.top(), self.target.scope.top());
+        let from = self.source.scope.top();
+        let to = self.target.scope.top();
         is_one_cell(conn, &from, &to).await
     }
 
@@ -219,9 +222,11 @@ impl Move<'_> {
         &self,
         may_be_atomic: bool,
         report: Report<'_>,
-    ) -> Result<(Renamed, Option<Transaction>, Vec<ZkPath>), Error> {
-        let (mut renamed, mut steps) = (Renamed::default(), 0);
-        let (mut protected, mut tried_acls) = (Vec::new(), HashSet::new());
+    ) -> Result<(Renamed, Option<Transaction>, Vec<ZkPath>)> {
+        let mut renamed = Renamed::default();
+        let mut steps = 0;
+        let mut protected = Vec::new();
+        let mut tried_acls = HashSet::new();
         let mut ancestors: Vec<(ZkPath, Vec<Acl>)> = Vec::new();
         let mut transaction = may_be_atomic.then(Transaction::default);
         let mut pairs = pairs(&self.source, self.target, self.options.aspects);
@@ -265,8 +270,9 @@ impl Move<'_> {
     }
 
     /// Fails if the session may not delete the top of the source, or one of the `protected` nodes.
-    async fn check_deletable(&self, mut protected: Vec<ZkPath>) -> Result<(), Error> {
-        let (conn, top) = (self.source.conn, self.source.scope.top());
+    async fn check_deletable(&self, mut protected: Vec<ZkPath>) -> Result<()> {
+        let conn = self.source.conn;
+        let top = self.source.scope.top();
         if let Some(parent) = top.parent()
             && self.options.aspects.acl
             && !self.stays(&top)
@@ -287,7 +293,7 @@ impl Move<'_> {
     }
 
     /// Applies `transaction`. Returns `false` if the move needs several requests after all.
-    async fn commit(&self, transaction: Transaction) -> Result<bool, Error> {
+    async fn commit(&self, transaction: Transaction) -> Result<bool> {
         let conn = self.source.conn;
         if let Some(parent) = self.target.scope.top().parent()
             && conn.exists(&parent).await?.is_none()
@@ -308,8 +314,9 @@ impl Move<'_> {
         }
     }
 
-    async fn copy(&self, report: Report<'_>) -> Result<(), Error> {
-        let (options, mut skipped) = (self.sync_options(), None);
+    async fn copy(&self, report: Report<'_>) -> Result<()> {
+        let options = self.sync_options();
+        let mut skipped = None;
         report(RenamePhase::Copying);
         let note = |step| match step {
             Step::Compared => report(RenamePhase::Copying),
@@ -321,7 +328,7 @@ impl Move<'_> {
     }
 
     /// Checks that the target has all of the source. Returns the nodes to delete, parents first.
-    async fn verify(&self, is_resumed: bool, report: Report<'_>) -> Result<Vec<Original>, Error> {
+    async fn verify(&self, is_resumed: bool, report: Report<'_>) -> Result<Vec<Original>> {
         let mut originals = Vec::new();
         let mut pairs = pairs(&self.source, self.target, self.options.aspects);
         while let Some(pair) = pairs.try_next().await? {
@@ -358,7 +365,7 @@ impl Move<'_> {
     }
 
     /// Deletes `originals`, children first. Each batch waits for the last, so a conflict stops all the rest.
-    async fn delete(&self, mut originals: &[Original], report: Report<'_>) -> Result<(), Error> {
+    async fn delete(&self, mut originals: &[Original], report: Report<'_>) -> Result<()> {
         let conn = self.source.conn;
         report(RenamePhase::Deleting);
         while !originals.is_empty() {
@@ -433,7 +440,7 @@ fn restricts_deletes(acl: &[Acl]) -> bool {
     !acl.is_empty() && !acl.iter().any(|it| it.scheme == "world" && it.perms.has(Perms::DELETE))
 }
 
-fn check_movable(entry: &Entry) -> Result<(), Error> {
+fn check_movable(entry: &Entry) -> Result<()> {
     if entry.stat.is_ephemeral() {
         let err = Error::new(OPERATION, &entry.path, ErrorKind::BadArguments);
         return Err(err.with_detail("it is ephemeral, and cannot be moved; stop its owner"));
@@ -442,11 +449,7 @@ fn check_movable(entry: &Entry) -> Result<(), Error> {
 }
 
 /// Fails if a node has changed since it was read. A delete would only notice a new data version.
-async fn check_unchanged(
-    conn: &dyn Conn,
-    originals: &[Original],
-    aspects: Aspects,
-) -> Result<(), Error> {
+async fn check_unchanged(conn: &dyn Conn, originals: &[Original], aspects: Aspects) -> Result<()> {
     let Some((first, _)) = originals.first() else { return Ok(()) };
     let state = |stat: &Stat| {
         let counter = aspects.counters.then(|| stat.next_sequence());

@@ -17,7 +17,7 @@ use super::read::{BatchReader, MAX_PENDING_BYTES, NODES_PER_REQUEST, Window, nod
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Children, Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Stat, ZkPath,
+    Acl, Children, Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Result, Stat, ZkPath,
 };
 
 /// The maximum number of nodes in one round.
@@ -66,11 +66,11 @@ impl Entry {
 
 /// Nodes in the order of [`walk`](super::walk). An error takes the place of a subtree.
 #[must_use = "nodes are read only while the stream is polled"]
-pub struct Entries<'a>(BoxStream<'a, Result<Entry, Error>>);
+pub struct Entries<'a>(BoxStream<'a, Result<Entry>>);
 
 impl<'a> Entries<'a> {
     /// Wraps `entries`, for an implementation of [`Source`](super::Source).
-    pub fn new(entries: impl Stream<Item = Result<Entry, Error>> + Send + 'a) -> Self {
+    pub fn new(entries: impl Stream<Item = Result<Entry>> + Send + 'a) -> Self {
         Entries(entries.boxed())
     }
 
@@ -79,13 +79,13 @@ impl<'a> Entries<'a> {
     /// # Cancel safety
     ///
     /// Dropping the future loses no node.
-    pub async fn next(&mut self) -> Option<Result<Entry, Error>> {
+    pub async fn next(&mut self) -> Option<Result<Entry>> {
         self.0.next().await
     }
 }
 
 impl Stream for Entries<'_> {
-    type Item = Result<Entry, Error>;
+    type Item = Result<Entry>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.poll_next_unpin(cx)
@@ -212,7 +212,7 @@ enum ItemState {
     Listing(Entry, Pending<Children>),
     /// The children that have no place in the queue yet.
     Names(vec::IntoIter<String>),
-    Done(Result<Entry, Error>),
+    Done(Result<Entry>),
 }
 
 /// The state of a running scan.
@@ -225,7 +225,7 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    async fn next(&mut self) -> Option<Result<Entry, Error>> {
+    async fn next(&mut self) -> Option<Result<Entry>> {
         loop {
             let work = self.queue.pop_front()?;
             match work.state {
@@ -282,7 +282,8 @@ impl Scan<'_> {
 
     /// Takes the work of one round from the queue, and asks for its lists of children.
     fn take_front(&mut self) -> Vec<ScanItem> {
-        let (mut front, mut listed) = (Vec::new(), 0);
+        let mut front = Vec::new();
+        let mut listed = 0;
         while front.len() + listed < self.window
             && let Some(mut work) = self.queue.pop_front()
         {
@@ -355,7 +356,8 @@ async fn read_acls<'a>(
     unread: Vec<&'a mut ScanItem>,
 ) -> Vec<(&'a mut ScanItem, Option<(Vec<Acl>, Stat)>)> {
     let replies: Vec<_> = unread.iter().map(|work| conn.acl(&work.path)).collect();
-    let (mut chosen, mut bytes) = (Vec::new(), 0);
+    let mut chosen = Vec::new();
+    let mut bytes = 0;
     for (work, reply) in unread.into_iter().zip(replies) {
         match reply.await {
             Ok((acl, stat)) => {
@@ -372,7 +374,7 @@ async fn read_acls<'a>(
 }
 
 /// Reads `paths` in one round trip, without ACLs.
-pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry, Error>> {
+pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry>> {
     let reads = paths.iter().cloned().map(Read::Get).collect();
     let mut reader = BatchReader::new(conn, reads, Window::ONE_ROUND_TRIP);
     let mut entries = Vec::with_capacity(paths.len());

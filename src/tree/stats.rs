@@ -2,7 +2,7 @@
 
 use super::read::{BatchReader, Window};
 use crate::conn::{Conn, ConnExt as _, LARGE_NODE_BYTES};
-use crate::model::{Error, Read, ReadReply, Stat, ZkPath};
+use crate::model::{Read, ReadReply, Result, Stat, ZkPath};
 
 /// The smallest number of siblings that is worth a request for the size of one of them: a full multi-read.
 const MIN_SAMPLED_SIBLINGS: usize = 32;
@@ -15,7 +15,7 @@ pub fn is_large(stat: &Stat) -> bool {
 }
 
 /// Returns the replies to `exists` for `paths`, in order. Of many adjacent siblings, one shows whether they are large.
-pub async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply, Error>> {
+pub async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply>> {
     let mut directories = Vec::new();
     for siblings in paths.chunk_by(|one, other| one.parent() == other.parent()) {
         let sample = siblings.get(MIN_SAMPLED_SIBLINGS - 1).map(|path| conn.exists(path));
@@ -34,10 +34,7 @@ pub async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply, E
 }
 
 /// Like `stats`, for paths that each come with whether the node [is large](is_large).
-pub async fn stats_by_size(
-    conn: &dyn Conn,
-    nodes: &[(&ZkPath, bool)],
-) -> Vec<Result<ReadReply, Error>> {
+pub async fn stats_by_size(conn: &dyn Conn, nodes: &[(&ZkPath, bool)]) -> Vec<Result<ReadReply>> {
     let mut batch = Vec::new();
     let mut large = Vec::new();
     for (path, is_large) in nodes {

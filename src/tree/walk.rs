@@ -7,7 +7,7 @@ use futures::TryFutureExt as _;
 
 use super::read::LevelWalk;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, Result, ZkPath};
 
 /// Lists all descendants of `path`. Each node comes before its children, and siblings are sorted.
 ///
@@ -32,7 +32,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, ZkPath};
 pub fn walk(
     conn: &dyn Conn,
     path: impl IntoPath,
-) -> impl Future<Output = Result<Vec<ZkPath>, Error>> + Send {
+) -> impl Future<Output = Result<Vec<ZkPath>>> + Send {
     let walking = walk_partial(conn, path);
     async move { walking.await?.complete() }
 }
@@ -53,7 +53,7 @@ impl Walked {
     /// # Errors
     ///
     /// The first of [`failed`](Self::failed).
-    pub fn complete(self) -> Result<Vec<ZkPath>, Error> {
+    pub fn complete(self) -> Result<Vec<ZkPath>> {
         match self.failed.into_iter().next() {
             None => Ok(self.paths),
             Some(err) => Err(err),
@@ -69,7 +69,7 @@ impl Walked {
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,
-) -> impl Future<Output = Result<Walked, Error>> + Send {
+) -> impl Future<Output = Result<Walked>> + Send {
     let path = path.into_path();
     async move { walk_levels(conn, path?).await }.map_err(|err| err.with_op(OPERATION))
 }
@@ -77,7 +77,7 @@ pub fn walk_partial(
 const OPERATION: &str = "walk";
 
 /// Lists the descendants of `top`, one level after the other.
-async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked, Error> {
+async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked> {
     let mut walked = Walked::default();
     let names = conn.children(&top).await?.names;
     let mut levels = LevelWalk::new(conn, names.iter().map(|name| Read::Children(top.child(name))));

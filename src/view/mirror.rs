@@ -18,7 +18,9 @@ use super::options::ViewOptions;
 use super::read::{FetchedNodes, check_size, read_all, read_some};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Moment, Session, SessionState, TreeEvent, TreeWatch, ZkPath};
+use crate::model::{
+    Error, ErrorKind, Moment, Result, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
+};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 use crate::tree::{self, Rewatch, WatchConsumer};
@@ -104,15 +106,12 @@ impl Mirror {
     }
 
     /// Applies the changes that `tree` reports, until its session ends.
-    async fn follow_session(
-        &self,
-        mut tree: TreeWatch,
-        backoff: &mut Backoff,
-    ) -> Result<(), Error> {
+    async fn follow_session(&self, mut tree: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         let session = self.conn.session(&self.filter.root).await?;
         let pending = Arc::new(PendingEvents::default());
-        let (events, filter, max_changed) =
-            (pending.clone(), self.filter.clone(), self.options.max_nodes);
+        let events = pending.clone();
+        let filter = self.filter.clone();
+        let max_changed = self.options.max_nodes;
         tree.deliver_to(move |event| events.add(event, &filter, max_changed));
         pending.add(TreeEvent::Gap, &self.filter, max_changed);
         // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
@@ -156,7 +155,7 @@ impl Mirror {
     }
 
     /// Reads and stores the whole subtree. Returns when that is due again.
-    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Moment>, Error> {
+    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Moment>> {
         let mut found = read_all(conn, &self.filter, &self.options).await?;
         self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
         self.update(found, true)?;
@@ -175,7 +174,7 @@ impl Mirror {
     }
 
     /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
-    fn update(&self, found: FetchedNodes, is_full_read: bool) -> Result<(), Error> {
+    fn update(&self, found: FetchedNodes, is_full_read: bool) -> Result<()> {
         let mut nodes = self.nodes.write();
         if is_full_read {
             nodes.unreadable.clear();
@@ -220,7 +219,7 @@ impl Mirror {
 struct MirrorUpdater<'a>(&'a Mirror);
 
 impl WatchConsumer for MirrorUpdater<'_> {
-    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
+    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         self.0.follow_session(watch, backoff).await
     }
 

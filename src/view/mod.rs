@@ -19,7 +19,8 @@
 //! tree::create_all(&conn, "/zk/nyc/tablets/1", "a", Mode::Persistent).await?;
 //!
 //! let mut changes = view::watch(conn.clone(), "/zk/*/tablets/*", ViewOptions::default())?;
-//! let (mut tablets, mut live) = (BTreeMap::new(), 0);
+//! let mut tablets = BTreeMap::new();
+//! let mut live = 0;
 //! while live < 2 {
 //!     let change = changes.next().await.unwrap();
 //!     live += usize::from(matches!(change, Change::State(_, State::Live)));

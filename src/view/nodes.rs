@@ -27,7 +27,8 @@ impl Snapshot {
     pub fn children(&self, path: impl AsRef<str>) -> Vec<&str> {
         let parent = path.as_ref().trim_end_matches('/');
         let prefix = format!("{parent}/");
-        let (mut names, mut from) = (Vec::new(), Bound::Included(prefix.clone()));
+        let mut names = Vec::new();
+        let mut from = Bound::Included(prefix.clone());
         while let Some((path, _)) =
             self.0.range::<str, _>((from.as_ref().map(String::as_str), Bound::Unbounded)).next()
             && let Some(name) = path.as_str().strip_prefix(&prefix)

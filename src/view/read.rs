@@ -6,7 +6,7 @@ use super::filter::NodeFilter;
 use super::nodes::{Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::tree::LevelWalk;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
@@ -18,11 +18,7 @@ pub(super) struct FetchedNodes {
 
 impl FetchedNodes {
     /// Returns `reply`, or `None` if the node is missing or unreadable. Any other error fails the whole read.
-    fn accept(
-        &mut self,
-        path: &ZkPath,
-        reply: Result<ReadReply, Error>,
-    ) -> Result<Option<ReadReply>, Error> {
+    fn accept(&mut self, path: &ZkPath, reply: Result<ReadReply>) -> Result<Option<ReadReply>> {
         match reply {
             Err(err) if err.kind() == ErrorKind::NoAuth => {
                 self.unreadable.insert(path.clone());
@@ -42,7 +38,7 @@ pub(super) async fn read_all(
     conn: &dyn Conn,
     filter: &NodeFilter,
     options: &ViewOptions,
-) -> Result<FetchedNodes, Error> {
+) -> Result<FetchedNodes> {
     let mut found = FetchedNodes::default();
     let mut bytes = 0;
     let mut levels = LevelWalk::new(conn, first_read(filter, filter.root.clone()));
@@ -75,7 +71,7 @@ pub(super) async fn read_all(
 pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
-) -> Result<FetchedNodes, Error> {
+) -> Result<FetchedNodes> {
     let mut replies = LevelWalk::new(conn, paths.into_iter().map(Read::Get));
     let mut found = FetchedNodes::default();
     while let Some((path, reply)) = replies.next().await? {
@@ -106,7 +102,7 @@ pub(super) fn check_size(
     options: &ViewOptions,
     nodes: usize,
     bytes: usize,
-) -> Result<(), Error> {
+) -> Result<()> {
     let (limit, unit) = if nodes > options.max_nodes {
         (options.max_nodes, "nodes")
     } else if bytes > options.max_bytes {

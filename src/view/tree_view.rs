@@ -16,7 +16,7 @@ use super::mirror::Mirror;
 use super::nodes::Snapshot;
 use super::options::ViewOptions;
 use crate::conn::Conn;
-use crate::model::{Error, IntoPath, Node, ZkPath};
+use crate::model::{IntoPath, Node, Result, ZkPath};
 
 /// A subtree in memory. It follows the servers until its last clone and all its [`Changes`] are dropped.
 ///
@@ -66,11 +66,7 @@ impl TreeView {
     /// # Panics
     ///
     /// Outside of a Tokio runtime.
-    pub fn new(
-        conn: impl Conn,
-        path: impl IntoPath,
-        options: ViewOptions,
-    ) -> Result<TreeView, Error> {
+    pub fn new(conn: impl Conn, path: impl IntoPath, options: ViewOptions) -> Result<TreeView> {
         let root = path.into_path().map_err(|err| err.with_op("view"))?;
         let mirror = Arc::new(Mirror::new(Arc::new(conn), root, options));
         let task = tokio::spawn(mirror.clone().follow()).abort_handle();
@@ -90,7 +86,7 @@ impl TreeView {
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn ready(&self) -> Result<(), Error> {
+    pub async fn ready(&self) -> Result<()> {
         let mut states = self.0.mirror.state.subscribe();
         let is_decided = |state: &State| matches!(state, State::Live) || state.failure().is_some();
         // The sender lives as long as `self`.
@@ -165,7 +161,8 @@ impl ChangeReader {
     fn new(view: TreeView) -> ChangeReader {
         // A view sends its changes under this lock, so this reader misses none.
         let nodes = view.0.mirror.nodes.read();
-        let (snapshot, state) = (nodes.snapshot.clone(), Some(view.state()));
+        let snapshot = nodes.snapshot.clone();
+        let state = Some(view.state());
         let receiver = view.0.mirror.changes.subscribe();
         drop(nodes);
         let batch = (Arc::default(), 0);
@@ -288,7 +285,8 @@ mod tests {
         make(&conn, &["/a"]).await;
         let view = TreeView::new(conn.clone(), "/a", ViewOptions::default()).unwrap();
         view.ready().await.unwrap();
-        let (mut changes, mut nodes) = (view.changes(), BTreeMap::new());
+        let mut changes = view.changes();
+        let mut nodes = BTreeMap::new();
         changes.next().await.unwrap().apply(&mut nodes);
         // Each change is a message of its own, because the view reads in between.
         for number in 0..MAX_QUEUED_BATCHES + 10 {
@@ -310,7 +308,8 @@ mod tests {
     #[tokio::test]
     async fn unreadable_nodes_are_listed_and_found_when_they_can_be_read() {
         let ensemble = MemoryEnsemble::new();
-        let (owner, conn) = (ensemble.connect(), Arc::new(ensemble.connect()));
+        let owner = ensemble.connect();
+        let conn = Arc::new(ensemble.connect());
         make(&owner, &["/a/secret/b", "/a/x"]).await;
         let set = async |perms| {
             owner.set_acl("/a/secret", vec![Acl::world(perms)], Version::Any).await.unwrap();
@@ -351,8 +350,8 @@ mod tests {
         let conn = Arc::new(conn);
         Intercept::new(conn.clone()).on(move |request| {
             let Op::ReadMany(_) = request.op else { return None };
-            let (reply, changed) =
-                (conn.call(request.clone()), conn.set("/a/busy", "", Version::Any));
+            let reply = conn.call(request.clone());
+            let changed = conn.set("/a/busy", "", Version::Any);
             Some(Pending::new(async move {
                 changed.await?;
                 tokio::task::yield_now().await;
@@ -393,7 +392,8 @@ mod tests {
         let conn = Intercept::new(Arc::new(ensemble.connect()));
         let view = TreeView::new(conn.clone(), "/a", ViewOptions::default()).unwrap();
         view.ready().await.unwrap();
-        let (mut changes, inner) = (view.changes(), conn.inner());
+        let mut changes = view.changes();
+        let inner = conn.inner();
         conn.on(move |_| {
             inner.lose_connection();
             Some(Pending::new(std::future::pending()))

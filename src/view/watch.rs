@@ -12,7 +12,7 @@ use super::changes::{Change, Changes, State};
 use super::options::ViewOptions;
 use super::tree_view::TreeView;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Watch, ZkPath};
+use crate::model::{Error, ErrorKind, Result, Watch, ZkPath};
 use crate::wildcard::{IntoPattern, Pattern};
 
 /// Follows all nodes that match `pattern`: first the current nodes, and then each change.
@@ -31,11 +31,7 @@ use crate::wildcard::{IntoPattern, Pattern};
 /// # Panics
 ///
 /// The stream panics outside of a Tokio runtime.
-pub fn watch(
-    conn: impl Conn,
-    pattern: impl IntoPattern,
-    options: ViewOptions,
-) -> Result<Changes, Error> {
+pub fn watch(conn: impl Conn, pattern: impl IntoPattern, options: ViewOptions) -> Result<Changes> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
     let merged = MergedViews::new(Arc::new(conn), pattern, options);
     Ok(Changes::new(stream::unfold(merged, |mut merged| async move {
@@ -44,7 +40,7 @@ pub fn watch(
 }
 
 /// The subtrees with matching nodes. Each item replaces the previous item.
-type Roots = BoxStream<'static, Result<Vec<ZkPath>, Error>>;
+type Roots = BoxStream<'static, Result<Vec<ZkPath>>>;
 
 /// The subtrees with matching nodes, and their views.
 pub(crate) struct MergedViews {
@@ -150,7 +146,8 @@ fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
         Never,
     }
     stream::unfold(NextListing::Now, move |next| {
-        let (conn, pattern) = (conn.clone(), pattern.clone());
+        let conn = conn.clone();
+        let pattern = pattern.clone();
         async move {
             match next {
                 NextListing::Now => {}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::escape::escape;
 use super::syntax::{self, Parsed};
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 use crate::tree::PathFilter;
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
@@ -46,7 +46,7 @@ impl Pattern {
     /// # Errors
     ///
     /// `BadPattern` if `text` is malformed.
-    pub fn new(text: impl AsRef<str>) -> Result<Self, Error> {
+    pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         match parse(text) {
             Ok(components) => Ok(Pattern { text: text.into(), components: components.into() }),
@@ -225,7 +225,7 @@ impl From<Pattern> for PathFilter {
 
 impl FromStr for Pattern {
     type Err = Error;
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self> {
         Pattern::new(text)
     }
 }
@@ -239,17 +239,17 @@ pub trait IntoPattern {
     /// # Errors
     ///
     /// `BadPattern` if the text is malformed.
-    fn into_pattern(self) -> Result<Pattern, Error>;
+    fn into_pattern(self) -> Result<Pattern>;
 }
 
 impl IntoPattern for Pattern {
-    fn into_pattern(self) -> Result<Pattern, Error> {
+    fn into_pattern(self) -> Result<Pattern> {
         Ok(self)
     }
 }
 
 impl IntoPattern for &Pattern {
-    fn into_pattern(self) -> Result<Pattern, Error> {
+    fn into_pattern(self) -> Result<Pattern> {
         Ok(self.clone())
     }
 }
@@ -257,7 +257,7 @@ impl IntoPattern for &Pattern {
 macro_rules! impl_into_pattern {
     ($($text:ty)*) => {$(
         impl IntoPattern for $text {
-            fn into_pattern(self) -> Result<Pattern, Error> {
+            fn into_pattern(self) -> Result<Pattern> {
                 Pattern::new(self)
             }
         }
@@ -267,13 +267,13 @@ macro_rules! impl_into_pattern {
 impl_into_pattern! { &str &&str String &String }
 
 impl IntoPattern for ZkPath {
-    fn into_pattern(self) -> Result<Pattern, Error> {
+    fn into_pattern(self) -> Result<Pattern> {
         (&self).into_pattern()
     }
 }
 
 impl IntoPattern for &ZkPath {
-    fn into_pattern(self) -> Result<Pattern, Error> {
+    fn into_pattern(self) -> Result<Pattern> {
         if self.is_bare_prefix() {
             return Err(bad_pattern(self.as_str(), "it must not end with /".into()));
         }
@@ -501,7 +501,8 @@ mod tests {
         fn class(mut rest: &[char], c: Option<char>) -> Option<(bool, &[char])> {
             let negated = rest.first() == Some(&'^');
             rest = if negated { &rest[1..] } else { rest };
-            let (mut inside, mut count) = (false, 0);
+            let mut inside = false;
+            let mut count = 0;
             while count == 0 || *rest.first()? != ']' {
                 let (low, after) = one(rest)?;
                 let (high, after) =

@@ -7,7 +7,7 @@ use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Read, ReadReply, ZkPath};
+use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
 /// The result of [`resolve`].
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ impl Resolved {
     /// # Errors
     ///
     /// The error of the first cell or node that could not be read.
-    pub fn complete(self) -> Result<Vec<ZkPath>, Error> {
+    pub fn complete(self) -> Result<Vec<ZkPath>> {
         match self.failed.into_iter().next() {
             None => Ok(self.paths),
             Some(failed) => Err(failed.error),
@@ -85,8 +85,8 @@ const CELL_LEVEL: usize = 2;
 pub fn resolve<P: IntoPattern>(
     conn: &dyn Conn,
     patterns: impl IntoIterator<Item = P>,
-) -> impl Future<Output = Result<Resolved, Error>> + Send {
-    let patterns: Result<Vec<Pattern>, Error> =
+) -> impl Future<Output = Result<Resolved>> + Send {
+    let patterns: Result<Vec<Pattern>> =
         patterns.into_iter().map(IntoPattern::into_pattern).collect();
     async move { Ok(resolve_all(conn, &patterns?).await) }
 }
@@ -211,7 +211,8 @@ impl<'a> CellSearch<'a> {
             match searches.last_mut() {
                 Some(last) if last.prefix == prefix => last.found.push(path),
                 _ => {
-                    let (found, new) = (vec![path], CellSearch::new(conn, pattern));
+                    let found = vec![path];
+                    let new = CellSearch::new(conn, pattern);
                     searches.push(CellSearch { prefix, level, found, known_to_exist, ..new });
                 }
             }
@@ -277,7 +278,7 @@ impl<'a> CellSearch<'a> {
         paths: &[ZkPath],
         read: fn(ZkPath) -> Read,
         extract: fn(ReadReply) -> Option<T>,
-    ) -> Vec<Result<T, Error>> {
+    ) -> Vec<Result<T>> {
         match self.conn.read_many(paths.iter().cloned().map(read)).await {
             Ok(replies) => replies
                 .into_iter()

@@ -22,8 +22,8 @@ fn alice(password: &str) -> SessionOptions {
 /// Starts a server with the SASL user `alice`, and the Java `properties`.
 async fn sasl_server(properties: &str) -> (Ensemble, Workdir) {
     let files = Workdir::new("{}");
-    let (jaas, module) =
-        (files.dir.join("jaas"), "org.apache.zookeeper.server.auth.DigestLoginModule");
+    let jaas = files.dir.join("jaas");
+    let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
     std::fs::write(&jaas, format!("Server {{ {module} required user_alice=\"right\"; }};"))
         .unwrap();
     let properties = format!("-Djava.security.auth.login.config={} {properties}", jaas.display());

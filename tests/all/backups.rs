@@ -80,8 +80,8 @@ async fn plant(conn: &dyn Conn, top: &str, random: &mut fastrand::Rng) {
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, i32)> {
     let mut nodes = BTreeMap::new();
     for path in tree::walk(conn, top).await.unwrap() {
-        let (data, (acl, stat)) =
-            (conn.get(&path).await.unwrap().data, conn.acl(&path).await.unwrap());
+        let data = conn.get(&path).await.unwrap().data;
+        let (acl, stat) = conn.acl(&path).await.unwrap();
         nodes.insert(
             path.as_str()[top.len()..].into(),
             (data.clone(), null::is_null(&data), acl, stat.cversion),
@@ -128,7 +128,8 @@ async fn random_trees_are_restored_and_synced_exactly() {
 
 #[tokio::test]
 async fn servers_store_no_bytes_for_null() {
-    let (conn, path) = (real(&addrs("nyc")), format!("/{}", fresh_root()));
+    let conn = real(&addrs("nyc"));
+    let path = format!("/{}", fresh_root());
     let plain = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
     assert_eq!(conn.create(&path, null::data(), Mode::Ephemeral).await.unwrap().1.data_length, 0);
     assert_eq!(conn.set(&path, null::data(), Version::Any).await.unwrap().data_length, 0);
@@ -139,7 +140,8 @@ async fn servers_store_no_bytes_for_null() {
 
 #[tokio::test]
 async fn a_sync_that_fails_at_any_request_is_finished_by_the_next() {
-    let (source, mut random) = (memory(), random("failing syncs"));
+    let source = memory();
+    let mut random = random("failing syncs");
     plant(&source, "/top", &mut random).await;
     let original = dump(&source, "/top").await;
     for mut left in 0.. {
@@ -165,11 +167,14 @@ async fn fill(conn: &dyn Conn, top: &str, count: usize) {
 #[tokio::test]
 async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
     for top in ["/", "/top"] {
-        let (source, target) = (Intercept::new(Arc::new(memory())), memory());
+        let source = Intercept::new(Arc::new(memory()));
+        let target = memory();
         fill(&source, "/top", 1000).await;
         fill(&target, "/top", 1000).await;
-        let (from, to, options, mut compared) =
-            (at(&source, top), at(&target, top), SyncOptions::default(), 0);
+        let from = at(&source, top);
+        let to = at(&target, top);
+        let options = SyncOptions::default();
+        let mut compared = 0;
         let synced = tree::sync(&from, &to, &options, |_| {
             compared += 1;
             if compared == 10 {
@@ -193,7 +198,8 @@ async fn ephemeral_nodes_of_the_target_and_their_parents_stay() {
 
 #[tokio::test]
 async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
-    let (conn, file) = (memory(), tempfile::NamedTempFile::new().unwrap());
+    let conn = memory();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let lines = [
         r#"{"zkcells_backup":1,"roots":["/a"]}"#,
         r#"{"path":"/a"}"#,
@@ -213,7 +219,9 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
 
 #[tokio::test]
 async fn a_backup_that_is_cut_off_anywhere_is_refused() {
-    let (conn, mut whole, file) = (memory(), Vec::new(), tempfile::NamedTempFile::new().unwrap());
+    let conn = memory();
+    let mut whole = Vec::new();
+    let file = tempfile::NamedTempFile::new().unwrap();
     fill(&conn, "/a", 20).await;
     archive::backup(&at(&conn, "/a"), &mut whole, BackupOptions::default(), |_| {}).await.unwrap();
     for length in 0..=whole.len() {
@@ -236,8 +244,11 @@ async fn a_scan_has_the_order_of_a_walk() {
 
 #[tokio::test]
 async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
-    let (servers, dir, mut random) = (addrs("nyc"), Workdir::new("{}"), random("signals"));
-    let (conn, proxy) = (real(&servers), FaultProxy::start(&servers).await.unwrap());
+    let servers = addrs("nyc");
+    let dir = Workdir::new("{}");
+    let mut random = random("signals");
+    let conn = real(&servers);
+    let proxy = FaultProxy::start(&servers).await.unwrap();
     let zk = |servers: &str, args: &[&str]| dir.zk(&[&["--server", servers], args].concat());
     let source = &*format!("/{}", fresh_root());
     tree::create_many(
@@ -300,8 +311,8 @@ async fn overlapping_trees_are_refused_on_different_connections() {
 
 #[tokio::test]
 async fn a_backup_can_have_an_ephemeral_root_but_not_one_that_is_lost_meanwhile() {
-    let (conn, file) =
-        (Intercept::new(Arc::new(memory())), tempfile::NamedTempFile::new().unwrap());
+    let conn = Intercept::new(Arc::new(memory()));
+    let file = tempfile::NamedTempFile::new().unwrap();
     fill(&conn, "/a", 1000).await;
     conn.create("/e", "", Mode::Ephemeral).await.unwrap();
     archive::backup(&at(&conn, "/e"), file.as_file(), BackupOptions::default(), |_| {})
@@ -316,8 +327,9 @@ async fn a_backup_can_have_an_ephemeral_root_but_not_one_that_is_lost_meanwhile(
 
 #[tokio::test]
 async fn subcommands_reach_ensembles_by_address_without_a_configuration() {
-    let (dir, top, servers) =
-        (Workdir::new("not read"), format!("/{}", fresh_root()), ["nyc", "sjc"].map(addrs));
+    let dir = Workdir::new("not read");
+    let top = format!("/{}", fresh_root());
+    let servers = ["nyc", "sjc"].map(addrs);
     let [from, to] = servers.each_ref().map(|servers| format!("zk://{servers}{top}"));
     let [source, target] = servers.map(|servers| real(&servers));
     tree::create_all(&source, format!("{top}/null"), null::data(), Mode::Persistent).await.unwrap();
@@ -334,15 +346,18 @@ mod real_time {
 
     #[tokio::test]
     async fn cuts_and_restarts_cause_no_wrong_delete() {
-        let (server, mut random) = (Ensemble::start(1).await.unwrap(), random("cuts"));
+        let server = Ensemble::start(1).await.unwrap();
+        let mut random = random("cuts");
         let proxy = FaultProxy::start(server.addr(1)).await.unwrap();
-        let (direct, faulty) = (real(server.addr(1)), real(&proxy.addr()));
+        let direct = real(server.addr(1));
+        let faulty = real(&proxy.addr());
         fill(&direct, "/a", 600).await;
         for round in 0..rounds(4, 100) {
             fill(&direct, "/b", 900).await;
             let before = direct.exists("/b/9/599").await.unwrap().unwrap().czxid;
-            let (from, to, options) =
-                (at(&faulty, "/a"), at(&faulty, "/b"), SyncOptions::default());
+            let from = at(&faulty, "/a");
+            let to = at(&faulty, "/b");
+            let options = SyncOptions::default();
             let mut left = random.i32(1..600);
             let synced = tree::sync(&from, &to, &options, |step| {
                 if let Step::Deleted(path) = step {

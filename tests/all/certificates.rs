@@ -49,7 +49,8 @@ impl Site {
             .with_single_cert(vec![certificate], key);
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, plain) = (listener.local_addr().unwrap(), server.address());
+        let address = listener.local_addr().unwrap();
+        let plain = server.address();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let handshake = acceptor.accept(client);

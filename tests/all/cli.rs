@@ -176,7 +176,8 @@ fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
     terminal.env("TERM", "xterm").env_remove("NO_COLOR");
     terminal.current_dir(sandbox.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = terminal.spawn().unwrap();
-    let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut stdin = child.stdin.take().unwrap();
+    let mut stdout = child.stdout.take().unwrap();
     let mut shown = Vec::new();
     for (prompt, key) in keys {
         while !shown.ends_with(prompt.as_bytes()) {

@@ -35,7 +35,8 @@ impl Cells {
     /// `json` returns the configuration for the addresses of nyc and sjc.
     fn new(json: impl Fn(&str, &str) -> String) -> Cells {
         let local = LocalCells::up().unwrap();
-        let (nyc, sjc) = (local.addrs("nyc").unwrap(), local.addrs("sjc").unwrap());
+        let nyc = local.addrs("nyc").unwrap();
+        let sjc = local.addrs("sjc").unwrap();
         Cells { workdir: Workdir::new(&json(&nyc, &sjc)), nyc }
     }
 
@@ -50,9 +51,11 @@ fn failed(line: &str) -> Outcome {
 
 #[test]
 fn a_tree_on_two_ensembles_is_created_read_copied_and_removed() {
-    let (zk, root) = (Cells::plain(), fresh_root());
+    let zk = Cells::plain();
+    let root = fresh_root();
     let at = |path: &str| path.replace("{}", &root);
-    let (one, two) = (at("/zk/nyc/{}/tablets/nyc-1"), at("/zk/sjc/{}/tablets/sjc-2"));
+    let one = at("/zk/nyc/{}/tablets/nyc-1");
+    let two = at("/zk/sjc/{}/tablets/sjc-2");
     assert_eq!(zk.run(&["touch", "-p", &one, &two]), done(""));
     let all = at("/zk/*/{}/tablets/*");
     assert_eq!(zk.run(&["ls", "-d", &all]), done(&format!("{one}\n{two}\n")));
@@ -62,7 +65,8 @@ fn a_tree_on_two_ensembles_is_created_read_copied_and_removed() {
     assert_eq!(zk.run(&["cp", &two, "back"]), done(""));
     assert_eq!(std::fs::read(zk.dir.join("back")).unwrap(), b"\xff\0\n");
     // A name with glob characters and one that is not ASCII, in the local cell.
-    let (star, odd) = (at("/zk/local/{}/tablets/a*"), at("/zk/local/{}/tablets/日 本"));
+    let star = at("/zk/local/{}/tablets/a*");
+    let odd = at("/zk/local/{}/tablets/日 本");
     assert_eq!(zk.run(&["touch", &star, &odd]), done(""));
     assert_eq!(zk.run(&["rm", &at("/zk/nyc/{}/tablets/a\\*")]), done(""));
     assert_eq!(zk.run(&["ls", &at("/zk/local/{}/tablets")]), done("nyc-1\n日\\ 本\n"));
@@ -191,7 +195,8 @@ fn the_command_reads_and_writes_nodes_as_large_as_the_cell_allows() {
 #[test]
 fn stat_shows_the_session_of_an_ephemeral_node() {
     use zkcells::{Conn as _, ConnExt as _, Mode, Version};
-    let (zk, root) = (Cells::plain(), fresh_root());
+    let zk = Cells::plain();
+    let root = fresh_root();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let owner = zkcells::ZkConn::connect(&zk.nyc, Default::default()).await.unwrap();
@@ -214,8 +219,8 @@ fn stat_shows_the_session_of_an_ephemeral_node() {
 #[test]
 fn touch_waits_only_once_for_a_dead_cell() {
     let (_held, dead) = silent();
-    let (zk, root) =
-        (Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}", "dead": "{dead}"}}"#)), fresh_root());
+    let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}", "dead": "{dead}"}}"#));
+    let root = fresh_root();
     let alive = format!("/zk/nyc/{root}");
     let dead: Vec<String> = (0..20).map(|n| format!("/zk/dead/{n}")).collect();
     let touch = |seconds: u64| {
@@ -238,7 +243,8 @@ fn touch_waits_only_once_for_a_dead_cell() {
 
 #[test]
 fn touch_waits_only_once_for_a_dead_ensemble() {
-    let ((_held, dead), zk) = (silent(), Cells::plain());
+    let (_held, dead) = silent();
+    let zk = Cells::plain();
     let dead = dead.to_string();
     let paths: Vec<String> = (0..20).map(|n| format!("/app/{n}")).collect();
     let mut args = vec!["--server", &dead, "--timeout", "2s", "touch"];
@@ -292,13 +298,15 @@ fn several_dead_cells_cost_one_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_are_closed_however_the_command_exits() {
-    let ((_held, dead), root) = (silent(), fresh_root());
+    let (_held, dead) = silent();
+    let root = fresh_root();
     let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let zk = Cells::new(|_, _| format!(r#"{{"nyc": "{}", "dead": "{dead}"}}"#, proxy.addr()));
     let limited = |limit: &str, args: &[&str]| zk.zk(&[&["--timeout", limit], args].concat());
     let command = |args: &[&str]| limited("20s", args);
     let path = format!("/zk/nyc/{root}");
-    let (none, below) = (format!("{path}/none"), format!("/zk/*/{root}"));
+    let none = format!("{path}/none");
+    let below = format!("/zk/*/{root}");
     for (args, code) in [
         (&["touch", "-p", &path][..], 0),
         (&["cat", &none], 1),

@@ -77,7 +77,8 @@ impl Site {
     fn end_of_holder(&self, group: u32) -> Receiver<Vec<String>> {
         let (send, processes) = mpsc::channel();
         let (started, ready) = mpsc::channel();
-        let (nyc, path) = (self.nyc.clone(), self.path("l"));
+        let nyc = self.nyc.clone();
+        let path = self.path("l");
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Runtime::new().unwrap();
             runtime.block_on(async {
@@ -518,7 +519,8 @@ fn elock_keeps_its_node_until_a_signal_or_a_loss() {
 #[test]
 fn a_node_waits_for_its_turn_in_a_queue() {
     let zk = Site::new();
-    let (first, second) = (zk.path("q/a"), zk.path("q/b"));
+    let first = zk.path("q/a");
+    let second = zk.path("q/b");
     assert_eq!(zk.run(&["touch", "-p", &first, &second]), done(""));
     assert_eq!(zk.run(&["qlock", &first]), done(&format!("qlock: locked {first}\n")));
     for wait in [&[][..], &["--timeout", "0"], &["--lock-wait-timeout", "200ms"]] {
@@ -565,7 +567,9 @@ fn daemons_that_left_the_group_are_killed_only_if_the_lock_is_lost() {
 #[test]
 fn barriers_show_present_and_missing_parties() {
     let zk = Site::new();
-    let (gate, step, phase) = (zk.path("gate"), zk.path("step"), zk.path("phase"));
+    let gate = zk.path("gate");
+    let step = zk.path("step");
+    let phase = zk.path("phase");
     let us = std::process::id().to_string();
     let who = |path: &str| {
         let (code, output, errors) = zk.run(&["who", path]);
@@ -652,7 +656,8 @@ fn barriers_show_present_and_missing_parties() {
     assert!(lines[0].contains("generation 0: broken, ") && lines.len() == 1, "{lines:?}");
     assert!(json["broken"].as_str().unwrap().contains("gave up"), "{json}");
     // Nodes of another system, without data.
-    let (round, party) = (zk.path("round"), zk.path("round/x"));
+    let round = zk.path("round");
+    let party = zk.path("round/x");
     runtime.block_on(conn.create(&round, "", Mode::Persistent)).unwrap();
     runtime.block_on(conn.create(&party, "", Mode::Ephemeral)).unwrap();
     let (_, output, _) = zk.run(&["who", &round]);

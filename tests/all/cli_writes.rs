@@ -52,7 +52,8 @@ transcripts! { addresses protected backup sync versions zip chmod create directo
 
 #[test]
 fn servers_count_and_enforce_a_quota_below_a_chroot() {
-    let (address, root) = (real(), fresh_root());
+    let address = real();
+    let root = fresh_root();
     let zk = cells(&address, &root);
     assert_eq!(zk.run(&["create", "-p", "/zk/nyc/a/b", "abc"]).0, Some(0));
     let server = format!("--server={address}/{root}");
@@ -87,7 +88,8 @@ fn stop_after(
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     command.arg(format!("--server={}", listener.local_addr().unwrap()));
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let (client, server) = (listener.accept().unwrap().0, TcpStream::connect(server).unwrap());
+    let client = listener.accept().unwrap().0;
+    let server = TcpStream::connect(server).unwrap();
     // The listener stays: `zk` dials again, and another test could get its port.
     std::thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut &server, &mut &client));
@@ -103,7 +105,8 @@ fn stop_after(
 #[test]
 fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
     let mut random = random("stopped rm");
-    let (address, root) = (real(), fresh_root());
+    let address = real();
+    let root = fresh_root();
     let zk = cells(&address, &root);
     // Each of the 6 levels is one batch of 300 deletes.
     let level = |depth| (0..300).map(move |n| format!("/a/top/{n}{}", "/level".repeat(depth)));

@@ -107,7 +107,8 @@ async fn a_client_can_start_before_its_servers() {
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let addr = port.local_addr().unwrap().to_string();
     let conn = ZkConn::new(&addr, SessionOptions::default()).unwrap();
-    let (early, ready) = (conn.exists("/"), conn.until_ready("/", Duration::from_secs(20)));
+    let early = conn.exists("/");
+    let ready = conn.until_ready("/", Duration::from_secs(20));
     error_with(&conn, "connection refused").await;
     start_at(port);
     early.await.unwrap();
@@ -241,7 +242,8 @@ async fn missing_permission_names_the_credentials() {
 #[tokio::test]
 async fn dropping_the_last_handle_ends_the_session() {
     let nyc = addrs("nyc");
-    let (conn, witness) = (connect(&nyc).await, connect(&nyc).await);
+    let conn = connect(&nyc).await;
+    let witness = connect(&nyc).await;
     let root = format!("/{}", fresh_root());
     conn.create(&root, "", Mode::Ephemeral).await.unwrap();
     let (_, gone) = witness.exists_watch(&root).await.unwrap();
@@ -345,7 +347,8 @@ async fn deadlines_apply_to_a_silent_server() {
     relay.black_hole(Direction::Both);
     let conn = WithTimeout::new(conn, Duration::from_millis(1500));
     let start = Instant::now();
-    let (read, write) = (conn.get(&root), conn.set(&root, "x", Version::Any));
+    let read = conn.get(&root);
+    let write = conn.set(&root, "x", Version::Any);
     let more: Vec<_> = (0..300).map(|_| conn.set(&root, "y", Version::Any)).collect();
     assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
@@ -549,7 +552,8 @@ async fn dropped_watches_are_removed_from_the_server() {
 
 #[tokio::test]
 async fn the_total_length_of_watched_paths_is_limited() {
-    let (conn, root) = (connect(&addrs("nyc")).await, format!("/{}", fresh_root()));
+    let conn = connect(&addrs("nyc")).await;
+    let root = format!("/{}", fresh_root());
     let long = format!("{root}/{}", "x".repeat(100_000));
     let mut watches = Vec::new();
     let refused = loop {
@@ -626,7 +630,8 @@ async fn too_large_values_are_refused_without_losing_the_session() {
 async fn the_ephemeral_nodes_of_a_session_fit_into_one_request() {
     let options = SessionOptions::default().with_max_request(4096);
     let conn = ZkConn::connect(&addrs("nyc"), options).await.unwrap();
-    let (witness, root) = (connect(&addrs("nyc")).await, format!("/{}", fresh_root()));
+    let witness = connect(&addrs("nyc")).await;
+    let root = format!("/{}", fresh_root());
     witness.create(&root, "", Mode::Persistent).await.unwrap();
     let prefix = format!("{root}/{}", "x".repeat(200));
     let create = || conn.create(&prefix, "", Mode::EphemeralSequential);
@@ -702,7 +707,8 @@ async fn a_lease_is_lost_if_its_node_is_deleted() {
     let (_relay, conn, root, witness) = holding(Duration::from_secs(60)).await;
     let others = format!("{root}-other");
     witness.create(&others, "", Mode::Persistent).await.unwrap();
-    let (lease, other) = (conn.lease(&root).await.unwrap(), conn.lease(&others).await.unwrap());
+    let lease = conn.lease(&root).await.unwrap();
+    let other = conn.lease(&others).await.unwrap();
     witness.delete(&root, Version::Any).await.unwrap();
     assert_eq!(soon("the loss", lease.lost()).await, Loss::Deleted);
     assert!(other.is_valid());
@@ -807,7 +813,8 @@ mod real_time {
             let (_relay, conn, root, _witness) = holding(timeout).await;
             let lease = conn.lease(&root).await.unwrap();
             let session = lease.session().clone();
-            let (first, mut renewed) = (lease.valid_until(), 0);
+            let first = lease.valid_until();
+            let mut renewed = 0;
             soon("renewals", async {
                 let mut last = first;
                 while renewed < 4 {

@@ -78,7 +78,8 @@ impl Zk {
 
 impl Subject for Zk {
     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let (servers, chroot) = (self.servers.clone(), self.chroot);
+        let servers = self.servers.clone();
+        let chroot = self.chroot;
         Pending::new(async move {
             if !chroot.is_empty() {
                 let plain = ZkConn::new(&servers, SessionOptions::default())?;
@@ -190,7 +191,8 @@ impl Meta {
 
 impl Subject for Meta {
     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let (cells, memory) = (self.cells.clone(), self.memory.clone());
+        let cells = self.cells.clone();
+        let memory = self.memory.clone();
         Pending::new(async move {
             // Servers store the whole path `/zk/nyc/…`, and no other client creates `/zk` there.
             let address = cells.address_of(&ZkPath::new("/zk/nyc")?)?;
@@ -334,7 +336,8 @@ struct Cached<S>(S);
 
 impl<S: Subject> Subject for Cached<S> {
     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let (conn, top) = (self.0.connect(auth), self.0.top());
+        let conn = self.0.connect(auth);
+        let top = self.0.top();
         Pending::new(async move {
             let conn = CachedConn::new(conn.await?, CacheOptions::default());
             // From now on, reads are cached.
@@ -357,7 +360,8 @@ struct Mounted<S>(S, &'static str);
 
 impl<S: Subject> Subject for Mounted<S> {
     fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let (conn, root) = (self.0.connect(auth), self.1);
+        let conn = self.0.connect(auth);
+        let root = self.1;
         Pending::new(async move {
             let conn = MountedConn::new(conn.await?, root);
             share(&conn, "/").await?;

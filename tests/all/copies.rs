@@ -14,7 +14,8 @@ use crate::support::servers::addrs;
 
 /// Syncs, and returns the errors of the skipped subtrees.
 async fn sync(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Vec<Error>, Error> {
-    let (source, target) = (Subtree::at(from.0, from.1)?, Subtree::at(to.0, to.1)?);
+    let source = Subtree::at(from.0, from.1)?;
+    let target = Subtree::at(to.0, to.1)?;
     let mut skipped = Vec::new();
     let report = |step| {
         if let Step::Skipped(err) = step {
@@ -40,7 +41,8 @@ async fn overlapping_trees_are_refused_while_another_client_writes() {
         [("/app/new", "/app"), ("/app", "/app"), ("/app/new", "/"), ("/app", "/app/x")]
     {
         let ensemble = MemoryEnsemble::from_json(r#"{"/app/new/a": "1"}"#).unwrap();
-        let (source, target) = (busy(&ensemble), busy(&ensemble));
+        let source = busy(&ensemble);
+        let target = busy(&ensemble);
         let synced = sync((&source, from), (&target, to)).await;
         assert_eq!(synced.unwrap_err().kind(), ErrorKind::BadArguments, "{from} to {to}");
         assert_eq!(source.get("/app/new/a").await.unwrap().data, "1");
@@ -49,7 +51,8 @@ async fn overlapping_trees_are_refused_while_another_client_writes() {
 
 #[tokio::test]
 async fn a_source_that_is_mounted_inside_of_the_target_stays() {
-    let (servers, top) = (addrs("nyc"), format!("/{}", fresh_root()));
+    let servers = addrs("nyc");
+    let top = format!("/{}", fresh_root());
     let config = format!(
         r#"{{"all": {{"addrs": "{servers}", "root": "{top}"}},
              "part": {{"addrs": "{servers}", "root": "{top}/app/new"}}}}"#
@@ -64,11 +67,13 @@ async fn a_source_that_is_mounted_inside_of_the_target_stays() {
 
 #[tokio::test]
 async fn an_overlap_that_a_chroot_hides_is_refused_before_the_first_write() {
-    let (servers, top) = (addrs("nyc"), format!("/{}", fresh_root()));
+    let servers = addrs("nyc");
+    let top = format!("/{}", fresh_root());
     let connect = |chroot: &str| {
         ZkConn::new(&format!("{servers}{chroot}"), SessionOptions::default()).unwrap()
     };
-    let (whole, part) = (connect(""), connect(&format!("{top}/x/z")));
+    let whole = connect("");
+    let part = connect(&format!("{top}/x/z"));
     for (path, data) in [("a", "outer"), ("x/z/a", "inner"), ("x/z/dir/b", "")] {
         tree::create_all(&whole, format!("{top}/{path}"), data, Mode::Persistent).await.unwrap();
     }
@@ -227,7 +232,8 @@ async fn a_node_whose_acl_changes_during_every_read_is_not_synced() {
 
 #[tokio::test]
 async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
-    let (read, bob) = (Acl::world(Perms::READ), Acl::digest(Perms::ALL, "bob", "password"));
+    let read = Acl::world(Perms::READ);
+    let bob = Acl::digest(Perms::ALL, "bob", "password");
     for (source, target, is_copied) in [
         (vec![read.clone()], only_ann(), false),
         (vec![read.clone(), bob], only_ann(), false),
@@ -248,7 +254,9 @@ async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
 #[tokio::test]
 async fn the_largest_nodes_that_servers_accept_are_synced() {
     let connect = |cell| ZkConn::new(&addrs(cell), SessionOptions::default()).unwrap();
-    let (source, target, top) = (connect("nyc"), connect("global"), format!("/{}", fresh_root()));
+    let source = connect("nyc");
+    let target = connect("global");
+    let top = format!("/{}", fresh_root());
     // The second node fits into a `set`, but not into a `create`.
     let nodes = [("a", 1_048_000), ("b", 1_048_545 - top.len()), ("c", 1)];
     for (name, size) in nodes {

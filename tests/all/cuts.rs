@@ -109,7 +109,8 @@ fn busy(
     conn: &MemoryConn,
     mut write: impl FnMut(&Op, &MemoryConn) + Send + 'static,
 ) -> Arc<Intercept<MemoryConn>> {
-    let (reader, writer) = (Arc::new(conn.ensemble().connect()), conn.ensemble().connect());
+    let reader = Arc::new(conn.ensemble().connect());
+    let writer = conn.ensemble().connect();
     Intercept::new(reader.clone()).on(move |request| {
         write(&request.op, &writer);
         let reply = reader.call(request.clone());
@@ -134,7 +135,9 @@ async fn a_cut_is_the_state_at_its_zxid_when_sequence_counters_run_out() {
 }
 
 async fn compare_cuts_with_all_states(counter: Option<i32>) {
-    let (mut random, mut torn_scans, mut without_cut) = (random("cuts"), 0, 0);
+    let mut random = random("cuts");
+    let mut torn_scans = 0;
+    let mut without_cut = 0;
     let count = rounds(60, 1500);
     for _ in 0..count {
         let conn = MemoryConn::new();
@@ -151,7 +154,8 @@ async fn compare_cuts_with_all_states(counter: Option<i32>) {
             states.lock().insert(zxid, state);
         };
         record(&conn, &states);
-        let (recorded, odds) = (states.clone(), random.u8(3..12));
+        let recorded = states.clone();
+        let odds = random.u8(3..12);
         let reader = busy(&conn, move |op, writer| {
             // There is an ACL request for each node, and the same rate for them would only cost time.
             let odds = if matches!(op, Op::Acl) { 12 * odds } else { odds };
@@ -182,10 +186,14 @@ async fn compare_cuts_with_all_states(counter: Option<i32>) {
 async fn back_up_a_busy_bank(count: usize, accounts: usize) -> (usize, usize) {
     const WRITERS: usize = 4;
     let connect = || ZkConn::new(&addrs("global"), SessionOptions::default()).unwrap();
-    let (conn, top, mut random) = (connect(), format!("/{}", fresh_root()), random("bank"));
-    let (mut writers, multis) = (tokio::task::JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    let conn = connect();
+    let top = format!("/{}", fresh_root());
+    let mut random = random("bank");
+    let mut writers = tokio::task::JoinSet::new();
+    let multis = Arc::new(AtomicUsize::new(0));
     for writer in 0..WRITERS {
-        let (conn, multis) = (connect(), multis.clone());
+        let conn = connect();
+        let multis = multis.clone();
         let mut bank =
             Bank::open(&conn, &top, &format!("w{writer}"), accounts, random.u64(..)).await;
         writers.spawn(async move {
@@ -194,9 +202,11 @@ async fn back_up_a_busy_bank(count: usize, accounts: usize) -> (usize, usize) {
             }
         });
     }
-    let (live, expected) =
-        (at(&conn, &top), (WRITERS * accounts, (WRITERS * accounts) as u64 * AMOUNT));
-    let (started, mut without_cut, mut torn_scans) = (std::time::Instant::now(), 0, 0);
+    let live = at(&conn, &top);
+    let expected = (WRITERS * accounts, (WRITERS * accounts) as u64 * AMOUNT);
+    let started = std::time::Instant::now();
+    let mut without_cut = 0;
+    let mut torn_scans = 0;
     for _ in 0..count {
         let saved = backup(&live).await;
         match saved.consistency() {
@@ -241,8 +251,10 @@ async fn large_changed_nodes_are_not_read_in_one_request() {
     let paths: Vec<_> = (0..40).map(|n| format!("/app/{n}")).collect();
     tree::create_many(&conn, paths.iter().map(|path| (path, "")), Mode::Persistent).await.unwrap();
     tree::ensure_path(&conn, "/app/z/last").await.unwrap();
-    let (mut paths, most) = (Some(paths), Arc::new(AtomicUsize::new(0)));
-    let (largest, mut lists) = (most.clone(), 0);
+    let mut paths = Some(paths);
+    let most = Arc::new(AtomicUsize::new(0));
+    let largest = most.clone();
+    let mut lists = 0;
     let reader = busy(&conn, move |op, writer| match op {
         Op::Children(_) => {
             lists += 1;
@@ -272,7 +284,8 @@ async fn a_ttl_node_becomes_persistent_and_is_reported_if_the_target_has_no_ttls
             matches!(&request.op, Op::Create { options, .. } if options.mode != Mode::Persistent);
         has_ttl.then(|| Pending::ready(Err(request.error(ErrorKind::Unsupported))))
     });
-    let (saved, mut reports) = (Archive::open(file.path()).unwrap(), 0);
+    let saved = Archive::open(file.path()).unwrap();
+    let mut reports = 0;
     let count = |step| reports += usize::from(matches!(step, tree::Step::Skipped(_)));
     tree::sync(&saved, &at(&*conn, "/a"), &SyncOptions::default(), count).await.unwrap();
     assert!(reports == 1 && conn.exists("/a/b").await.unwrap().is_some());
@@ -300,7 +313,8 @@ async fn a_new_acl_is_in_the_cut_although_it_raises_no_event() {
 #[tokio::test]
 async fn a_node_that_moves_behind_an_acl_is_not_lost_silently() {
     let connect = || Arc::new(ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap());
-    let (conn, top) = (connect(), format!("/{}", fresh_root()));
+    let conn = connect();
+    let top = format!("/{}", fresh_root());
     let [old, new, last] = ["z/deep/x", "a/x", "z/deep"].map(|name| format!("{top}/{name}"));
     tree::ensure_path(&conn, &old).await.unwrap();
     tree::ensure_path(&conn, format!("{top}/a")).await.unwrap();
@@ -310,7 +324,8 @@ async fn a_node_that_moves_behind_an_acl_is_not_lost_silently() {
     let reader = Intercept::new(conn.clone()).on(move |request| {
         let multi = multi
             .take_if(|_| matches!(request.op, Op::Children(_)) && request.path.as_str() == last)?;
-        let (moved, listed) = (conn.multi(multi), conn.call(request.clone()));
+        let moved = conn.multi(multi);
+        let listed = conn.call(request.clone());
         Some(Pending::new(async { moved.await.and(listed.await) }))
     });
     let saved = backup(&at(&*reader, &top)).await;
@@ -379,8 +394,8 @@ async fn a_base_saves_the_requests_for_unchanged_acls_only() {
         counted.fetch_add(matches!(request.op, Op::Acl).into(), Ordering::Relaxed);
         None
     });
-    let (live, mut options) = (at(&*reader, "/app"), CutOptions::default());
-    options.base = Some(&base);
+    let live = at(&*reader, "/app");
+    let options = CutOptions { base: Some(&base), ..Default::default() };
     let cut = Cut::take(&live, options, || {}).await.unwrap();
     assert_eq!(nodes(&cut).await, nodes(&at(&conn, "/app")).await);
     assert_eq!(requests.load(Ordering::Relaxed), 2);
@@ -466,9 +481,7 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         calls.load(Ordering::Relaxed) / 2
     };
     for (no_acl, base) in [(false, None), (true, None), (false, Some(&base))] {
-        let mut options = CutOptions::default();
-        options.no_acl = no_acl;
-        options.base = base;
+        let options = CutOptions { no_acl, base };
         let idle = requests(options, Load::Idle).await;
         let given_up = requests(options, Load::NeverSettles).await;
         assert!(given_up <= 10 * idle, "{given_up} against {idle}");
@@ -512,7 +525,8 @@ async fn kafka_gives_no_broker_id_twice_after_a_restore() {
     }
     let saved = backup(&at(&conn, &old)).await;
     for (versions, id) in [(Versions::default(), 1004), (Versions::Ignored, 1001)] {
-        let (new, mut options) = (format!("/{}", fresh_root()), SyncOptions::default());
+        let new = format!("/{}", fresh_root());
+        let mut options = SyncOptions::default();
         options.aspects.versions = versions;
         let target = at(&conn, &new);
         tree::sync(&saved, &target, &options, |_| {}).await.unwrap();
@@ -535,8 +549,9 @@ async fn versions_of_read_only_and_large_nodes_are_raised_exactly() {
         }
         conn.set_acl(&path, vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
     }
-    let (source, target, mut options) =
-        (at(&conn, "/old"), at(&conn, "/new"), SyncOptions::default());
+    let source = at(&conn, "/old");
+    let target = at(&conn, "/new");
+    let mut options = SyncOptions::default();
     tree::sync(&source, &target, &options, |_| {}).await.unwrap();
     let versions =
         async |tree| nodes(tree).await.iter().map(|it| it.stat.version).collect::<Vec<_>>();

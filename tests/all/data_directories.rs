@@ -126,7 +126,8 @@ async fn kill_under_load(servers: &Ensemble, rng: &mut Rng, writes: usize, addre
     let replies = &AtomicUsize::new(0);
     let load = Load { has_containers: !is_3_4(servers).await, addresses };
     let clients = (0..6).map(|client| {
-        let (server, mut rng) = (servers.addr(1 + client % servers.count()), rng.fork());
+        let server = servers.addr(1 + client % servers.count());
+        let mut rng = rng.fork();
         async move {
             loop {
                 if session(server, &mut rng, load, replies).await.is_err() {
@@ -271,7 +272,9 @@ mod real_time {
         let mut rng = random("data directories");
         let properties = format!("{format} -Dznode.container.checkIntervalMs=100");
         let servers = Ensemble::start_with(count, &properties, SETTINGS).await.unwrap();
-        let (is_3_4, kills, mut nodes) = (is_3_4(&servers).await, rounds(4, 8), 0);
+        let is_3_4 = is_3_4(&servers).await;
+        let kills = rounds(4, 8);
+        let mut nodes = 0;
         for kill in 0..kills {
             let writes = rng.usize(3000..6000);
             kill_under_load(&servers, &mut rng, writes, 1).await;
@@ -357,7 +360,8 @@ mod real_time {
         // ZooKeeper 3.4 does not log the nodes of a closed session, so only its last point is exact.
         let offsets = if is_3_4(&servers).await { &[][..] } else { &[0, 1, 5, 20, 100] };
         kill_under_load(&servers, &mut rng, 5000, u8::MAX).await;
-        let (directory, empty) = (servers.data_dir(1), tempfile::tempdir().unwrap());
+        let directory = servers.data_dir(1);
+        let empty = tempfile::tempdir().unwrap();
         let last = zxid(&open(&directory, OfflineOptions::default()));
         let starts = snapshots(&servers).into_iter().map(|path| {
             i64::from_str_radix(path.extension().unwrap().to_str().unwrap(), 16).unwrap()

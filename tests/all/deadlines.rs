@@ -67,7 +67,8 @@ async fn late_and_cancelled_requests_are_never_sent() {
         let mut calls: Vec<(u8, String)> =
             (0..60).map(|n| (n % 3, format!("{root}/{}-{round}-{n}", n % 3))).collect();
         rng.shuffle(&mut calls);
-        let (mut late, mut wanted) = (Vec::new(), Vec::new());
+        let mut late = Vec::new();
+        let mut wanted = Vec::new();
         for (kind, path) in &calls {
             let wait = Duration::from_millis(rng.u64(1..200));
             match kind {
@@ -134,7 +135,8 @@ async fn at_most_256_requests_are_in_flight() {
         requests.filter(|entry| is_ours(entry)).count()
     };
     let under_way = |log: &[LogEntry]| {
-        let (mut most, mut now) = (0_i32, 0_i32);
+        let mut most = 0_i32;
+        let mut now = 0_i32;
         for entry in log.iter().filter(|entry| is_ours(entry)) {
             now += if entry.direction == Direction::ToServer { 1 } else { -1 };
             most = most.max(now);
@@ -165,7 +167,9 @@ async fn at_most_256_requests_are_in_flight() {
 /// The pauses double from 50 to 500 ms, and are up to half shorter. Each dial may connect twice: for a
 /// four-letter word and for a session.
 fn most_dials(outage: Duration) -> u64 {
-    let (mut dials, mut at, mut pause) = (1, Duration::ZERO, Duration::from_millis(25));
+    let mut dials = 1;
+    let mut at = Duration::ZERO;
+    let mut pause = Duration::from_millis(25);
     while at + pause <= outage {
         at += pause;
         pause = (pause * 2).min(Duration::from_millis(250));
@@ -209,7 +213,8 @@ impl SilentProxy {
                     count.send_modify(|count| *count += 1);
                     continue;
                 }
-                let (server, mut state) = (server.clone(), state.clone());
+                let server = server.clone();
+                let mut state = state.clone();
                 tokio::spawn(async move {
                     let Ok(mut server) = TcpStream::connect(server).await else { return };
                     let passing = tokio::io::copy_bidirectional(&mut client, &mut server);
@@ -321,12 +326,14 @@ mod real_time {
                     // Later dials get no reply.
                     proxy.cut();
                 }
-                let (before, start) = (proxy.fault_counts(), Instant::now());
+                let before = proxy.fault_counts();
+                let start = Instant::now();
                 sleep(length).await;
                 if refusing {
                     proxy.until(|during| during.refused > before.refused).await;
                 }
-                let (during, length) = (proxy.fault_counts(), start.elapsed());
+                let during = proxy.fault_counts();
+                let length = start.elapsed();
                 let dials = during.refused - before.refused;
                 proxy.heal();
                 proxy.accept();

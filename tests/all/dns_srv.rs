@@ -68,8 +68,10 @@ async fn proxy_to(server: &Server) -> FaultProxy {
 
 #[tokio::test]
 async fn a_session_follows_the_records_and_outlives_the_dns_server() {
-    let (names, server) = (Names::start().await, server().await);
-    let (old, new) = (proxy_to(&server).await, proxy_to(&server).await);
+    let names = Names::start().await;
+    let server = server().await;
+    let old = proxy_to(&server).await;
+    let new = proxy_to(&server).await;
     names.publish("db.example", &old.addr()).await;
     let options = SessionOptions::default().with_session_timeout(LIMIT);
     let conn = ZkConn::connect(&format!("{}/app", names.address()), options).await.unwrap();
@@ -90,8 +92,10 @@ async fn a_session_follows_the_records_and_outlives_the_dns_server() {
 
 #[tokio::test]
 async fn a_gateway_follows_the_records() {
-    let (names, server) = (Names::start().await, server().await);
-    let (old, new) = (proxy_to(&server).await, proxy_to(&server).await);
+    let names = Names::start().await;
+    let server = server().await;
+    let old = proxy_to(&server).await;
+    let new = proxy_to(&server).await;
     names.publish("db.example", &old.addr()).await;
     let config = json!({ "nyc": { "addrs": names.address(), "root": "/app" } }).to_string();
     let cells = Cells::builder().config_json(config).build().unwrap();
@@ -110,7 +114,8 @@ async fn a_gateway_follows_the_records() {
 
 #[tokio::test]
 async fn certificates_must_have_the_names_of_the_targets() {
-    let (names, server) = (Names::start().await, Secured::shared().await);
+    let names = Names::start().await;
+    let server = Secured::shared().await;
     let options = SessionOptions::default().with_tls(server.tls());
     names.publish("localhost", &server.address.to_string()).await;
     ZkConn::connect(&names.address(), options.clone()).await.unwrap();
@@ -126,7 +131,8 @@ async fn certificates_must_have_the_names_of_the_targets() {
 
 #[tokio::test]
 async fn missing_records_and_a_silent_dns_server_are_explained() {
-    let (names, silent) = (Names::start().await, UdpSocket::bind("127.0.0.1:0").unwrap());
+    let names = Names::start().await;
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     names.zone.ready().await;
     let options = SessionOptions::default().with_give_up_after(std::time::Duration::ZERO);
     for (dns, why) in [
@@ -142,11 +148,13 @@ async fn missing_records_and_a_silent_dns_server_are_explained() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_takes_the_address_as_server_cell_and_path() {
-    let (names, server) = (Names::start().await, server().await);
+    let names = Names::start().await;
+    let server = server().await;
     names.publish("db.example", &server.address().to_string()).await;
     let address = names.address();
     let dir = Workdir::new(&json!({ "nyc": { "addrs": address, "root": "/" } }).to_string());
-    let (app, motd) = (format!("{address}/app"), format!("{address}/app/motd"));
+    let app = format!("{address}/app");
+    let motd = format!("{address}/app/motd");
     assert_eq!(dir.run(&["--server", &app, "cat", "/motd"]), done("hello"));
     assert_eq!(dir.run(&["cat", "/zk/nyc/app/motd"]), done("hello"));
     assert_eq!(dir.run(&["cat", &motd]), done("hello"));

@@ -78,7 +78,9 @@ fn the_jobs_are_done_once_and_the_bad_one_is_set_aside() {
 #[test]
 fn a_restarted_instance_registers_again() {
     let cells = LocalCells::up().unwrap();
-    let (config, one, two) = (cells.config_path().to_str().unwrap(), fresh_root(), fresh_root());
+    let config = cells.config_path().to_str().unwrap();
+    let one = fresh_root();
+    let two = fresh_root();
     let start = |name: &str| {
         let local = ("ZK_CLIENT_LOCAL_CELL", "nyc");
         Service::start(&[("ZK_CLIENT_CONFIG", config), local, ("NAME", name)])

@@ -41,11 +41,13 @@ async fn a_call_on_a_silent_connection_is_answered_by_another_server() {
 /// Starts a proxy to `server`. Returns its address, and a signal that stalls the connections that are open then.
 async fn stalling_proxy(server: String) -> (String, Arc<Notify>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, stall) = (listener.local_addr().unwrap().to_string(), Arc::new(Notify::new()));
+    let address = listener.local_addr().unwrap().to_string();
+    let stall = Arc::new(Notify::new());
     let signal = stall.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (mut server, stall) = (TcpStream::connect(&server).await.unwrap(), stall.clone());
+            let mut server = TcpStream::connect(&server).await.unwrap();
+            let stall = stall.clone();
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
@@ -99,16 +101,19 @@ async fn a_slow_connection_that_delivers_bytes_is_kept() {
     let transfer = async |options: SessionOptions, is_upload: bool| {
         let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
         let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
-        let (path, data) = (format!("/{}", fresh_root()), vec![b'x'; 250_000]);
+        let path = format!("/{}", fresh_root());
+        let data = vec![b'x'; 250_000];
         conn.create(&path, &data, Mode::Persistent).await.unwrap();
         let mut tree = conn.watch_tree("/unused").await.unwrap();
         proxy.throttle(Some(50_000));
         let slow = WithTimeout::new(conn.clone(), LIMIT);
         if is_upload {
-            let (write, _impatient) = (slow.set(&path, &data, Version::Any), impatient_call(&conn));
+            let write = slow.set(&path, &data, Version::Any);
+            let _impatient = impatient_call(&conn);
             write.await.unwrap();
         } else {
-            let (read, _impatient) = (slow.get(&path), impatient_call(&conn));
+            let read = slow.get(&path);
+            let _impatient = impatient_call(&conn);
             assert!(read.await.unwrap().data == data);
         }
         assert!(proxy.fault_counts().throttled > 0);
@@ -160,7 +165,8 @@ mod real_time {
     /// Returns a client with default settings, and the follower that serves it.
     async fn on_a_follower(ensemble: &Ensemble) -> (ZkConn, usize) {
         let leader = ensemble.until_one_leads().await;
-        let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let one = leader % 3 + 1;
+        let other = (leader + 1) % 3 + 1;
         let hosts = format!("{},{}", ensemble.addr(one), ensemble.addr(other));
         let conn = ZkConn::connect(&hosts, SessionOptions::default()).await.unwrap();
         let id = conn.session("/").await.unwrap().id();
@@ -195,7 +201,8 @@ mod real_time {
     async fn fifty_jobs_survive_a_frozen_follower() {
         let ensemble = ensemble().await;
         let leader = ensemble.until_one_leads().await;
-        let (frozen, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let frozen = leader % 3 + 1;
+        let healthy = (leader + 1) % 3 + 1;
         // Jobs start while they cannot reach the healthy follower, so all use the other one.
         let proxy = FaultProxy::start(ensemble.addr(healthy)).await.unwrap();
         proxy.refuse();
@@ -203,7 +210,8 @@ mod real_time {
             Workdir::new(&format!(r#"{{"nyc": "{},{}"}}"#, ensemble.addr(frozen), proxy.addr()));
         let root = fresh_root();
         let start = |n| {
-            let (path, script) = (format!("/zk/nyc/{root}/{n}"), format!("touch up-{n}; exec cat"));
+            let path = format!("/zk/nyc/{root}/{n}");
+            let script = format!("touch up-{n}; exec cat");
             let mut command = workdir.zk(&["lock", &path, "--", "sh", "-c", &script]);
             command.stdin(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap()
         };

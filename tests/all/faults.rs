@@ -162,7 +162,8 @@ async fn a_throttle_slows_large_values_down() {
 #[tokio::test]
 async fn a_dropped_proxy_ends() {
     let (proxy, conn, ..) = through().await;
-    let (addr, session) = (proxy.addr(), conn.session("/").await.unwrap());
+    let addr = proxy.addr();
+    let session = conn.session("/").await.unwrap();
     drop(proxy);
     broken(&session).await;
     tokio::net::TcpStream::connect(addr).await.unwrap_err();

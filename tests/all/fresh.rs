@@ -86,19 +86,22 @@ mod real_time {
             reads: AtomicU64::new(0),
             is_over: AtomicBool::new(false),
         });
-        let (writer, addrs) = (shared.clone(), ensemble.addrs());
+        let writer = shared.clone();
+        let addrs = ensemble.addrs();
         let mut tasks = vec![tokio::spawn(async move { writer.write(&addrs).await })];
         for server in 1..=3 {
             let conn = connect(ensemble.addr(server), TIMEOUT).await;
             let conn = CachedConn::new(conn, CacheOptions::default());
             for _ in 0..8 {
-                let (conn, reader) = (conn.clone(), shared.clone());
+                let conn = conn.clone();
+                let reader = shared.clone();
                 tasks.push(tokio::spawn(async move { reader.read(&conn).await }));
             }
         }
 
         // The control: ZooKeeper's own `sync`, and then a read.
-        let (mut stale, mut round) = (0, 0);
+        let mut stale = 0;
+        let mut round = 0;
         while round < rounds(2, 12) || stale == 0 {
             round += 1;
             assert!(round < 30, "the control was never stale");
@@ -133,7 +136,8 @@ mod real_time {
             // The readers of a replaced leader may still wait for an earlier read.
             let reader = shared.clone();
             tasks.push(tokio::spawn(async move { reader.read_once(&idle).await }));
-            let (synced, read) = (control.sync("/"), control.get_data(shared.path.as_str()));
+            let synced = control.sync("/");
+            let read = control.get_data(shared.path.as_str());
             // The control is stale more often if its requests wait at the server when the server resumes.
             tokio::time::sleep(Duration::from_millis(100)).await;
             ensemble.cont(old);

@@ -264,7 +264,8 @@ const BOUND: Duration = Duration::from_millis(500);
 #[tokio::test]
 async fn nodes_are_not_served_if_their_acls_may_have_changed_before_an_outage() {
     let (gateway, proxy, direct, root) = rig_with(BOUND).await;
-    let (conn, path) = (client(&gateway).await, format!("/zk/nyc{root}"));
+    let conn = client(&gateway).await;
+    let path = format!("/zk/nyc{root}");
     conn.get(&path).await.unwrap();
     let acl = vec![Acl::digest(Perms::ALL, "alice", "secret")];
     direct.set_acl(&root, acl, Version::Any).await.unwrap();
@@ -322,7 +323,8 @@ async fn compare_rights(shape: Vec<Acl>) {
         let through = client_with(&gateway, auth(names)).await;
         clients.push((names, through, ZkConn::connect(&nyc(), auth(names)).await.unwrap()));
     }
-    let (node, open) = (format!("{root}/node"), Acl::open());
+    let node = format!("{root}/node");
+    let open = Acl::open();
     direct.create(&node, "1", Mode::Persistent).await.unwrap();
     // First with all permissions, so that everything is in memory.
     for acl in [&open, &shape] {

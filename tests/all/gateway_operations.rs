@@ -160,8 +160,8 @@ async fn a_changed_cell_disconnects_only_its_own_clients() {
     write(whole(&proxy.addr())).unwrap();
     let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
     let running = Running::start(options).await;
-    let (mut nyc, mut sjc) =
-        (RawClient::connect(&running.main).await, RawClient::connect(&running.main).await);
+    let mut nyc = RawClient::connect(&running.main).await;
+    let mut sjc = RawClient::connect(&running.main).await;
     nyc.call(ephemeral("/zk/nyc/e")).await.unwrap();
     sjc.call(ephemeral("/zk/sjc/e")).await.unwrap();
     // The same server at another address.
@@ -195,7 +195,8 @@ async fn sigterm_leaves_sessions_open_for_the_next_gateway() {
         until("the cell", || async { ask(&addresses[0], "isro").await == "rw" }).await;
         (child, addresses)
     };
-    let ((mut old, old_ports), (_new, new_ports)) = (start().await, start().await);
+    let (mut old, old_ports) = start().await;
+    let (_new, new_ports) = start().await;
     let mut clients = Vec::new();
     for (number, port) in old_ports.iter().enumerate() {
         let mut client = RawClient::connect(port).await;
@@ -308,13 +309,15 @@ mod real_time {
 
     #[tokio::test]
     async fn a_gateway_that_alone_has_lost_a_cell_does_not_expire_a_client() {
-        let ((nyc, _, _), (sjc, proxy, _)) = (cell().await, cell().await);
+        let (nyc, _, _) = cell().await;
+        let (sjc, proxy, _) = cell().await;
         let to = |sjc: &str| {
             let config = json!({ "nyc": whole(&nyc.address().to_string()), "sjc": whole(sjc) });
             let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
             Running::start(Gateway::builder(cells).with_tick(Duration::from_secs(1)))
         };
-        let (healthy, cut_off) = (to(&sjc.address().to_string()).await, to(&proxy.addr()).await);
+        let healthy = to(&sjc.address().to_string()).await;
+        let cut_off = to(&proxy.addr()).await;
         proxy.down();
         tokio::time::sleep(Duration::from_secs(5)).await;
         let mut client =

@@ -78,7 +78,8 @@ async fn broken_connection(broken_rule: Option<u8>) -> Verdict {
     let rig = Rig::without(broken_rule).await;
     let mut client = rig.client().await;
     client.call(create_ephemeral("/zk/nyc/lock")).await.unwrap();
-    let (mut watcher, session) = (rig.nyc.watcher("/lock").await, client.session.clone());
+    let mut watcher = rig.nyc.watcher("/lock").await;
+    let session = client.session.clone();
     drop(client);
     let deleted = rig.watch_for(next_event(&mut watcher)).await;
     require(deleted.is_none(), "the ephemeral node is gone")?;
@@ -104,7 +105,8 @@ async fn silent_cell(broken_rule: Option<u8>) -> Verdict {
 rule!(5, no_timeout_is_longer_than_a_cell_grants, strict_cell, "the timeout is too long");
 
 async fn strict_cell(broken_rule: Option<u8>) -> Verdict {
-    let (nyc, sjc) = (Cell::start(TICK).await, Cell::start(Duration::from_secs(2)).await);
+    let nyc = Cell::start(TICK).await;
+    let sjc = Cell::start(Duration::from_secs(2)).await;
     let rig = Rig::of(nyc, sjc, broken_rule).await;
     require(rig.client().await.timeout() == Duration::from_secs(40), "the timeout is too long")
 }
@@ -151,7 +153,8 @@ rule!(8, a_multi_is_never_seen_in_part, interrupted_events, "half of the multi")
 
 async fn interrupted_events(broken_rule: Option<u8>) -> Verdict {
     let rig = Rig::without(broken_rule).await;
-    let (mut client, proxy) = (rig.client().await, &rig.nyc.proxy);
+    let mut client = rig.client().await;
+    let proxy = &rig.nyc.proxy;
     client.call_all([watch_data("/zk/nyc/a"), get("/zk/nyc/b")]).await;
     // The link gets the first event of the multi, and nothing after it.
     proxy.black_hole(Direction::ToServer);
@@ -172,7 +175,8 @@ rule!(9, the_first_write_of_a_client_that_has_left_is_dropped, slow_record, "a l
 
 async fn slow_record(broken_rule: Option<u8>) -> Verdict {
     let rig = Rig::without(broken_rule).await;
-    let (mut client, proxy) = (rig.client().await, &rig.nyc.proxy);
+    let mut client = rig.client().await;
+    let proxy = &rig.nyc.proxy;
     rig.client().await.call(set("/zk/nyc/b", "creates the directory of records")).await.unwrap();
     let mut watcher = rig.nyc.watcher("/a").await;
     let creates_record = |entry: &LogEntry| {
@@ -233,7 +237,8 @@ mod real_time {
 
     async fn cut_off_holder(broken_rule: Option<u8>) -> Verdict {
         let (rig, mut client) = holder(broken_rule).await;
-        let (mut rival, mut last_frame) = (rig.nyc.watcher("/lock").await, Instant::now());
+        let mut rival = rig.nyc.watcher("/lock").await;
+        let mut last_frame = Instant::now();
         rig.nyc.proxy.black_hole(Direction::Both);
         tokio::select! {
             event = next_event(&mut rival) => assert_eq!(event.0, DELETED),

@@ -171,7 +171,8 @@ async fn a_path_with_another_layout_is_refused_by_name() {
         tree::create_all(&conn, format!("/g/{name}"), "", mode).await.unwrap();
         let group = group(&conn).with_layout(layout);
         let followed = group.follow().unwrap().next().await.unwrap().complete();
-        let (joined, listed) = (group.join("a", "").await, group.members().await);
+        let joined = group.join("a", "").await;
+        let listed = group.members().await;
         for err in [joined.unwrap_err(), listed.unwrap_err(), followed.unwrap_err()] {
             assert_eq!(err.kind(), ErrorKind::BadArguments);
             assert!(err.to_string().contains(named), "{err}");
@@ -202,7 +203,8 @@ async fn groups_and_semaphores_refuse_each_other() {
 #[tokio::test]
 async fn what_a_layout_cannot_store_is_refused() {
     let conn = Arc::new(MemoryConn::new());
-    let (curator, kazoo) = (group(&conn), group(&conn).with_layout(GroupLayout::Kazoo));
+    let curator = group(&conn);
+    let kazoo = group(&conn).with_layout(GroupLayout::Kazoo);
     let everywhere = Group::new(conn.clone(), "/zk/*/g");
     let ids = ["", "a/b", "..", "a\0", "a__party__", "lock-0000000001"];
     let joins = ids.into_iter().map(|id| curator.join(id, ""));
@@ -226,12 +228,14 @@ async fn an_unreadable_group_does_not_look_empty() {
 
 #[tokio::test]
 async fn an_unreachable_cell_does_not_look_empty() {
-    let (proxy, root) = (FaultProxy::start(&addrs("sjc")).await.unwrap(), fresh_root());
+    let proxy = FaultProxy::start(&addrs("sjc")).await.unwrap();
+    let root = fresh_root();
     let meta = |sjc: &str| {
         let cells = Cells::builder().cell("nyc", nyc()).cell("sjc", sjc).build().unwrap();
         Arc::new(MetaConn::new(cells))
     };
-    let (direct, conn) = (meta(&addrs("sjc")), meta(&proxy.addr()));
+    let direct = meta(&addrs("sjc"));
+    let conn = meta(&proxy.addr());
     let mut members = Vec::new();
     for cell in ["nyc", "sjc"] {
         let group = Group::new(direct.clone(), format!("/zk/{cell}/{root}"));
@@ -267,7 +271,8 @@ async fn an_unreachable_cell_does_not_look_empty() {
 
 #[tokio::test]
 async fn zk_who_shows_the_members() {
-    let (conn, root) = (connect(&nyc(), PATIENT).await, format!("/zk/nyc/{}", fresh_root()));
+    let conn = connect(&nyc(), PATIENT).await;
+    let root = format!("/zk/nyc/{}", fresh_root());
     let group = |name: &str| Group::new(conn.clone(), format!("{root}/{name}"));
     // Elsewhere, this name is the leader of HBase.
     let _master = group("a").join("master", "10.0.0.7:80").await.unwrap();

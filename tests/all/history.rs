@@ -122,7 +122,8 @@ impl Nemesis {
             proxies.push(FaultProxy::start(ensemble.addr(n)).await.unwrap());
         }
         let random = fastrand::Rng::with_seed(seed);
-        let (deck, servers) = (Vec::new(), BTreeMap::new());
+        let deck = Vec::new();
+        let servers = BTreeMap::new();
         Nemesis { ensemble, proxies, random, deck, longest_cut: 0, servers }
     }
 
@@ -137,7 +138,8 @@ impl Nemesis {
         // In short runs, isolations are too short for an election.
         self.longest_cut = u64::try_from(time.as_millis() / 8).unwrap().clamp(500, 7000);
         // A short run has only some faults of servers. Other seeds have others.
-        let (mut turn, start) = (0, self.random.usize(..4));
+        let mut turn = 0;
+        let start = self.random.usize(..4);
         while begun.elapsed() < time
             || (begun.elapsed() < 2 * time && self.counts().missing().is_some())
         {
@@ -348,7 +350,8 @@ fn flawed(inner: Arc<dyn Conn>, flaw: Flaw) -> Arc<dyn Conn> {
                 }
             })),
             Flaw::WritesAgain => {
-                let (inner, request) = (inner.clone(), request.clone());
+                let inner = inner.clone();
+                let request = request.clone();
                 let answer = inner.call(request.clone());
                 Some(Pending::new(async move {
                     match answer.await {
@@ -364,7 +367,8 @@ fn flawed(inner: Arc<dyn Conn>, flaw: Flaw) -> Arc<dyn Conn> {
                         return Some(Pending::ready(Ok(Reply::Node(node.clone(), None))));
                     }
                 }
-                let (copies, path) = (copies.clone(), request.path.clone());
+                let copies = copies.clone();
+                let path = request.path.clone();
                 Some(inner.call(request.clone()).and_then(move |reply| {
                     if let Reply::Node(node, _) = &reply {
                         let mut copies = copies.lock().unwrap();
@@ -428,7 +432,8 @@ mod real_time {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn histories_of_clients_under_faults_are_linearizable() {
-        let (first, seconds) = (seed(), setting("ZKCELLS_SECONDS", 7));
+        let first = seed();
+        let seconds = setting("ZKCELLS_SECONDS", 7);
         // On a busy machine, one history may be too short to prove anything.
         for seed in first..first + 10 {
             match history_under_faults(seed, seconds).await {

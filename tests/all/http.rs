@@ -38,7 +38,8 @@ impl Site {
 
     /// Returns the status and the body of the response to `request`.
     async fn json(&self, request: &str, body: &Value) -> (u16, Value) {
-        let (body, mut text) = (body.to_string(), String::new());
+        let body = body.to_string();
+        let mut text = String::new();
         let headers = format!(
             "Host: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
              Content-Length: {}",

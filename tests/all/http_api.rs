@@ -37,7 +37,8 @@ impl Fleet {
             let tree = json!({ "/app/config": data, "/old/child": "" }).to_string();
             Server::memory().with_members(members).with_tree(tree).unwrap().bind("127.0.0.1:0")
         };
-        let (nyc, sjc) = (server(3, "on").await.unwrap(), server(1, "off").await.unwrap());
+        let nyc = server(3, "on").await.unwrap();
+        let sjc = server(1, "off").await.unwrap();
         let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
         let config = json!({ "nyc": cell(&nyc), "sjc": cell(&sjc) });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
@@ -73,7 +74,8 @@ impl Fleet {
         socket.bind(([127, 0, 0, host], 0).into()).unwrap();
         let mut stream = socket.connect(self.http).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let (mut body, mut head) = (BufReader::new(stream), String::new());
+        let mut body = BufReader::new(stream);
+        let mut head = String::new();
         while soon(line, body.read_line(&mut head)).await.unwrap() > 2 {}
         Reply { status: head.split(' ').nth(1).unwrap().parse().unwrap(), head, body }
     }
@@ -163,12 +165,13 @@ fn fits(document: &Value, schema: &Value, value: &Value) -> bool {
 
 /// Returns the request line and the body of the example of `operation`.
 fn example(document: &Value, method: &str, path: &str, operation: &Value) -> (String, String) {
-    let (mut path, mut query) = (path.to_string(), String::new());
+    let mut path = path.to_string();
+    let mut query = String::new();
     for parameter in operation["parameters"].as_array().into_iter().flatten() {
         let parameter = resolved(document, parameter);
         let Some(value) = parameter.get("example") else { continue };
-        let (name, value) =
-            (parameter["name"].as_str().unwrap(), value.to_string().replace('"', ""));
+        let name = parameter["name"].as_str().unwrap();
+        let value = value.to_string().replace('"', "");
         path = path.replace(&format!("{{{name}}}"), &value);
         if parameter["in"] == "query" {
             query += &format!("{name}={value}&");

@@ -64,7 +64,8 @@ async fn call_other_cells(conn: &dyn Conn, cells: &FaultyCells, client: &str) {
 
 async fn other_cells_are_not_affected(fault: CellFault) {
     let cells = FaultyCells::new(fault).await;
-    let (warm, cold) = (cells.connect(), cells.connect());
+    let warm = cells.connect();
+    let cold = cells.connect();
     warm.exists(cells.at("bad", "")).await.unwrap();
     cells.start_fault();
     // The first tree has a session in the bad cell. The second one must connect.
@@ -130,8 +131,8 @@ async fn ls_prints_the_other_cells_and_exits_with_3(fault: CellFault) {
     if is_late("/zk/nyc") || is_late("/zk/sjc") {
         output = ls(LONG_DEADLINE).await.unwrap().unwrap();
     }
-    let (output_text, errors) =
-        (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let output_text = String::from_utf8(output.stdout).unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(3), "{fault}: {errors}");
     assert_eq!(output_text, format!("{}\n{}\n", cells.at("nyc", "/a"), cells.at("sjc", "/a")));
     assert!(errors.contains("/zk/bad"), "{fault}: {errors}");

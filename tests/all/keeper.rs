@@ -69,8 +69,10 @@ async fn views_work_with_persistent_watches() {
 #[tokio::test]
 async fn locks_need_neither_containers_nor_the_removal_of_watches() {
     let keeper = Keeper::start(WRITABLE).await;
-    let (first, second) = (keeper.connect().await, keeper.connect().await);
-    let (one, other) = (Lock::new(first, "/locks/a"), Lock::new(second.clone(), "/locks/a"));
+    let first = keeper.connect().await;
+    let second = keeper.connect().await;
+    let one = Lock::new(first, "/locks/a");
+    let other = Lock::new(second.clone(), "/locks/a");
     let guard = soon("the lock", one.acquire().into_future()).await.unwrap();
     assert!(other.try_acquire().await.unwrap().is_none());
     drop(second.exists_watch("/never").await.unwrap());
@@ -95,9 +97,11 @@ async fn a_shard_lock_names_the_missing_counters() {
 #[tokio::test]
 async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     let keeper = Keeper::start(WRITABLE).await;
-    let (conn, other) = (keeper.connect().await, MemoryEnsemble::new().connect());
+    let conn = keeper.connect().await;
+    let other = MemoryEnsemble::new().connect();
     tree::create_all(&other, "/a/b", "", Mode::Persistent).await.unwrap();
-    let (here, there) = (Subtree::at(&conn, "/a").unwrap(), Subtree::at(&other, "/a").unwrap());
+    let here = Subtree::at(&conn, "/a").unwrap();
+    let there = Subtree::at(&other, "/a").unwrap();
     let mut options = SyncOptions::default();
     tree::sync(&there, &here, &options, |_| {}).await.unwrap();
     tree::sync(&here, &there, &options, |_| {}).await.unwrap();
@@ -119,7 +123,8 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
     let keeper = Keeper::start(WRITABLE).await;
     let conn = keeper.connect().await;
     let other = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap().connect();
-    let (here, there) = (Subtree::at(&conn, "/").unwrap(), Subtree::at(&other, "/").unwrap());
+    let here = Subtree::at(&conn, "/").unwrap();
+    let there = Subtree::at(&other, "/").unwrap();
     let mut options = SyncOptions::default();
     options.aspects.counters = false;
     tree::sync(&there, &here, &options, |_| {}).await.unwrap();
@@ -129,7 +134,8 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
 
     other.create("/keeper", "", Mode::Persistent).await.unwrap();
     for (source, expected) in [(&here, &["/", "/a"][..]), (&there, &["/", "/a", "/keeper"])] {
-        let (mut options, mut paths) = (BackupOptions::default(), Vec::new());
+        let mut options = BackupOptions::default();
+        let mut paths = Vec::new();
         options.format = Format::Jsonl;
         let saved = archive::backup(source, Vec::new(), options, |entry| {
             paths.push(entry.unwrap().path.to_string());
@@ -158,7 +164,8 @@ async fn zk_on(keeper: &Keeper, dir: &Workdir, args: &[&str]) -> Outcome {
 
 #[tokio::test]
 async fn zip_leaves_out_the_node_keeper() {
-    let (keeper, dir) = (Keeper::start(WRITABLE).await, Workdir::new("{}"));
+    let keeper = Keeper::start(WRITABLE).await;
+    let dir = Workdir::new("{}");
     keeper.direct().create("/a", "", Mode::Persistent).await.unwrap();
     assert_eq!(zk_on(&keeper, &dir, &["zip", "/", "all.zip"]).await.0, Some(0));
     let (_, paths, _) = zk_on(&keeper, &dir, &["unzip", "-n", "--no-acl", "all.zip", "/"]).await;
@@ -167,7 +174,8 @@ async fn zip_leaves_out_the_node_keeper() {
 
 #[tokio::test]
 async fn a_copy_that_would_stop_again_advises_no_second_run() {
-    let (keeper, dir) = (Keeper::start(WRITABLE).await, Workdir::new("{}"));
+    let keeper = Keeper::start(WRITABLE).await;
+    let dir = Workdir::new("{}");
     tree::create_all(&keeper.direct(), "/a/b/gone", "", Mode::Persistent).await.unwrap();
     keeper.direct().delete("/a/b/gone", Version::Any).await.unwrap();
     let (code, _, messages) =

@@ -58,7 +58,8 @@ async fn front(
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, plain) = (listener.local_addr().unwrap(), server.address());
+    let address = listener.local_addr().unwrap();
+    let plain = server.address();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let handshake = acceptor.accept(client);
@@ -109,8 +110,10 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
          new='-newkey rsa:1024 -nodes' root weak Weak
          sign by-weak other weak $name",
     );
-    let (host, unsigned) = ("zk.ex.test", Some("is not signed by a CA in"));
-    let (usage, expired) = (Some("has a key usage that forbids"), Some("has expired"));
+    let host = "zk.ex.test";
+    let unsigned = Some("is not signed by a CA in");
+    let usage = Some("has a key usage that forbids");
+    let expired = Some("has expired");
     let cases = [
         (["pinned"; 2], "pinned", host, None),
         (["v1"; 2], "site", host, None),

@@ -84,7 +84,8 @@ impl Source {
             let lines = text.as_ref().lines().take_while(|line| *line != "mod tests {");
             let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
             let code = lines.collect::<Vec<_>>().join("\n");
-            let (mut imports, mut exports) = (Vec::new(), Vec::new());
+            let mut imports = Vec::new();
+            let mut exports = Vec::new();
             for found in statement.captures_iter(&code) {
                 let list = if found.get(1).is_some() { &mut exports } else { &mut imports };
                 list.extend(expand(&found[2]).iter().map(|path| absolute(&name, path)));
@@ -130,7 +131,8 @@ impl Source {
     fn cycles_across_folders(&self) -> Vec<String> {
         let graph: BTreeMap<_, _> = self.0.keys().map(|name| (name, self.used_by(name))).collect();
         let reaches = |from: &ItemPath, to: &ItemPath| {
-            let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
+            let mut seen = BTreeSet::new();
+            let mut next = vec![from];
             while let Some(name) = next.pop() {
                 next.extend(graph[name].iter().copied().filter(|used| seen.insert(*used)));
             }
@@ -139,7 +141,8 @@ impl Source {
         let mut wrong = Vec::new();
         for (&name, all_used) in &graph {
             for &used in all_used {
-                let (from, to) = (&self.0[name].file, &self.0[used].file);
+                let from = &self.0[name].file;
+                let to = &self.0[used].file;
                 if from.parent() != to.parent() && reaches(used, name) {
                     wrong.push(format!("{} -> {}", from.display(), to.display()));
                 }
@@ -151,7 +154,8 @@ impl Source {
 
 /// Expands the braces of a `use` statement, and drops its `as` clauses.
 fn expand(tree: &str) -> Vec<String> {
-    let (mut paths, mut prefixes) = (Vec::new(), vec![String::new()]);
+    let mut paths = Vec::new();
+    let mut prefixes = vec![String::new()];
     for piece in tree.split_inclusive(['{', '}', ',']) {
         let name = piece.trim_end_matches(['{', '}', ',']).split_whitespace().next();
         let path = name.map(|name| format!("{}{name}", prefixes.last().unwrap()));

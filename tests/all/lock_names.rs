@@ -55,7 +55,8 @@ async fn a_lock_adopts_the_names_of_the_contenders_and_keeps_them() {
 #[tokio::test]
 async fn a_waiter_queues_again_behind_a_later_contender_that_cannot_see_it() {
     let conn = Arc::new(MemoryConn::new());
-    let (first, second) = (Lock::new(conn.clone(), "/l"), Lock::new(conn.clone(), "/l"));
+    let first = Lock::new(conn.clone(), "/l");
+    let second = Lock::new(conn.clone(), "/l");
     let guard = first.acquire().await.unwrap();
     let others = async {
         until_all_named(&conn, 2, "lock-").await;

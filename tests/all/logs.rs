@@ -56,8 +56,8 @@ impl Relay {
         mut server: TcpStream,
         passwords: Arc<Mutex<Vec<Vec<u8>>>>,
     ) -> std::io::Result<()> {
-        let ((mut requests, mut to_client), (mut replies, mut to_server)) =
-            (client.split(), server.split());
+        let (mut requests, mut to_client) = client.split();
+        let (mut replies, mut to_server) = server.split();
         let back = async {
             // The start of a handshake reply: length, version, timeout, session id, and 16 bytes with their length.
             let mut start = Vec::new();
@@ -163,7 +163,8 @@ async fn each_v_shows_more_and_a_command_is_quiet_without_it() {
 #[tokio::test]
 async fn a_command_logs_no_secret_and_no_data() {
     let relay = Relay::to(nyc()).await;
-    let (site, root) = (site(&relay), fresh_root());
+    let site = site(&relay);
+    let root = fresh_root();
     let mut log = String::new();
     for (line, code) in [
         (format!("create /zk/nyc/{root} {DATA}"), 0),
@@ -264,7 +265,8 @@ async fn status(address: &str, request: &str, authorization: &str) -> u16 {
 #[tokio::test]
 async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     let (server, relay) = cell_with_sasl().await;
-    let (site, direct) = (site(&relay), server.ensemble().connect());
+    let site = site(&relay);
+    let direct = server.ensemble().connect();
     direct.create("/names", "", Mode::Persistent).await.unwrap();
     let bad_entry = json!({"entries": [{"ipv4": DATA}]}).to_string();
     direct.create("/names/web", bad_entry, Mode::Persistent).await.unwrap();
@@ -272,7 +274,8 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
                    --http-password-file passwords --auth digest:digest --dns 127.0.0.1:0 \
                    --dns-zone zk=/zk/nyc/names --audit-log audit --slow-request 0s";
     let mut gateway = Served::start(&site, "trace", options);
-    let (main, cell) = (gateway.address("listening").await, gateway.address("nyc").await);
+    let main = gateway.address("listening").await;
+    let cell = gateway.address("nyc").await;
     let http = gateway.address("http").await;
 
     let mut client = RawClient::connect(&main).await;

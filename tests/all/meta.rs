@@ -51,7 +51,8 @@ impl Dialer for Memories {
         if self.fails.load(Ordering::SeqCst) {
             return Some(Err(Error::new("dial", cell.name.as_str(), ErrorKind::NotSent)));
         }
-        let (conn, log) = (self.ensemble(&cell.name).connect(), self.log.clone());
+        let conn = self.ensemble(&cell.name).connect();
+        let log = self.log.clone();
         let conn = Intercept::new(Arc::new(conn)).on(move |request| {
             log.lock().unwrap().push(request.to_string());
             None
@@ -115,7 +116,8 @@ async fn local_and_the_name_of_the_cell_share_one_session() {
         assert!(matches!(found, Ok(ReadReply::Exists(Some(_)))), "{found:?}");
     }
     conn.multi(Multi::new().check(&at, Version::Any).check(&written, Version::Any)).await.unwrap();
-    let (local, nyc) = (conn.session(&at).await.unwrap(), conn.session(&written).await.unwrap());
+    let local = conn.session(&at).await.unwrap();
+    let nyc = conn.session(&written).await.unwrap();
     assert_eq!(local.id(), nyc.id());
     conn.delete(&at, Version::Any).await.unwrap();
     assert_eq!(dialer.dials(), 1);
@@ -195,7 +197,8 @@ async fn after_close_every_call_fails_and_nothing_is_dialled() {
 async fn two_trees_over_the_same_cells_are_independent() {
     let dialer = Arc::<Memories>::default();
     let tree = || MetaConn::with_dialers(two_cells(), vec![dialer.clone()]);
-    let (one, other) = (tree(), tree());
+    let one = tree();
+    let other = tree();
     let id = one.session("/zk/nyc").await.unwrap().id();
     assert_ne!(other.session("/zk/nyc").await.unwrap().id(), id);
     one.close().await.unwrap();
@@ -417,7 +420,8 @@ async fn the_size_limit_of_each_cell_applies() {
         servers.addrs()
     );
     let conn = MetaConn::new(Cells::builder().config_json(text).build().unwrap());
-    let (large, half) = (vec![b'x'; 4_190_000], vec![b'y'; 2_000_000]);
+    let large = vec![b'x'; 4_190_000];
+    let half = vec![b'y'; 2_000_000];
     tree::create_all(&conn, "/zk/big/a/1", &large, Mode::Persistent).await.unwrap();
     let both = Multi::new().create("/zk/big/a/2", &half, Mode::Persistent).set(
         "/zk/big/a",

@@ -16,12 +16,14 @@ use zkcells_testkit::cells::fresh_root;
 use crate::support::servers::addrs;
 
 async fn rename(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Renamed, Error> {
-    let (source, target) = (Subtree::at(from.0, from.1)?, Subtree::at(to.0, to.1)?);
+    let source = Subtree::at(from.0, from.1)?;
+    let target = Subtree::at(to.0, to.1)?;
     tree::rename(&source, &target, &RenameOptions::default(), |_| {}).await
 }
 
 async fn resume(from: &dyn Conn, to: &dyn Conn) {
-    let (source, target) = (Subtree::at(from, "/old").unwrap(), Subtree::at(to, "/new").unwrap());
+    let source = Subtree::at(from, "/old").unwrap();
+    let target = Subtree::at(to, "/new").unwrap();
     let mut options = RenameOptions::default();
     options.resume = true;
     tree::rename(&source, &target, &options, |_| {}).await.unwrap();
@@ -48,7 +50,8 @@ async fn plant(conn: &dyn Conn, top: &str, extra: usize) {
 
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, u32)> {
     let entries = tree::scan(conn, top, ScanOptions::default().including_acls()).map_ok(|entry| {
-        let (is_null, counter) = (null::is_null(&entry.data), entry.stat.next_sequence());
+        let is_null = null::is_null(&entry.data);
+        let counter = entry.stat.next_sequence();
         (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
     });
     entries.try_collect().await.unwrap()
@@ -61,7 +64,8 @@ async fn small_and_large_trees_arrive_exactly() {
     for conn in [&memory as &dyn Conn, &real] {
         for (extra, is_atomic) in [(900, true), (1200, false)] {
             let top = format!("/{}", fresh_root());
-            let (old, new) = (format!("{top}/old"), format!("{top}/a/new"));
+            let old = format!("{top}/old");
+            let new = format!("{top}/a/new");
             plant(conn, &old, extra).await;
             let before = dump(conn, &old).await;
             let moved = rename((conn, &old), (conn, &new)).await.unwrap();
@@ -89,8 +93,8 @@ async fn a_missing_delete_permission_is_found_before_copying() {
     let real = ZkConn::new(&addrs("nyc"), ann()).unwrap();
     let memory = MemoryEnsemble::new().connect_with(ann());
     for conn in [&memory as &dyn Conn, &real] {
-        let (top, target) =
-            (format!("/{}", fresh_root()), MemoryEnsemble::new().connect_with(ann()));
+        let top = format!("/{}", fresh_root());
+        let target = MemoryEnsemble::new().connect_with(ann());
         let old = format!("{top}/old");
         plant(conn, &old, 0).await;
         for parent in [top.clone(), format!("{old}/vault")] {
@@ -136,7 +140,8 @@ async fn a_write_before_any_request_of_a_move_is_kept() {
         for is_one_conn in [true, false] {
             for moment in 0.. {
                 let ensemble = MemoryEnsemble::new();
-                let (other, direct) = (ensemble.connect_with(ann()), ensemble.connect_with(ann()));
+                let other = ensemble.connect_with(ann());
+                let direct = ensemble.connect_with(ann());
                 plant(&direct, "/old", 0).await;
                 let (written, was_written) = std::sync::mpsc::channel();
                 let mut count = 0;
@@ -177,7 +182,8 @@ async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_resumed() {
         let before = dump(&direct, "/old").await;
         let left = Arc::new(std::sync::Mutex::new(allowed));
         let [source, target] = [(); 2].map(|()| {
-            let (left, stranger) = (left.clone(), ensemble.connect());
+            let left = left.clone();
+            let stranger = ensemble.connect();
             Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
                 assert!(stranger.get("/new/vault/key").now_or_never().unwrap().is_err());
                 let mut left = left.lock().unwrap();
@@ -202,7 +208,8 @@ async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_resumed() {
 async fn a_refused_move_changes_nothing() {
     let ensemble =
         MemoryEnsemble::from_json(r#"{"/old/a": "1", "/taken": "", "/live": ""}"#).unwrap();
-    let (conn, alias) = (ensemble.connect(), ensemble.connect());
+    let conn = ensemble.connect();
+    let alias = ensemble.connect();
     conn.create("/live/owner", "", Mode::Ephemeral).await.unwrap();
     let before = tree::walk(&conn, "/").await.unwrap();
     for (from, to, kind) in [
@@ -216,7 +223,8 @@ async fn a_refused_move_changes_nothing() {
             assert_eq!(tree::walk(&conn, "/").await.unwrap(), before);
         }
     }
-    let (source, target) = (Subtree::at(&conn, "/old"), Subtree::at(&alias, "/old"));
+    let source = Subtree::at(&conn, "/old");
+    let target = Subtree::at(&alias, "/old");
     let mut options = RenameOptions::default();
     options.resume = true;
     let onto_itself = tree::rename(&source.unwrap(), &target.unwrap(), &options, |_| {}).await;
@@ -229,7 +237,8 @@ async fn an_ensemble_moves_into_a_chroot_of_itself() {
     for (chroot, is_one_conn) in [("/k", true), ("/k", false), ("/x/k", true), ("/x/k", false)] {
         let ensemble =
             MemoryEnsemble::from_json(r#"{"/brokers/ids": "1", "/zkcells/a": ""}"#).unwrap();
-        let (conn, alias) = (ensemble.connect(), ensemble.connect());
+        let conn = ensemble.connect();
+        let alias = ensemble.connect();
         let target = if is_one_conn { &conn } else { &alias };
         assert_eq!(rename((&conn, "/"), (target, chroot)).await.unwrap().is_atomic, is_one_conn);
         let moved = ["brokers", "brokers/ids"].map(|name| format!("{chroot}/{name}"));

@@ -159,7 +159,8 @@ async fn the_last_answers_of_a_cell_stay_while_it_is_down() {
         let options = ZoneOptions::default().with_max_stale(max_stale);
         Zone::new(conn.clone(), &cells, "zk", &format!("/zk/*/{root}"), options).unwrap()
     };
-    let (patient, strict) = (open(Duration::from_secs(600)), open(Duration::ZERO));
+    let patient = open(Duration::from_secs(600));
+    let strict = open(Duration::ZERO);
     soon("the names", patient.ready()).await;
     soon("the names", strict.ready()).await;
     proxy.down();

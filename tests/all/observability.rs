@@ -193,7 +193,8 @@ fn a_repeated_request_is_logged_with_its_operation() {
         let path = format!("/{}", fresh_root());
         conn.create(&path, "", Mode::Persistent).await.unwrap();
         relay.black_hole(Direction::ToServer);
-        let (read, write) = (conn.exists("/"), conn.set(&path, "x", Version::Exact(0)));
+        let read = conn.exists("/");
+        let write = conn.set(&path, "x", Version::Exact(0));
         disconnect(&relay, &conn).await;
         relay.heal();
         relay.accept();

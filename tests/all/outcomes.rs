@@ -202,7 +202,8 @@ impl Ring {
 
     /// Creates the nodes that the write needs, and lets `conn` see them.
     async fn prepare(&self, kind: Kind, rng: &mut Rng) -> Round {
-        let (dir, id) = (format!("/{}", fresh_root()), format!("{:016x}", rng.u64(..)));
+        let dir = format!("/{}", fresh_root());
+        let id = format!("{:016x}", rng.u64(..));
         self.witness.create(&dir, "", Mode::Persistent).await.unwrap();
         let other = format!("{dir}/other");
         self.witness.create(&other, "", Mode::Persistent).await.unwrap();
@@ -519,7 +520,8 @@ async fn a_write_with_a_lost_reply_never_gets_a_wrong_reply() {
         let mut rng = rng.fork();
         async move {
             let mut ring = Ring::new().await;
-            let (mut wrong, mut unknown) = (Vec::new(), 0);
+            let mut wrong = Vec::new();
+            let mut unknown = 0;
             for _ in 0..turns {
                 for (fault, rival) in faults() {
                     let outcome = ring.round(kind, fault, rival, &mut rng).await;
@@ -552,7 +554,8 @@ fn faults() -> impl Iterator<Item = (Fault, Rival)> {
 #[tokio::test]
 async fn a_create_that_another_client_undid_is_not_reported_as_refused() {
     let ring = Ring::new().await;
-    let (dir, id) = (format!("/{}", fresh_root()), "an id of its own");
+    let dir = format!("/{}", fresh_root());
+    let id = "an id of its own";
     ring.witness.create(&dir, "", Mode::Persistent).await.unwrap();
     ring.proxy.swallow_reply(OpKind::Create);
     ring.proxy.refuse();

@@ -35,7 +35,8 @@ on_each_backend![
 
 async fn one_holder_at_a_time_with_growing_tokens(backend: Backend) {
     for recipe in all().into_iter().filter(|recipe| recipe.is_exclusive()) {
-        let (first, second) = (backend.conn().await, backend.conn().await);
+        let first = backend.conn().await;
+        let second = backend.conn().await;
         let path = backend.at(recipe.name());
         recipe.prepare(first.clone(), &path).await;
         let held = soon("the first", recipe.acquire(first.clone(), &path)).await.unwrap();
@@ -57,7 +58,8 @@ async fn one_holder_at_a_time_with_growing_tokens(backend: Backend) {
 
 async fn a_deleted_node_ends_the_guard_and_the_next_contender_acquires(backend: Backend) {
     for recipe in all().into_iter().filter(|recipe| recipe.is_exclusive() && recipe.is_queue()) {
-        let (first, second) = (backend.conn().await, backend.conn().await);
+        let first = backend.conn().await;
+        let second = backend.conn().await;
         let path = backend.at(recipe.name());
         recipe.prepare(first.clone(), &path).await;
         let held = soon("the first", recipe.acquire(first.clone(), &path)).await.unwrap();
@@ -99,7 +101,8 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(backend: Backend) 
         LockNames::Zksync,
     ];
     let path = backend.at("lock");
-    let (conn, other) = (backend.conn().await, backend.conn().await);
+    let conn = backend.conn().await;
+    let other = backend.conn().await;
     for names in systems {
         let guard = Lock::new(conn.clone(), &*path).with_names(names).acquire().await.unwrap();
         for theirs in systems {
@@ -111,7 +114,8 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(backend: Backend) 
 }
 
 async fn a_node_that_a_stale_listing_lacks_is_deleted(backend: Backend) {
-    let (conn, path) = (backend.conn().await, backend.at("lock"));
+    let conn = backend.conn().await;
+    let path = backend.at("lock");
     tree::ensure_path(&conn, &*path).await.unwrap();
     let empty = conn.children(&path).await.unwrap();
     let stale = Intercept::new(conn.clone()).on(move |request| {
@@ -134,7 +138,8 @@ async fn a_node_that_a_stale_listing_lacks_is_deleted(backend: Backend) {
 }
 
 async fn a_pid_node_stays_after_an_event_for_another_node(backend: Backend) {
-    let (conn, path) = (backend.conn().await, backend.at("pid"));
+    let conn = backend.conn().await;
+    let path = backend.at("pid");
     let (other, _) = tree::create_all(&conn, backend.at("x"), "", Mode::Ephemeral).await.unwrap();
     // The first lease reports the end of the other node, as after a late event for an earlier one.
     let mut wrong = Some(conn.lease(&other).await.unwrap());
@@ -156,7 +161,8 @@ async fn a_pid_node_stays_after_an_event_for_another_node(backend: Backend) {
 }
 
 async fn a_dropped_wait_for_a_turn_leaves_the_node(backend: Backend) {
-    let (conn, prefix) = (backend.conn().await, backend.at("queue/action-"));
+    let conn = backend.conn().await;
+    let prefix = backend.at("queue/action-");
     let (node, _) = tree::create_all(&conn, prefix, "", Mode::PersistentSequential).await.unwrap();
     let (slow, lease) = hold(conn.clone(), Part::Reply, |it| matches!(it.op, Op::Lease { .. }));
     let lock = QueueLock::new(slow, &node);
@@ -167,7 +173,8 @@ async fn a_dropped_wait_for_a_turn_leaves_the_node(backend: Backend) {
 
 #[tokio::test]
 async fn a_register_accepts_holders_that_spell_the_address_differently() {
-    let (address, root) = (crate::support::servers::nyc(), format!("/{}", fresh_root()));
+    let address = crate::support::servers::nyc();
+    let root = format!("/{}", fresh_root());
     let named = address.replace("127.0.0.1", "localhost");
     let mut tokens = Vec::new();
     for hosts in [format!("{address},{named}"), format!("{named},{address}"), named] {
@@ -188,7 +195,8 @@ mod real_time {
     #[tokio::test]
     async fn a_late_event_for_an_earlier_node_of_the_same_name_leaves_no_node() {
         let proxy = FaultProxy::start(&nyc()).await.unwrap();
-        let (conn, other) = (connect(&proxy.addr(), PATIENT).await, connect(&nyc(), PATIENT).await);
+        let conn = connect(&proxy.addr(), PATIENT).await;
+        let other = connect(&nyc(), PATIENT).await;
         // On a busy machine, the event can come before the second guard has its watch.
         for delay in [1, 2, 4, 8].map(Duration::from_secs) {
             let path = format!("/{}", fresh_root());

@@ -119,7 +119,8 @@ impl Wake for Woken {
 async fn drop_after(polls: usize, what: What, recipe: &dyn Recipe, meanwhile: Meanwhile) -> bool {
     let case = format!("{} {what:?}, {meanwhile:?}, {polls} polls", recipe.name());
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble), connect(&ensemble));
+    let conn = connect(&ensemble);
+    let other = connect(&ensemble);
     recipe.prepare(other.clone(), PATH).await;
     let mut holder = match meanwhile {
         Meanwhile::HeldUntil(_) if what != What::Release => {
@@ -248,9 +249,11 @@ async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() 
             let what = format!("{layout:?}, {call}");
             let case = async |polls| {
                 let ensemble = MemoryEnsemble::new();
-                let (conn, other) = (connect(&ensemble), connect(&ensemble));
+                let conn = connect(&ensemble);
+                let other = connect(&ensemble);
                 let open = |conn| Queue::new(conn, PATH).with_layout(layout.clone());
-                let (queue, next) = (open(conn.clone()), open(other.clone()));
+                let queue = open(conn.clone());
+                let next = open(other.clone());
                 next.put_all(["a", "b"]).await.unwrap();
                 let marker = Multi::new().create("/marker", "", Mode::Persistent);
                 let (future, if_applied) = match call {
@@ -270,8 +273,8 @@ async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() 
                     left += std::str::from_utf8(claim.data()).unwrap();
                     claim.ack().await.unwrap();
                 }
-                let (is_applied, has_ended) =
-                    (left == if_applied, ended.map(Result::unwrap).is_some());
+                let is_applied = left == if_applied;
+                let has_ended = ended.map(Result::unwrap).is_some();
                 assert!(is_applied || left == "ab" && !has_ended, "{what}, {polls} polls: {left}");
                 let has_marker = other.exists("/marker").await.unwrap().is_some();
                 assert_eq!(has_marker, call == "ack_with" && is_applied, "{what}, {polls} polls");
@@ -310,7 +313,8 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
     let connect = |addrs: String| async move {
         Arc::new(ZkConn::connect(&addrs, SessionOptions::default()).await.unwrap())
     };
-    let (conn, next) = (connect(proxy.addr()).await, connect(addrs).await);
+    let conn = connect(proxy.addr()).await;
+    let next = connect(addrs).await;
     let root = format!("/{}", fresh_root());
     next.create(&root, "", Mode::Persistent).await.unwrap();
     let path = format!("{root}/{}", recipe.name());
@@ -330,8 +334,11 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
             false => None,
         };
         let mut pause = || sleep(pace.mul_f64(rng.f64() * 2.0));
-        let (first, then, last) = (pause(), pause(), pause());
-        let (cut, releases) = (turn % 4 == 0, rng.bool());
+        let first = pause();
+        let then = pause();
+        let last = pause();
+        let cut = turn % 4 == 0;
+        let releases = rng.bool();
         let contender = async {
             let taken = recipe.acquire(conn.clone(), &path).await.unwrap();
             held += 1;
@@ -380,7 +387,8 @@ mod real_time {
 
     #[tokio::test]
     async fn a_contender_dropped_at_any_time_does_not_block_the_next_one() {
-        let (mut rng, turns) = (random("dropped contenders"), rounds(30, 2000));
+        let mut rng = random("dropped contenders");
+        let turns = rounds(30, 2000);
         let each = each().into_iter().map(|recipe| dropped_at_random(recipe, rng.fork(), turns));
         futures::future::join_all(each).await;
     }

@@ -46,7 +46,8 @@ async fn hold_all(
     let each = all().into_iter().map(|recipe| async move {
         let rig =
             Rig::new(recipe, ensemble.addr(server), ensemble.addr(healthy), session_timeout).await;
-        let (guard, session) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+        let guard = rig.acquire(&rig.faulty).await;
+        let session = rig.session().await.id();
         let next = rig.contend(&rig.healthy).await;
         Holding { rig, session, guard, next }
     });
@@ -127,7 +128,8 @@ mod real_time {
 
     #[tokio::test]
     async fn each_recipe_survives_each_fault_of_network_and_operators() {
-        let (ensemble, mut rng) = (ensemble().await, random("network and operators"));
+        let ensemble = ensemble().await;
+        let mut rng = random("network and operators");
         for _ in 0..rounds(1, 20) {
             run(&ensemble, matrix(), &mut rng).await;
         }
@@ -135,7 +137,8 @@ mod real_time {
 
     #[tokio::test]
     async fn a_member_of_a_group_survives_each_fault_of_network_and_operators() {
-        let (ensemble, mut rng) = (ensemble().await, random("members"));
+        let ensemble = ensemble().await;
+        let mut rng = random("members");
         for _ in 0..rounds(1, 20) {
             run(&ensemble, with_faults(Arc::new(TheMember), of_holders()), &mut rng).await;
         }
@@ -146,7 +149,8 @@ mod real_time {
         let ensemble = ensemble().await;
         for _ in 0..rounds(1, 20) {
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let server = leader % 3 + 1;
+            let healthy = (leader + 1) % 3 + 1;
             let holding = hold_all(&ensemble, server, healthy, PATIENT).await;
             ensemble.stop(server);
             sleep(TIMEOUT / 10).await;
@@ -166,7 +170,8 @@ mod real_time {
         let ensemble = Ensemble::start_with(3, "-Dreadonlymode.enabled=true", "").await.unwrap();
         for _ in 0..rounds(1, 20) {
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let server = leader % 3 + 1;
+            let healthy = (leader + 1) % 3 + 1;
             let holding = hold_all(&ensemble, server, healthy, TIMEOUT).await;
             let before = ensemble.held();
             ensemble.cut_from_peers(server);
@@ -182,7 +187,8 @@ mod real_time {
         let ensemble = ensemble().await;
         for _ in 0..rounds(1, 20) {
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let server = leader % 3 + 1;
+            let healthy = (leader + 1) % 3 + 1;
             let holding = hold_all(&ensemble, server, healthy, TIMEOUT).await;
             // The server cannot write the renewals.
             ensemble.fill_disk(server).await;
@@ -201,7 +207,8 @@ mod real_time {
                 async move {
                     // The waiter knows only one server, which loses its watches. Its session survives.
                     let leader = ensemble.until_one_leads().await;
-                    let (server, healthy) = (ensemble.addr(leader), ensemble.addrs());
+                    let server = ensemble.addr(leader);
+                    let healthy = ensemble.addrs();
                     let rig = Rig::new(recipe, server, &healthy, 5 * TIMEOUT).await;
                     let holder = rig.acquire(&rig.healthy).await;
                     let contender = rig.contend_and_watch().await;

@@ -69,7 +69,8 @@ mod real_time {
         let (servers, path, file) = place("killed");
         let mut all = Vec::new();
         for n in 0..rounds(1, 10) {
-            let (path, file) = (format!("{path}-{n}"), file.with_file_name(format!("killed-{n}")));
+            let path = format!("{path}-{n}");
+            let file = file.with_file_name(format!("killed-{n}"));
             let start = |_| Writer::start(&servers, &path, &file, Checks::EachTime);
             all.extend(kill((0..3).map(start).collect(), &file));
         }

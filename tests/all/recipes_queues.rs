@@ -73,12 +73,14 @@ async fn a_worker_continues_after_losing_a_claim() {
 
 #[tokio::test]
 async fn a_worker_that_is_woken_for_nothing_looks_at_most_twice_a_second() {
-    let (conn, requests) = (Arc::new(MemoryConn::new()), Arc::new(AtomicUsize::new(0)));
+    let conn = Arc::new(MemoryConn::new());
+    let requests = Arc::new(AtomicUsize::new(0));
     let producer = Queue::new(conn.clone(), "/q");
     let worker = Queue::new(count_requests(Arc::new(conn.ensemble().connect()), &requests), "/q");
     producer.put("first").await.unwrap();
     assert_eq!(consume(&worker, 1).await, ["first"]);
-    let (start, before) = (Instant::now(), requests.load(Ordering::SeqCst));
+    let start = Instant::now();
+    let before = requests.load(Ordering::SeqCst);
     let wake = async {
         while start.elapsed() < Duration::from_millis(1500) {
             conn.create("/q/items/100/other", "", Mode::Persistent).await.unwrap();
@@ -103,8 +105,10 @@ struct Peers {
 
 impl Peers {
     async fn start(library: &'static str) -> Peers {
-        let (line, servers) = (install(library), LocalCells::up().unwrap().addrs("nyc").unwrap());
-        let (conn, root) = (connect(&servers, PATIENT).await, format!("/{}", fresh_root()));
+        let line = install(library);
+        let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
+        let conn = connect(&servers, PATIENT).await;
+        let root = format!("/{}", fresh_root());
         conn.create(&root, "", Mode::Persistent).await.unwrap();
         Peers { library, side: Side::start(&line, &servers), conn, root }
     }
@@ -174,7 +178,8 @@ impl Peers {
     async fn they_skip_our_claim_and_take_the_item_that_we_give_back(&mut self) {
         let (path, queue) = self.queue("given-back");
         queue.put_all(["released", "dropped", "free"]).await.unwrap();
-        let (released, dropped) = (queue.take().await.unwrap(), queue.take().await.unwrap());
+        let released = queue.take().await.unwrap();
+        let dropped = queue.take().await.unwrap();
         self.start_consumer(&path, "-").await;
         assert_eq!(self.consume(&path, 1).await, ["free"]);
         // The consumer becomes idle.
@@ -308,7 +313,8 @@ mod real_time {
 
     #[test]
     fn an_item_that_kills_its_workers_is_set_aside() {
-        let (servers, root) = (LocalCells::up().unwrap().addrs("nyc").unwrap(), fresh_root());
+        let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
+        let root = fresh_root();
         let cell = format!(r#""addrs": "{servers}", "root": "/{root}", "session_timeout": "4s""#);
         let zk = Workdir::new(&format!(r#"{{"nyc": {{{cell}}}}}"#));
         assert_eq!(zk.run(&["touch", "/zk/nyc"]).0, Some(0));

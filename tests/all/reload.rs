@@ -46,7 +46,8 @@ impl Drop for Config {
 
 #[tokio::test]
 async fn cells_can_be_added_and_removed() {
-    let (nyc, sjc) = (addrs("nyc"), addrs("sjc"));
+    let nyc = addrs("nyc");
+    let sjc = addrs("sjc");
     let config = Config::new(&format!(r#"{{"nyc": "{nyc}"}}"#));
     let tree = config.tree();
     let (children, changed) = tree.children_watch("/zk").await.unwrap();
@@ -80,8 +81,8 @@ async fn cells_can_be_added_and_removed() {
 #[tokio::test]
 async fn another_address_of_the_same_ensemble_keeps_session_and_leases() {
     let nyc = addrs("nyc");
-    let (first, second) =
-        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
+    let first = FaultProxy::start(&nyc).await.unwrap();
+    let second = FaultProxy::start(&nyc).await.unwrap();
     let config = Config::new(&format!(r#"{{"nyc": "{}"}}"#, first.addr()));
     let tree = config.tree();
     let path = format!("/zk/nyc/{}", fresh_root());
@@ -115,7 +116,8 @@ async fn an_address_of_another_ensemble_starts_a_new_session() {
     let tree = config.tree();
     let path = format!("/zk/nyc/{}", fresh_root());
     tree.create(&path, "", Mode::Ephemeral).await.unwrap();
-    let (session, lease) = (tree.session(&path).await.unwrap(), tree.lease(&path).await.unwrap());
+    let session = tree.session(&path).await.unwrap();
+    let lease = tree.lease(&path).await.unwrap();
     config.write(&format!(r#"{{"nyc": "{}"}}"#, addrs("sjc")));
     tree.reload().unwrap();
     assert_eq!(tree.exists(&path).await.unwrap(), None);
@@ -196,9 +198,10 @@ async fn a_slow_file_does_not_delay_calls() {
 
 #[tokio::test]
 async fn reloads_under_load_lose_no_event_and_leak_no_session() {
-    let (nyc, sjc) = (addrs("nyc"), addrs("sjc"));
-    let (first, second) =
-        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
+    let nyc = addrs("nyc");
+    let sjc = addrs("sjc");
+    let first = FaultProxy::start(&nyc).await.unwrap();
+    let second = FaultProxy::start(&nyc).await.unwrap();
     let text = |relay: &FaultProxy, sjc: &str| format!(r#"{{"nyc": "{}"{sjc}}}"#, relay.addr());
     let config = Config::new(&text(&first, ""));
     let tree = config.tree();

@@ -48,7 +48,8 @@ fn spawned<G: Send + 'static>(
 }
 
 async fn missing_parents_are_created_and_names_are_those_of_zksync(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("a/b/lock"));
+    let conn = b.conn().await;
+    let dir = b.at("a/b/lock");
     let lock = RwLock::new(conn.clone(), &dir);
     let reads = lock.read().await.unwrap();
     let id = reads.path().name().strip_prefix("_c_").unwrap();
@@ -74,7 +75,8 @@ async fn readers_do_not_block_each_other(b: Backend) {
 }
 
 async fn a_writer_blocks_readers_until_it_releases(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let writes = RwLock::new(conn.clone(), &dir).write().await.unwrap();
     let lock = RwLock::new(b.conn().await, &dir);
     assert!(lock.try_read().await.unwrap().is_none());
@@ -93,12 +95,14 @@ async fn a_writer_blocks_readers_until_it_releases(b: Backend) {
 }
 
 async fn writers_acquire_in_the_order_of_arrival(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let first = RwLock::new(conn.clone(), &dir).write().await.unwrap();
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for n in 0..5 {
-        let (lock, order) = (RwLock::new(b.conn().await, &dir), order.clone());
+        let lock = RwLock::new(b.conn().await, &dir);
+        let order = order.clone();
         tasks.push(tokio::spawn(async move {
             let guard = lock.write().await.unwrap();
             order.lock().unwrap().push((n, guard.token().clone()));
@@ -114,7 +118,8 @@ async fn writers_acquire_in_the_order_of_arrival(b: Backend) {
 }
 
 async fn readers_wait_for_an_earlier_writer(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let lock = RwLock::new(conn.clone(), &dir);
     let reads = lock.read().await.unwrap();
     let writer = RwLock::new(b.conn().await, &dir);
@@ -127,7 +132,9 @@ async fn readers_wait_for_an_earlier_writer(b: Backend) {
 }
 
 async fn a_closed_connection_releases_the_lock(b: Backend) {
-    let (holder, other, dir) = (b.conn().await, b.conn().await, b.at("lock"));
+    let holder = b.conn().await;
+    let other = b.conn().await;
+    let dir = b.at("lock");
     let writes = RwLock::new(holder.clone(), &dir).write().await.unwrap();
     let lock = RwLock::new(other.clone(), &dir);
     let waiting = spawned(async move { lock.write().await });
@@ -140,7 +147,8 @@ async fn a_closed_connection_releases_the_lock(b: Backend) {
 }
 
 async fn foreign_and_malformed_children_are_ignored(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let long = format!("_c_{}-write-x", "0".repeat(32));
     let foreign = ["readme", "write-", "read-1", "_c_-write-0000000000", "_c_12", &long];
     for name in foreign {
@@ -157,7 +165,8 @@ async fn foreign_and_malformed_children_are_ignored(b: Backend) {
 }
 
 async fn a_guard_is_lost_if_its_node_is_deleted(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let lock = RwLock::new(b.conn().await, &dir);
     let writes = lock.write().await.unwrap();
     conn.delete(writes.path(), Version::Any).await.unwrap();
@@ -172,7 +181,8 @@ async fn a_guard_is_lost_if_its_node_is_deleted(b: Backend) {
 }
 
 async fn a_waiter_gets_an_error_if_its_node_is_deleted(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let lock = RwLock::new(conn.clone(), &dir);
     let writes = lock.write().await.unwrap();
     let other = RwLock::new(b.conn().await, &dir);
@@ -186,7 +196,8 @@ async fn a_waiter_gets_an_error_if_its_node_is_deleted(b: Backend) {
 }
 
 async fn a_cancelled_waiter_leaves_no_node(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let holder = RwLock::new(conn.clone(), &dir).write().await.unwrap();
     let lock = RwLock::new(b.conn().await, &dir);
     assert!(lock.try_write().await.unwrap().is_none());
@@ -202,7 +213,8 @@ async fn a_cancelled_waiter_leaves_no_node(b: Backend) {
 
 /// zksync forgot its first node, and waited for itself forever.
 async fn one_lock_object_can_wait_for_its_own_guard(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("rw"));
+    let conn = b.conn().await;
+    let path = b.at("rw");
     let lock = RwLock::new(conn.clone(), &path);
     let first = lock.write().await.unwrap();
     let err = lock.write().within(Duration::from_millis(100)).await.unwrap_err();
@@ -215,10 +227,13 @@ async fn one_lock_object_can_wait_for_its_own_guard(b: Backend) {
 }
 
 async fn a_downgrade_keeps_number_token_and_position(b: Backend) {
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let writes = RwLock::new(conn.clone(), &dir).write().await.unwrap();
-    let (first, node) = (writes.token().clone(), writes.path().clone());
-    let (reader, writer) = (RwLock::new(b.conn().await, &dir), RwLock::new(b.conn().await, &dir));
+    let first = writes.token().clone();
+    let node = writes.path().clone();
+    let reader = RwLock::new(b.conn().await, &dir);
+    let writer = RwLock::new(b.conn().await, &dir);
     let reading = spawned(async move { reader.read().await });
     until_children(&conn, &dir, |names| names.len() == 2).await;
     let writing = spawned(async move { writer.write().await });
@@ -369,7 +384,8 @@ async fn a_downgrade_dropped_at_any_await_leaves_no_node() {
 #[tokio::test]
 async fn a_waiter_continues_in_a_new_session_and_a_guard_is_lost() {
     let ensemble = MemoryEnsemble::new();
-    let (holder, waiter) = (Arc::new(ensemble.connect()), Arc::new(ensemble.connect()));
+    let holder = Arc::new(ensemble.connect());
+    let waiter = Arc::new(ensemble.connect());
     let writes = RwLock::new(holder.clone(), "/lock").write().await.unwrap();
     let lock = RwLock::new(waiter.clone(), "/lock");
     let waiting = spawned(async move { lock.read().await });
@@ -404,8 +420,10 @@ async fn a_waiter_acquires_without_a_watch() {
 /// In zksync, each release woke all waiters: 414 packets for 20 writers.
 #[tokio::test]
 async fn each_release_wakes_only_the_next_writer() {
-    let (b, count) = (Backend::memory(), Arc::new(AtomicUsize::new(0)));
-    let (conn, dir) = (b.conn().await, b.at("lock"));
+    let b = Backend::memory();
+    let count = Arc::new(AtomicUsize::new(0));
+    let conn = b.conn().await;
+    let dir = b.at("lock");
     let first = RwLock::new(conn.clone(), &dir).write().await.unwrap();
     let mut tasks = Vec::new();
     for n in 0..20 {
@@ -427,12 +445,14 @@ async fn each_release_wakes_only_the_next_writer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn writers_never_overlap() {
     let b = Backend::ensemble();
-    let (dir, mut rng) = (b.at("lock"), random("readers and writers"));
+    let dir = b.at("lock");
+    let mut rng = random("readers and writers");
     // Writers count as 100, readers as 1.
     let inside = Arc::new(AtomicI32::new(0));
     let mut tasks = Vec::new();
     for _ in 0..8 {
-        let (lock, inside) = (RwLock::new(b.conn().await, &dir), inside.clone());
+        let lock = RwLock::new(b.conn().await, &dir);
+        let inside = inside.clone();
         let mut rng = rng.fork();
         tasks.push(tokio::spawn(async move {
             let enter = |weight: i32| {
@@ -508,10 +528,12 @@ mod real_time {
             let session = waits.session("/").await.unwrap();
             let path = format!("/{}", fresh_root());
             let writes = RwLock::new(holds, &path).write().await.unwrap();
-            let (watches, before) = (Arc::new(Notify::new()), writes.path().clone());
+            let watches = Arc::new(Notify::new());
+            let before = writes.path().clone();
             let lists = Arc::new(AtomicUsize::new(0));
             let watching = Intercept::new(waits.clone()).on({
-                let (watches, lists) = (watches.clone(), lists.clone());
+                let watches = watches.clone();
+                let lists = lists.clone();
                 move |request| {
                     lists.fetch_add(matches!(request.op, Op::Children(_)).into(), Ordering::SeqCst);
                     let is_watch =

@@ -33,7 +33,8 @@ fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {
                 tree::create_all(conn, format!("{root}{path}"), data, mode).await.unwrap();
             }
             for (path, data) in samples.lines().map(|line| line.split_once(' ').unwrap()) {
-                let (path, data) = (format!("{root}{path}"), BASE64_STANDARD.decode(data).unwrap());
+                let path = format!("{root}{path}");
+                let data = BASE64_STANDARD.decode(data).unwrap();
                 tree::ensure_path(&conns[0], &path).await.unwrap();
                 conns[0].set(&path, data, Version::Any).await.unwrap();
             }

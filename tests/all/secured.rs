@@ -222,7 +222,9 @@ async fn use_secrets(server: &Secured) -> String {
         auth.push(format!("{scheme}:{}", file.display()));
     }
     let file = |name: &str| server.file(name).display().to_string();
-    let (ca, cert, key) = (file("ca.pem"), file("client.pem"), file("client.key"));
+    let ca = file("ca.pem");
+    let cert = file("client.pem");
+    let key = file("client.key");
     let tls = ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
     let access = ["--server", &address, "--auth", &auth.join(",")];
     for (subcommand, is_ok) in [
@@ -352,12 +354,16 @@ async fn command_uses_one_ensemble_without_a_file() {
         assert_eq!((text.matches(&why).count(), text.lines().count()), (1, 1), "{text}");
     }
     let tls = format!("localhost:{}{name}", server.address.port());
-    let (ca, cert, key) = (file("ca.pem"), file("client.pem"), file("client.key"));
+    let ca = file("ca.pem");
+    let cert = file("client.pem");
+    let key = file("client.key");
     let tls = ["--server", &tls, "--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
     assert_eq!(ok(&[&tls[..], &["cat", "/conf/port"]].concat()), "80");
     // A plain port refuses TLS, so each of these works only if one side alone uses it.
-    let (plain, secure) = (format!("zk://{below}"), format!("zk://{}", tls[1]));
-    let (conf, copy) = (format!("{plain}/conf"), format!("{secure}/copy"));
+    let plain = format!("zk://{below}");
+    let secure = format!("zk://{}", tls[1]);
+    let conf = format!("{plain}/conf");
+    let copy = format!("{secure}/copy");
     ok(&["sync", "--yes", "--target-tls-ca", &ca, &conf, &copy]);
     ok(&["diff", "--source-tls-ca", &ca, &copy, &conf]);
     ok(&["mv", "--source-tls-ca", &ca, &copy, &format!("{plain}/moved")]);

@@ -69,7 +69,8 @@ async fn a_limit_holds_on_a_path_that_existed_before() {
         let conn = session(&ensemble);
         conn.create("/s", "", Mode::Persistent).await.unwrap();
         let semaphore = Semaphore::new(conn.clone(), "/s", 2).with_layout(layout);
-        let (first, _second) = (semaphore.acquire().await, semaphore.acquire().await.unwrap());
+        let first = semaphore.acquire().await;
+        let _second = semaphore.acquire().await.unwrap();
         assert!(semaphore.try_acquire().await.unwrap().is_none(), "{layout}");
         assert_eq!(conn.ephemerals("/").await.unwrap().len(), 2, "{layout}");
         let greedy = client(&ensemble, 9).with_layout(layout);
@@ -89,8 +90,10 @@ async fn a_limit_holds_on_a_path_that_existed_before() {
 async fn several_permits_are_granted_at_once_and_in_turn() {
     let ensemble = MemoryEnsemble::new();
     let semaphore = client(&ensemble, 3);
-    let (a, b) = (semaphore.acquire().await.unwrap(), semaphore.acquire().await.unwrap());
-    let (large, small) = (waiter(semaphore.clone(), 3).await, waiter(semaphore.clone(), 1).await);
+    let a = semaphore.acquire().await.unwrap();
+    let b = semaphore.acquire().await.unwrap();
+    let large = waiter(semaphore.clone(), 3).await;
+    let small = waiter(semaphore.clone(), 1).await;
     b.release().await;
     assert_waits(&large).await;
     assert_waits(&small).await;
@@ -170,7 +173,8 @@ async fn a_lower_limit_revokes_nothing_and_applies_to_waiters() {
 #[tokio::test]
 async fn waiters_survive_an_invalid_limit() {
     let ensemble = MemoryEnsemble::new();
-    let (semaphore, operator) = (client(&ensemble, 1), session(&ensemble));
+    let semaphore = client(&ensemble, 1);
+    let operator = session(&ensemble);
     let held = semaphore.acquire().await.unwrap();
     let next = waiter(semaphore.clone(), 1).await;
     operator.set("/s", "{permits:2}", Version::Any).await.unwrap();
@@ -186,7 +190,8 @@ async fn waiters_survive_an_invalid_limit() {
 async fn a_mistyped_limit_is_explained_and_can_be_repaired_while_in_use() {
     for typo in ["5", r#"{"permits":"5"}"#, r#"{"permits":5,"a":1}"#] {
         let ensemble = MemoryEnsemble::new();
-        let (semaphore, conn) = (client(&ensemble, 1), session(&ensemble));
+        let semaphore = client(&ensemble, 1);
+        let conn = session(&ensemble);
         let held = semaphore.acquire().await.unwrap();
         let expiring = waiter(Semaphore::new(conn.clone(), "/s", 1), 1).await;
         conn.set("/s", typo, Version::Any).await.unwrap();
@@ -350,11 +355,14 @@ struct Ledger {
 
 /// Lets one worker for each of `limits` contend under lost replies, partitions, expiries and kills.
 async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
-    let (ensemble, mut rng) = (MemoryEnsemble::new(), random("permits"));
+    let ensemble = MemoryEnsemble::new();
+    let mut rng = random("permits");
     let conns = limits.map(|_| session(&ensemble));
     let ledger = Arc::new(Mutex::new(Ledger::default()));
     let workers = conns.iter().zip(limits).enumerate().map(|(worker, (conn, limit))| {
-        let (conn, ledger, mut rng) = (conn.clone(), ledger.clone(), rng.fork());
+        let conn = conn.clone();
+        let ledger = ledger.clone();
+        let mut rng = rng.fork();
         let semaphore = Semaphore::new(conn.clone(), "/s", limit).with_layout(layout);
         tokio::spawn(async move {
             loop {
@@ -404,7 +412,8 @@ async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
         while !is_enough() {
             let conn = &conns[rng.usize(..conns.len())];
             let kinds = [OpKind::Create, OpKind::Multi, OpKind::Write, OpKind::Read];
-            let (kind, fault) = (kinds[rng.usize(..4)], rng.usize(..8));
+            let kind = kinds[rng.usize(..4)];
+            let fault = rng.usize(..8);
             match fault {
                 0..3 => conn.swallow_reply(kind),
                 3 => conn.drop_request(kind),
@@ -468,11 +477,13 @@ async fn an_uncontended_permit_costs_three_requests() {
 
 #[tokio::test]
 async fn a_release_wakes_two_of_twenty_waiters() {
-    let (proxy, path) = (FaultProxy::start(&nyc()).await.unwrap(), format!("/{}", fresh_root()));
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
+    let path = format!("/{}", fresh_root());
     let direct = connect(&nyc(), LONG).await;
     let semaphore = Semaphore::new(direct.clone(), &*path, 30);
     let mut held = join_all((0..30).map(|_| semaphore.acquire())).await;
-    let (mut conns, mut waiters) = (Vec::new(), Vec::new());
+    let mut conns = Vec::new();
+    let mut waiters = Vec::new();
     for n in 0..20 {
         let conn = connect(&proxy.addr(), LONG).await;
         let semaphore = Semaphore::new(conn.clone(), &*path, 30);
@@ -509,7 +520,8 @@ async fn zk_lock_takes_a_permit_and_zk_who_shows_the_contenders() {
     for (layout, limit) in [(Native, "2"), (Curator, "unknown"), (Kazoo, "2")] {
         let root = format!("/{}", fresh_root());
         let semaphore = Semaphore::new(conn.clone(), format!("{root}/s"), 2).with_layout(layout);
-        let (path, names) = (format!("/zk/nyc{root}/s"), format!("--names={layout}"));
+        let path = format!("/zk/nyc{root}/s");
+        let names = format!("--names={layout}");
         let mut args = vec!["lock", "--permits=2", "--timeout=0s", &path, "--", "true"];
         if layout != Native {
             args.insert(1, &names);
@@ -534,7 +546,8 @@ async fn zk_lock_takes_a_permit_and_zk_who_shows_the_contenders() {
 
 /// Shares a semaphore with a limit of 2 with two clients of `library`.
 async fn share_with(library: &str, layout: SemaphoreLayout) {
-    let (line, conn) = (install(library), connect(&nyc(), LONG).await);
+    let line = install(library);
+    let conn = connect(&nyc(), LONG).await;
     let mut sides = [(); 2].map(|()| Side::start(&line, &nyc()));
     let path = format!("/{}/s", fresh_root());
     tree::ensure_path(&conn, &*path).await.unwrap();

@@ -173,7 +173,9 @@ async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
     let gateway = Gateway::builder(cells).with_max_watches(1).bind("127.0.0.1:0").await.unwrap();
     let (mut raw, _) = Raw::connect(&gateway.address().to_string(), 0, Hidden(None)).await;
     let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
-    let (data, exist, child) = (vec![], vec!["/zk/nyc/a".into()], vec![]);
+    let data = vec![];
+    let exist = vec!["/zk/nyc/a".into()];
+    let child = vec![];
     let restore = Request::SetWatches { relative_zxid: 0, data, exist, child };
     let acl = Some(vec![Acl::world(Perms::ALL).into()]);
     let create = Request::Create { path: "/zk/nyc/".into(), data: None, acl, flags: 0 };
@@ -361,7 +363,8 @@ fn inputs_of_the_fuzzer_do_no_harm() {
         for _ in 0..rounds(20, 2000) {
             let mut changed = input.clone();
             for _ in 0..rng.usize(1..4) {
-                let (place, random) = (rng.usize(..input.len()), rng.u8(..));
+                let place = rng.usize(..input.len());
+                let random = rng.u8(..);
                 changed[place] = *rng.choice(&[0, 1, 0x7f, 0xff, random]).unwrap();
             }
             play::play(address, &changed).unwrap();

@@ -106,7 +106,8 @@ async fn outage(subject: Subject, without_quorum: &str) -> Vec<String> {
     let mut see = |what: &str, value: &dyn std::fmt::Debug| seen.push(format!("{what}: {value:?}"));
     let leader = subject.leader().await;
     let [first, last] = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    let (at_first, at_last) = (subject.address(first), subject.address(last));
+    let at_first = subject.address(first);
+    let at_last = subject.address(last);
     let mut owner = RawClient::resume(&at_first, &new_session(false)).await.unwrap();
     owner.call_all([ephemeral("/mine")]).await;
 
@@ -174,7 +175,8 @@ async fn client_reports(address: &str) -> Vec<String> {
     let children = Request::GetChildren { path: "/zookeeper".into(), watch: true };
     owner.call_all([ephemeral("/mine"), children, watch("/mine")]).await;
     let ids = Regex::new(r"0x[0-9a-f]+|(:|est=|lresp=|lat=|size: |recved=|sent=|queued=)[0-9.]+");
-    let (ids, mut replies) = (ids.unwrap(), Vec::new());
+    let ids = ids.unwrap();
+    let mut replies = Vec::new();
     for word in ["wchs", "wchc", "wchp", "dirs", "cons", "dump", "conf", "srst", "crst"] {
         let reply = ask(address, word).await;
         let is_compared = |line: &&str| match word {
@@ -244,7 +246,8 @@ async fn no_session_expires_while_the_server_is_stopped() {
 async fn the_moved_clock_ends_ttl_nodes_and_containers_but_no_connected_session() {
     let (server, address) = start(Server::memory().with_container_check_interval(HOUR)).await;
     let mut client = RawClient::connect(&address).await;
-    let (data, acl) = (None, acl("world", "anyone"));
+    let data = None;
+    let acl = acl("world", "anyone");
     let container =
         Request::CreateContainer { path: "/box".into(), data: None, acl: acl.clone(), flags: 4 };
     let ttl = Request::CreateTtl { path: "/ttl".into(), data, acl, flags: 5, ttl: 9_000_000 };
@@ -334,7 +337,8 @@ async fn the_tls_port_stops_and_starts_with_its_member() {
 #[tokio::test]
 async fn a_delay_holds_back_only_replies_and_ends_at_once() {
     let (server, address) = start(Server::memory()).await;
-    let (mut client, conn) = (RawClient::connect(&address).await, server.ensemble().connect());
+    let mut client = RawClient::connect(&address).await;
+    let conn = server.ensemble().connect();
     server.delay(HOUR);
     for path in ["/a", "/b"] {
         client.send(&[create(path)]).await;
@@ -352,7 +356,8 @@ async fn a_delay_holds_back_only_replies_and_ends_at_once() {
 #[tokio::test]
 async fn nothing_changes_without_a_quorum() {
     let (server, address) = start(Server::memory().with_read_only_mode()).await;
-    let (data, acl) = (None, acl("world", "anyone"));
+    let data = None;
+    let acl = acl("world", "anyone");
     let ttl = Request::CreateTtl { path: "/ttl".into(), data, acl, flags: 5, ttl: 1_000_000 };
     let mut writer = RawClient::connect(&address).await;
     writer.call_all([ttl]).await;

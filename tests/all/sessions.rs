@@ -93,7 +93,8 @@ async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<Mo
 
 impl Held {
     async fn new(at: &str, witness: &str, wait: Duration) -> Held {
-        let (conn, witness) = (connect(at, wait).await, connect(witness, PATIENT).await);
+        let conn = connect(at, wait).await;
+        let witness = connect(witness, PATIENT).await;
         let (path, gone, lease) = soon("a lease", async {
             loop {
                 let (path, gone) = watched_node(&conn, &witness).await;
@@ -202,7 +203,8 @@ async fn kept_or_not(held: Vec<Held>) -> Vec<Fate> {
 ///
 /// Returns the deadline that it assumed when the servers ended the session, and the time of that end.
 async fn naive(at: &str, witness: &str, wait: Duration) -> impl Future<Output = (Moment, Moment)> {
-    let (conn, witness) = (connect(at, wait).await, connect(witness, PATIENT).await);
+    let conn = connect(at, wait).await;
+    let witness = connect(witness, PATIENT).await;
     let (path, mut gone) = watched_node(&conn, &witness).await;
     let reads = WithTimeout::new(conn, wait);
     async move {
@@ -254,7 +256,8 @@ mod real_time {
 
     #[tokio::test]
     async fn leases_survive_a_short_stop_of_all_servers() {
-        let (ensemble, mut rng) = (ensemble().await, random("stops, short"));
+        let ensemble = ensemble().await;
+        let mut rng = random("stops, short");
         let mut all = Vec::new();
         for _ in 0..rounds(1, 20) {
             let held = held(&ensemble, &ensemble.addrs(), 1, &timeouts(&mut rng, 7000, 8000)).await;
@@ -270,7 +273,8 @@ mod real_time {
 
     #[tokio::test]
     async fn leases_are_lost_in_time_during_a_long_stop_of_all_servers() {
-        let (ensemble, mut rng) = (ensemble().await, random("stops, long"));
+        let ensemble = ensemble().await;
+        let mut rng = random("stops, long");
         let mut all = Vec::new();
         for _ in 0..rounds(1, 20) {
             let mut held =
@@ -299,8 +303,10 @@ mod real_time {
 
     #[tokio::test]
     async fn leases_survive_short_disconnections_only() {
-        let (ensemble, mut rng) = (ensemble().await, random("cuts"));
-        let (mut short, mut long) = (Vec::new(), Vec::new());
+        let ensemble = ensemble().await;
+        let mut rng = random("cuts");
+        let mut short = Vec::new();
+        let mut long = Vec::new();
         for round in 0..rounds(1, 20) {
             let proxy = FaultProxy::start(ensemble.addr(2)).await.unwrap();
             let mut held = held(&ensemble, &proxy.addr(), 1, &timeouts(&mut rng, 4500, 5000)).await;
@@ -339,7 +345,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_lease_outlives_its_session_when_the_leader_is_killed() {
-        let (ensemble, mut rng) = (ensemble().await, random("killed leaders"));
+        let ensemble = ensemble().await;
+        let mut rng = random("killed leaders");
         let mut all = Vec::new();
         for _ in 0..rounds(1, 10) {
             let leader = ensemble.until_one_leads().await;
@@ -360,17 +367,22 @@ mod real_time {
 
     #[tokio::test]
     async fn no_lease_outlives_its_session_on_an_isolated_follower() {
-        let (ensemble, mut rng) = (ensemble().await, random("cut-off followers"));
-        let (mut all, mut fooled, mut readers) = (Vec::new(), 0, 0);
+        let ensemble = ensemble().await;
+        let mut rng = random("cut-off followers");
+        let mut all = Vec::new();
+        let mut fooled = 0;
+        let mut readers = 0;
         let least = rounds(1, 10);
         for round in 0..least + MORE_ROUNDS {
             if round >= least && fooled > readers / 2 {
                 break;
             }
             let leader = ensemble.until_one_leads().await;
-            let (follower, witness) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let follower = leader % 3 + 1;
+            let witness = (leader + 1) % 3 + 1;
             let waits = timeouts(&mut rng, 1000, 3000);
-            let (at, by) = (ensemble.addr(follower), ensemble.addr(witness));
+            let at = ensemble.addr(follower);
+            let by = ensemble.addr(witness);
             let mut held = held(&ensemble, at, witness, &waits).await;
             let naive = join_all(waits.iter().map(|wait| naive(at, by, *wait))).await;
             let before = ensemble.held();
@@ -393,15 +405,18 @@ mod real_time {
     /// Regular commits prove more than half of the timeout, but never more than the servers grant.
     #[tokio::test]
     async fn no_lease_outlives_its_session_on_a_follower_isolated_after_a_commit() {
-        let (ensemble, mut rng) = (ensemble().await, random("cut-off after commits"));
-        let (mut all, mut longer) = (Vec::new(), 0);
+        let ensemble = ensemble().await;
+        let mut rng = random("cut-off after commits");
+        let mut all = Vec::new();
+        let mut longer = 0;
         let least = rounds(1, 20);
         for round in 0..least + MORE_ROUNDS {
             if round >= least && longer > 0 {
                 break;
             }
             let leader = ensemble.until_one_leads().await;
-            let (follower, witness) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let follower = leader % 3 + 1;
+            let witness = (leader + 1) % 3 + 1;
             let waits = timeouts(&mut rng, 4500, 5000);
             let mut held = held(&ensemble, ensemble.addr(follower), witness, &waits).await;
             sleep(Duration::from_millis(rng.u64(2500..=3500))).await;
@@ -432,7 +447,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_lease_outlives_its_session_on_an_isolated_leader() {
-        let (ensemble, mut rng) = (ensemble().await, random("cut-off leaders"));
+        let ensemble = ensemble().await;
+        let mut rng = random("cut-off leaders");
         let mut all = Vec::new();
         for _ in 0..rounds(1, 5) {
             let leader = ensemble.until_one_leads().await;

@@ -70,10 +70,12 @@ impl Owned {
 
 #[tokio::test]
 async fn a_removed_cell_does_not_affect_the_others() {
-    let (nyc, top) = (nyc(), fresh_root());
+    let nyc = nyc();
+    let top = fresh_root();
     let both = || cells([("a", format!("{nyc}/{top}/a")), ("b", format!("{nyc}/{top}/b"))]);
     let conn = MetaConn::new(both());
-    let (kept, removed) = (Owned::new(&conn, "a").await, Owned::new(&conn, "b").await);
+    let kept = Owned::new(&conn, "a").await;
+    let removed = Owned::new(&conn, "b").await;
     assert_eq!(kept.session.id(), removed.session.id());
 
     conn.replace(cells([("a", format!("{nyc}/{top}/a"))]));
@@ -106,7 +108,8 @@ async fn a_removed_cell_does_not_affect_the_others() {
 
 #[tokio::test]
 async fn nested_cells_have_separate_sessions() {
-    let (nyc, top) = (nyc(), fresh_root());
+    let nyc = nyc();
+    let top = fresh_root();
     let text = format!(
         r#"{{"all": {{"addrs": "{nyc}", "root": "/{top}"}}, "part": "{nyc}/{top}/part",
              "other": "{nyc}/{top}-other"}}"#
@@ -124,14 +127,16 @@ async fn nested_cells_have_separate_sessions() {
 
 #[tokio::test]
 async fn a_session_moves_only_with_all_its_cells() {
-    let (nyc, top) = (nyc(), fresh_root());
-    let (first, second) =
-        (FaultProxy::start(&nyc).await.unwrap(), FaultProxy::start(&nyc).await.unwrap());
+    let nyc = nyc();
+    let top = fresh_root();
+    let first = FaultProxy::start(&nyc).await.unwrap();
+    let second = FaultProxy::start(&nyc).await.unwrap();
     let at = |a: &FaultProxy, b: &FaultProxy| {
         cells([("a", format!("{}/{top}/a", a.addr())), ("b", format!("{}/{top}/b", b.addr()))])
     };
     let conn = MetaConn::new(at(&first, &first));
-    let (a, b) = (Owned::new(&conn, "a").await, Owned::new(&conn, "b").await);
+    let a = Owned::new(&conn, "a").await;
+    let b = Owned::new(&conn, "b").await;
 
     conn.replace(at(&second, &second));
     assert_eq!(conn.session("/zk/b").await.unwrap().id(), b.session.id());

@@ -170,8 +170,10 @@ fn special_nodes() -> Vec<Entry> {
     expired.stat.mtime -= 25 * 3_600_000;
     let mut alive = with("/x/y/modes/alive", Mode::Ttl(DAY), 0);
     alive.stat.mtime -= 22 * 3_600_000;
-    let (mut queue, mut ephemeral) = (node("/x/queue"), node("/x/queue/n-0000000041"));
-    (queue.stat.cversion, queue.stat.num_children) = (83, 1);
+    let mut queue = node("/x/queue");
+    let mut ephemeral = node("/x/queue/n-0000000041");
+    queue.stat.cversion = 83;
+    queue.stat.num_children = 1;
     ephemeral.stat.ephemeral_owner = 0x100_0000_0001;
     let mut nodes = vec![
         node("/x/y/modes"),
@@ -240,7 +242,8 @@ async fn the_name_is_above_every_zxid_and_only_the_owner_can_read_the_file() {
     let raise: [fn(&mut Stat); 3] =
         [|it| it.czxid = CUT + 1, |it| it.mzxid = CUT + 1, |it| it.pzxid = CUT + 1];
     for raise in raise {
-        let (mut ephemeral, parent) = (node("/app/a"), tempfile::tempdir().unwrap());
+        let mut ephemeral = node("/app/a");
+        let parent = tempfile::tempdir().unwrap();
         ephemeral.stat.ephemeral_owner = 7;
         raise(&mut ephemeral.stat);
         let dir = parent.path().join("new");
@@ -258,7 +261,8 @@ async fn the_name_is_above_every_zxid_and_only_the_owner_can_read_the_file() {
 async fn an_error_or_a_dropped_future_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let is_empty = || fs::read_dir(dir.path()).unwrap().next().is_none();
-    let (lost, child) = (Error::new("scan", "/app/a", ErrorKind::Io), node("/app/a"));
+    let lost = Error::new("scan", "/app/a", ErrorKind::Io);
+    let child = node("/app/a");
     let last_entries = [
         (Err(lost), ErrorKind::Io),
         (Ok(node("/app/no/parent")), ErrorKind::BadData),
@@ -279,7 +283,8 @@ async fn an_error_or_a_dropped_future_leaves_no_file() {
 
 /// Runs `zk restore` without a configuration, on a backup of format 1 with these nodes.
 fn restore(work: &Workdir, header: &str, nodes: &[&str], args: &[&str]) -> Outcome {
-    let (lines, count) = (nodes.join("\n"), nodes.len());
+    let lines = nodes.join("\n");
+    let count = nodes.len();
     let text = format!("{{\"zkcells_backup\":1,{header}}}\n{lines}\n{{\"end\":{count}}}\n");
     fs::write(work.dir.join("saved"), text).unwrap();
     let mut command = work.zk(&[&["restore", "saved"], args].concat());
@@ -354,7 +359,8 @@ fn restore_needs_the_real_path_of_the_local_cell() {
 
 #[tokio::test]
 async fn restore_needs_consent_for_an_inconsistent_backup_and_names_the_settings_it_needs() {
-    let (work, data) = (Workdir::new(""), vec![b'x'; 3 << 20].into());
+    let work = Workdir::new("");
+    let data = vec![b'x'; 3 << 20].into();
     let large = with_data(node("/a"), data).with_mode(Some(Mode::Ttl(DAY)));
     let mut source = Listed::new(&["/a"], vec![large]);
     source.consistency = Consistency::Inconsistent("too busy".into());
@@ -401,12 +407,14 @@ mod real_time {
             let acl = vec![large, Acl::world(Perms::ALL)];
             tree.push(node(&format!("/app/{number:03}")).with_acl(acl));
         }
-        (tree[0].stat.cversion, tree[0].stat.num_children) = (120, 120);
+        tree[0].stat.cversion = 120;
+        tree[0].stat.num_children = 120;
         let dir = tempfile::tempdir().unwrap();
         let file = Listed::new(&["/app"], tree.clone()).write(dir.path()).await.unwrap().file;
         assert!(file.metadata().unwrap().len() > 61 * 100_000, "no ACL has two ids");
         start_from(&ensemble, &file).await;
-        let (conn, mut expected) = (connect(&ensemble.addrs()), dump_of(&tree));
+        let conn = connect(&ensemble.addrs());
+        let mut expected = dump_of(&tree);
         assert!(dump(&conn, "/app").await == expected);
 
         // The server drops an id with its last node. The other id must keep its ACL.
@@ -417,7 +425,8 @@ mod real_time {
     #[tokio::test]
     async fn a_backup_of_a_whole_ensemble_starts_an_equal_one() {
         for servers in [1, 3] {
-            let (ensemble, work) = (Ensemble::start(servers).await.unwrap(), Workdir::new(""));
+            let ensemble = Ensemble::start(servers).await.unwrap();
+            let work = Workdir::new("");
             let conn = connect(&ensemble.addrs());
             let mut random = random("snapshots");
             for Entry { path, data, acl, .. } in random_tree(&mut random, rounds(100, 500)) {

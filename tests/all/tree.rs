@@ -23,13 +23,15 @@ fn connect() -> MetaConn {
 
 #[tokio::test]
 async fn a_subtree_can_be_created_listed_copied_and_removed() {
-    let (conn, root) = (connect(), fresh_root());
+    let conn = connect();
+    let root = fresh_root();
     let nodes = (0..5000).map(|n| (format!("/zk/nyc/{root}/{}/{n}", n % 10), format!("{n}")));
     let done = tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.existed.len()), (5000, 0));
     tree::create_all(&conn, format!("/zk/nyc/{root}/3/me"), "", Mode::Ephemeral).await.unwrap();
 
-    let (from, to) = (format!("/zk/local/{root}"), format!("/zk/sjc/{root}/new/place"));
+    let from = format!("/zk/local/{root}");
+    let to = format!("/zk/sjc/{root}/new/place");
     let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.overwritten, done.ephemerals), (5011, 0, 1));
     let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
@@ -49,13 +51,16 @@ async fn a_subtree_can_be_created_listed_copied_and_removed() {
 
 #[tokio::test]
 async fn concurrent_calls_count_each_node_once() {
-    let (one, two, root) = (connect(), connect(), fresh_root());
+    let one = connect();
+    let two = connect();
+    let root = fresh_root();
     let nodes = || (0..3000).map(|n| (format!("/zk/nyc/{root}/{}/{n}", n % 7), ""));
     let (first, second) = tokio::join!(
         tree::create_many(&one, nodes(), Mode::Persistent),
         tree::create_many(&two, nodes(), Mode::Persistent),
     );
-    let (first, second) = (first.unwrap(), second.unwrap());
+    let first = first.unwrap();
+    let second = second.unwrap();
     assert_eq!(first.created + second.created, 3000);
     assert_eq!(first.existed.len() + second.existed.len(), 3000);
 
@@ -72,7 +77,9 @@ async fn concurrent_calls_count_each_node_once() {
 
 #[tokio::test]
 async fn create_all_survives_a_concurrent_remove_all_or_fails_cleanly() {
-    let (maker, taker, root) = (connect(), connect(), fresh_root());
+    let maker = connect();
+    let taker = connect();
+    let root = fresh_root();
     let top = format!("/zk/nyc/{root}/top");
     let make = async {
         for n in 0..300 {
@@ -96,7 +103,8 @@ async fn create_all_survives_a_concurrent_remove_all_or_fails_cleanly() {
 
 #[tokio::test]
 async fn protected_ancestors_are_not_changed_and_named_in_errors() {
-    let (conn, root) = (connect(), fresh_root());
+    let conn = connect();
+    let root = fresh_root();
     let top = format!("/zk/nyc/{root}");
     tree::create_all(&conn, format!("{top}/q"), "", Mode::Persistent).await.unwrap();
     conn.set_acl(&top, vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
@@ -117,7 +125,8 @@ async fn eight_writers_lose_no_increment() {
     let path = format!("/zk/nyc/{root}");
     let writers: Vec<_> = (0..8)
         .map(|_| {
-            let (conn, path) = (connect(), path.clone());
+            let conn = connect();
+            let path = path.clone();
             tokio::spawn(async move {
                 for _ in 0..25 {
                     change::retry_change(&conn, &path, Mode::Persistent, |old| {
@@ -140,7 +149,8 @@ async fn eight_writers_lose_no_increment() {
 
 #[tokio::test]
 async fn a_wildcard_reports_unreachable_cells() {
-    let (conn, root) = (connect(), fresh_root());
+    let conn = connect();
+    let root = fresh_root();
     for path in ["nyc/{}/b/x", "nyc/{}/a/x", "sjc/{}/c/x", "sjc/{}/d"] {
         let path = format!("/zk/{}", path.replace("{}", &root));
         tree::create_all(&conn, path, "", Mode::Persistent).await.unwrap();

@@ -173,7 +173,8 @@ impl Side {
     }
 
     fn simplify_stat(&mut self, stat: &mut Stat) {
-        (stat.ctime, stat.mtime) = (0, 0);
+        stat.ctime = 0;
+        stat.mtime = 0;
         stat.ephemeral_owner = self.sessions[&stat.ephemeral_owner];
         for zxid in [&mut stat.czxid, &mut stat.mzxid, &mut stat.pzxid] {
             let next = self.zxids.len() as i64;
@@ -184,7 +185,8 @@ impl Side {
 
 #[tokio::test]
 async fn the_server_in_memory_answers_as_a_real_one() {
-    let (mut rng, count) = (random("twin"), rounds(400, 200_000));
+    let mut rng = random("twin");
+    let count = rounds(400, 200_000);
     for done in (0..count).step_by(STAGE) {
         let batches = STAGE.min(count - done);
         compare(batches, &mut rng).await;
@@ -206,7 +208,8 @@ async fn compare(count: usize, rng: &mut Rng) {
     let server = Server::builder(MemoryEnsemble::new()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let other = std::env::var("ZKCELLS_TWIN").unwrap_or_else(|_| server.address().to_string());
-    let (mut real, mut ours) = (Side::new(ensemble.addrs()).await, Side::new(other).await);
+    let mut real = Side::new(ensemble.addrs()).await;
+    let mut ours = Side::new(other).await;
     let root = format!("/{}", fresh_root());
     let open = Some(vec![Acl { perms: 31, scheme: "world".into(), id: "anyone".into() }]);
     let top = Request::Create { path: root.clone(), data: None, acl: open, flags: 0 };
@@ -223,8 +226,8 @@ async fn compare(count: usize, rng: &mut Rng) {
             _ if round % 5 == 4 => vec![requests.set_acl()],
             _ => (0..BATCH).map(|_| requests.any()).collect(),
         };
-        let (expected, found) =
-            (real.ask(client, &requests).await, ours.ask(client, &requests).await);
+        let expected = real.ask(client, &requests).await;
+        let found = ours.ask(client, &requests).await;
         if expected != found {
             let place = expected.iter().zip(&found).position(|(one, other)| one != other);
             let place = place.unwrap_or(expected.len().min(found.len()));
@@ -245,7 +248,8 @@ async fn compare(count: usize, rng: &mut Rng) {
         latest.extend(requests.into_iter().map(|request| (client, request)));
         latest.drain(..latest.len().saturating_sub(100 * BATCH));
         for other in (0..CLIENTS).filter(|other| *other != client) {
-            let (expected, found) = (real.ask(other, &[]).await, ours.ask(other, &[]).await);
+            let expected = real.ask(other, &[]).await;
+            let found = ours.ask(other, &[]).await;
             assert_eq!(expected, found, "events of client {other} in round {round}");
         }
     }
@@ -281,12 +285,15 @@ async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     let server = Server::builder(quorum.clone()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let root = format!("/{}", fresh_root());
-    let (top, quota_dir) = (format!("{root}/a"), format!("/zookeeper/quota{root}/a"));
+    let top = format!("{root}/a");
+    let quota_dir = format!("/zookeeper/quota{root}/a");
     let [limits, stats] = ["limits", "stats"].map(|name| format!("{quota_dir}/zookeeper_{name}"));
-    let (real, ours) = (Side::new(nyc()).await, Side::new(server.address().to_string()).await);
+    let real = Side::new(nyc()).await;
+    let ours = Side::new(server.address().to_string()).await;
     let mut twins = QuotaTwins { real, ours, quota_dir: quota_dir.clone() };
     let create = |path: &str, data: &str, flags| {
-        let (data, acl) = (Some(data.to_owned().into()), raw::acl("world", "anyone"));
+        let data = Some(data.to_owned().into());
+        let acl = raw::acl("world", "anyone");
         Request::Create { path: path.into(), data, acl, flags }
     };
     let multi = |ops: &[Request]| Request::Multi { ops: MultiRequest(ops.to_vec()) };
@@ -298,7 +305,8 @@ async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     twins.ask(multi(&quota)).await.unwrap();
 
     // An ephemeral node in a container. The servers delete both.
-    let (path, data) = (format!("{top}/box"), Some("box".into()));
+    let path = format!("{top}/box");
+    let data = Some("box".into());
     let acl = raw::acl("world", "anyone");
     twins.ask(Request::CreateContainer { path: path.clone(), data, acl, flags: 4 }).await.unwrap();
     let mut owners = Vec::new();
@@ -326,7 +334,8 @@ async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     }
     twins.ask(Request::Sync { path: top.clone() }).await.unwrap();
 
-    let (mut rng, mut rejected) = (random("quotas"), 0);
+    let mut rng = random("quotas");
+    let mut rejected = 0;
     for round in 0..rounds(1_500, 30_000) {
         if round % 50 == 0 {
             // Often below the current usage. The first limits are exceeded for certain.
@@ -376,11 +385,13 @@ async fn an_acl_entry_with_a_null_id_is_invalid() {
         (server.address().to_string(), ""),
         (gateway.address().to_string(), "/zk/nyc"),
     ] {
-        let (mut client, root) = (RawClient::connect(&addr).await, fresh_root());
+        let mut client = RawClient::connect(&addr).await;
+        let root = fresh_root();
         let root = format!("{prefix}/{root}");
         client.call(raw::create(&root)).await.unwrap();
         for (scheme, id) in [("NULL", "NULL"), ("NULL", "anyone"), ("auth", "NULL")] {
-            let (acl, invalid) = (raw::acl(scheme, id), Err(ErrorCode::INVALID_ACL));
+            let acl = raw::acl(scheme, id);
+            let invalid = Err(ErrorCode::INVALID_ACL);
             let create = Request::Create {
                 path: format!("{root}/a"),
                 data: None,

@@ -44,7 +44,8 @@ async fn concurrent_updates_are_not_lost(backend: Backend) {
 }
 
 async fn compare_and_set_notices_any_other_write(backend: Backend) {
-    let (conn, path) = (backend.conn().await, backend.at("value"));
+    let conn = backend.conn().await;
+    let path = backend.at("value");
     let node = TypedNode::<u32>::new(conn.clone(), &path);
     let first = node.compare_and_set(None, &1).await.unwrap();
     assert_eq!(node.compare_and_set(None, &2).await.unwrap_err().kind(), ErrorKind::BadVersion);
@@ -58,7 +59,8 @@ async fn compare_and_set_notices_any_other_write(backend: Backend) {
 }
 
 async fn a_live_value_keeps_the_last_good_value(backend: Backend) {
-    let (conn, path) = (backend.conn().await, backend.at("value"));
+    let conn = backend.conn().await;
+    let path = backend.at("value");
     let node = TypedNode::<u32>::new(conn.clone(), &path);
     assert_eq!(node.follow().await.unwrap_err().kind(), ErrorKind::NoNode);
     node.set(&1).await.unwrap();
@@ -118,8 +120,10 @@ async fn dropping_a_live_value_ends_its_tasks() {
 #[tokio::test]
 async fn a_write_of_the_value_in_a_stale_cache_is_not_skipped() {
     for op in ["set", "update", "set_limit"] {
-        let (ensemble, zero) = (MemoryEnsemble::new(), serde_json::json!({"permits": 0}));
-        let (conn, other) = (Arc::new(ensemble.connect()), ensemble.connect());
+        let ensemble = MemoryEnsemble::new();
+        let zero = serde_json::json!({"permits": 0});
+        let conn = Arc::new(ensemble.connect());
+        let other = ensemble.connect();
         let cached = Arc::new(CachedConn::new(conn.clone(), CacheOptions::default()));
         let node = TypedNode::new(cached.clone(), "/value");
         other.create("/value", zero.to_string(), Mode::Persistent).await.unwrap();

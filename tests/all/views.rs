@@ -121,7 +121,8 @@ async fn change_under_fault(proxy: &FaultProxy, conn: &ZkConn, root: &str, rng: 
 
 #[tokio::test]
 async fn a_view_and_its_changes_equal_the_servers_after_faults() {
-    let (mut rng, addrs) = (random("views"), addrs("nyc"));
+    let mut rng = random("views");
+    let addrs = addrs("nyc");
     let writer = connect(&addrs, TIMEOUT).await;
     let proxy = FaultProxy::start(&addrs).await.unwrap();
     let conn = connect(&proxy.addr(), TIMEOUT).await;
@@ -165,7 +166,8 @@ fn without_gaps(conn: &Arc<ZkConn>) -> Arc<Intercept<ZkConn>> {
 
 #[tokio::test]
 async fn a_view_that_ignores_gaps_is_detected() {
-    let (mut rng, addrs) = (random("gaps"), addrs("nyc"));
+    let mut rng = random("gaps");
+    let addrs = addrs("nyc");
     let writer = connect(&addrs, TIMEOUT).await;
     let proxy = FaultProxy::start(&addrs).await.unwrap();
     let root = format!("/{}", fresh_root());
@@ -216,7 +218,9 @@ fn in_cell(cell: &str, is_expected: fn(&State) -> bool) -> impl Fn(&Change) -> b
 async fn a_pattern_follows_cells_that_come_fail_and_go() {
     let is_live = |state: &State| matches!(state, State::Live);
     let proxy = FaultProxy::start(&addrs("sjc")).await.unwrap();
-    let (nyc, sjc, dir) = (addrs("nyc"), proxy.addr(), fresh_root());
+    let nyc = addrs("nyc");
+    let sjc = proxy.addr();
+    let dir = fresh_root();
     let config = Config::new(&format!(r#"{{"nyc": "{nyc}"}}"#));
     let conn = config.tree();
     let mut changes =
@@ -258,7 +262,8 @@ mod real_time {
 
     #[tokio::test]
     async fn a_view_survives_faults_of_servers() {
-        let (mut rng, ensemble) = (random("views of an ensemble"), shared::ensemble().await);
+        let mut rng = random("views of an ensemble");
+        let ensemble = shared::ensemble().await;
         let writer = connect(&ensemble.addrs(), TIMEOUT).await;
         let root = format!("/{}", fresh_root());
         writer.create(&root, "", Mode::Persistent).await.unwrap();

@@ -20,10 +20,8 @@ fn source(directory: &Path) -> String {
 #[test]
 fn each_name_of_vitess_is_an_alias_or_explained() {
     let root = Path::new(env!("ZKCELLS_REPOSITORY"));
-    let (source, table) = (
-        source(&root.join("src")) + &source(&root.join("crates")),
-        root.join("etc/docs/vitess.md"),
-    );
+    let source = source(&root.join("src")) + &source(&root.join("crates"));
+    let table = root.join("etc/docs/vitess.md");
     let table = fs::read_to_string(table).unwrap();
     let explained: Vec<&str> =
         table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();

@@ -165,7 +165,8 @@ impl Watched {
 
     /// Checks that the events of a tree watch explain its changes.
     async fn check_tree(&mut self, n: usize, changed: bool, gap: bool) {
-        let (mut read_again, mut reported) = (false, BTreeSet::new());
+        let mut read_again = false;
+        let mut reported = BTreeSet::new();
         let tree = &mut self.trees[n].0;
         if gap {
             // Events before the disconnection are part of the gap.
@@ -200,7 +201,8 @@ async fn late_and_duplicate_events_change_nothing() {
     let proxy = FaultProxy::start(&nyc).await.unwrap();
     let witness = connect(&nyc).await;
     let mut watched = Watched::new(connect(&proxy.addr()).await, &witness).await;
-    let (mut late, mut twice) = (0, 0);
+    let mut late = 0;
+    let mut twice = 0;
     for _ in 0..rounds(3, 100) {
         for _ in 0..10 {
             if rng.bool() {
@@ -223,7 +225,8 @@ async fn late_and_duplicate_events_change_nothing() {
 async fn watches_survive_a_disconnection(count: usize) {
     let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
     let proxy = FaultProxy::start(&nyc).await.unwrap();
-    let (conn, witness) = (connect(&proxy.addr()).await, connect(&nyc).await);
+    let conn = connect(&proxy.addr()).await;
+    let witness = connect(&nyc).await;
     let root = format!("/{}", fresh_root());
     witness.create(&root, "", Mode::Persistent).await.unwrap();
     let mut watches = Vec::new();
@@ -272,7 +275,8 @@ mod real_time {
         let witness = connect(ensemble.addr(1)).await;
         let mut watched = Watched::new(connect(ensemble.addr(follower)).await, &witness).await;
         let id = watched.conn.session("/").await.unwrap().id();
-        let (mut changed, restarts) = (0, rounds(3, 10));
+        let mut changed = 0;
+        let restarts = rounds(3, 10);
         for _ in 0..restarts {
             // Called while the server can reply.
             let session = watched.conn.session("/").await.unwrap();

@@ -121,7 +121,8 @@ fn reread(recording: &Recording) -> (BTreeSet<OpCode>, usize) {
         return Default::default();
     }
     let mut dialogue = Dialogue::new();
-    let (mut ops, mut frames) = (BTreeSet::new(), 0);
+    let mut ops = BTreeSet::new();
+    let mut frames = 0;
     let mut client = BytesMut::from(&client[..]);
     while let Some(payload) = frame::next(&mut client, frame::FROM_CLIENT).unwrap() {
         let read = dialogue.client(payload.clone());
@@ -148,7 +149,8 @@ async fn real_frames_are_decoded_and_encoded_without_a_change() {
     let (addr, recordings) = recorder(nyc()).await;
     use_everything(&addr.to_string()).await;
     let recordings = std::mem::take(&mut *recordings.lock().unwrap());
-    let (mut ops, mut frames) = (BTreeSet::new(), 0);
+    let mut ops = BTreeSet::new();
+    let mut frames = 0;
     for recording in &recordings {
         let (some, count) = reread(recording);
         ops.extend(some);
@@ -269,7 +271,9 @@ async fn a_real_server_accepts_encoded_requests() {
         recursive,
     };
     assert_eq!(raw.ask(watches(vec![path.clone()])).await, Ok(Response::SetWatches2 {}));
-    let (data, exist, child) = (vec![path.clone()], vec![], vec![]);
+    let data = vec![path.clone()];
+    let exist = vec![];
+    let child = vec![];
     let watches = Request::SetWatches { relative_zxid: 0, data, exist, child };
     assert_eq!(raw.ask(watches).await, Ok(Response::SetWatches {}));
     let asked = [

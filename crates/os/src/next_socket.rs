@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_socket_with_an_unexpected_number_is_found_by_its_peer() {
-        let ((_server, peer), (_other, elsewhere)) = (server(), server());
+        let (_server, peer) = server();
+        let (_other, elsewhere) = server();
         for error in [-1, 1, 100] {
             let [theirs, ours] = [elsewhere, peer].map(|to| TcpStream::connect(to).unwrap());
             NextSocket(ours.as_raw_fd() + error).set_nodelay(peer);

@@ -39,7 +39,8 @@ pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
 #[cfg(windows)]
 fn with_process<T>(pid: u32, read: impl FnOnce(&sysinfo::Process) -> T) -> Option<T> {
     use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
-    let (mut system, pid) = (System::new(), Pid::from_u32(pid));
+    let mut system = System::new();
+    let pid = Pid::from_u32(pid);
     let details = ProcessRefreshKind::nothing();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), true, details);
     system.process(pid).map(read)
@@ -56,7 +57,8 @@ pub fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
         ps.arg("-o").arg(format!("{column}="));
     }
     let ps = ps.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let (own, output) = (ps.id(), ps.wait_with_output()?);
+    let own = ps.id();
+    let output = ps.wait_with_output()?;
     if !output.status.success() {
         return Err(std::io::Error::other(format!("ps failed: {}", output.status)));
     }

@@ -44,15 +44,17 @@ fn from_netlink(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
     request.put_u32_ne(0); // any interface
     request.put_bytes(0xff, 8); // no cookie
 
-    let (flags, protocol) =
-        (SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, Some(netlink::SOCK_DIAG));
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let protocol = Some(netlink::SOCK_DIAG);
     let kernel =
         net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, protocol).ok()?;
     // The reply is ready when the write returns.
     rustix::io::write(&kernel, &request).ok()?;
     let mut reply = [0; 84];
     let length = rustix::io::read(&kernel, &mut reply).ok()?;
-    let (kind, state, user) = (&reply[4..6], reply[17], reply.last_chunk()?);
+    let kind = &reply[4..6];
+    let state = reply[17];
+    let user = reply.last_chunk()?;
     let is_socket = length == reply.len() && kind == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
     (is_socket && state == ESTABLISHED).then_some(u32::from_ne_bytes(*user))
 }
@@ -84,8 +86,8 @@ mod tests {
 
     #[test]
     fn only_open_sockets_have_an_owner() {
-        let (client, tunnel) =
-            ("127.0.0.1:4660".parse().unwrap(), "127.0.0.1:22136".parse().unwrap());
+        let client = "127.0.0.1:4660".parse().unwrap();
+        let tunnel = "127.0.0.1:22136".parse().unwrap();
         assert_eq!(from_table(&sockets("01", 1000), client, tunnel), Some(1000));
         assert_eq!(from_table(&sockets("01", 1000), tunnel, client), Some(7));
         // A closed socket seems to belong to user 0.

@@ -76,8 +76,8 @@ impl ServerState {
     /// Returns `None` if a connection from `address` would exceed a limit.
     pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Admitted> {
         let (total, by_address) = &mut *self.open.lock();
-        let (count, limit) =
-            (by_address.get(&address).copied().unwrap_or(0), self.config.max_per_address);
+        let count = by_address.get(&address).copied().unwrap_or(0);
+        let limit = self.config.max_per_address;
         if *total >= self.limits.connections || (limit > 0 && count >= limit) {
             return None;
         }
@@ -157,7 +157,8 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     attached: Attached,
     shared: &ServerState,
 ) -> io::Result<()> {
-    let (mut delay, mut delayed) = (shared.delay.subscribe(), DelayedFrames::default());
+    let mut delay = shared.delay.subscribe();
+    let mut delayed = DelayedFrames::default();
     loop {
         let room = shared.limits.unsent.checked_sub(delayed.bytes);
         while room.is_some_and(|room| out.has_room(room)) {

@@ -252,7 +252,9 @@ async fn heal(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
 async fn members(ensemble: Ensemble) -> Json<Value> {
     let members = ensemble.status().into_iter().map(|member| {
         let sessions: Vec<_> = member.sessions.iter().map(|id| format!("{id:#x}")).collect();
-        let (id, address, mode) = (member.id, member.address, member.mode.to_string());
+        let id = member.id;
+        let address = member.address;
+        let mode = member.mode.to_string();
         json!({ "id": id, "address": address, "mode": mode, "sessions": sessions })
     });
     Json(json!({ "members": members.collect::<Vec<_>>() }))

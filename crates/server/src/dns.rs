@@ -119,7 +119,8 @@ fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
             RData::SRV(SRV::new(priority, weight, port, name(&target)?))
         }
         RecordData::Soa { server, contact, serial, negative_ttl } => {
-            let (server, contact) = (name(&server)?, name(&contact)?);
+            let server = name(&server)?;
+            let contact = name(&contact)?;
             RData::SOA(SOA::new(server, contact, serial, 1800, 600, 3600, negative_ttl))
         }
         _ => return None,
@@ -129,7 +130,8 @@ fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
 
 impl Zones {
     fn reply(&self, owner: &Name, query_type: RecordType, sections: &mut Sections) -> ResponseCode {
-        let (mut owner, kind) = (owner.clone(), kind(query_type));
+        let mut owner = owner.clone();
+        let kind = kind(query_type);
         let lookup = |name: &str| {
             let answers = self.0.iter().map(|zone| (zone, zone.answer(name, kind)));
             let here = answers.filter(|(_, answer)| *answer != Answer::OtherZone);
@@ -181,8 +183,8 @@ impl RequestHandler for Zones {
         request: &Request,
         mut out: R,
     ) -> ResponseInfo {
-        let (mut meta, mut sections) =
-            (Metadata::response_from_request(&request.metadata), Sections::default());
+        let mut meta = Metadata::response_from_request(&request.metadata);
+        let mut sections = Sections::default();
         meta.response_code = match request.request_info() {
             _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
             Err(_) => ResponseCode::FormErr,
@@ -204,7 +206,8 @@ impl RequestHandler for Zones {
             edns.set_max_payload(requested.max_payload());
             builder.edns(&edns);
         }
-        let (answers, soa) = (sections.answers.iter(), sections.authority.iter());
+        let answers = sections.answers.iter();
+        let soa = sections.authority.iter();
         match out.send_response(builder.build(meta, answers, [], soa, [])).await {
             Ok(info) => info,
             // The client has disconnected, or the reply cannot be encoded.

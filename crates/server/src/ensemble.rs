@@ -75,7 +75,8 @@ impl ServedEnsemble {
         members: Vec<(Arc<ServerState>, MemberListeners)>,
         alive: watch::Receiver<()>,
     ) -> Self {
-        let (mut ports, mut states) = (Vec::new(), Vec::new());
+        let mut ports = Vec::new();
+        let mut states = Vec::new();
         for (member, (state, listeners)) in members.into_iter().enumerate() {
             for (listener, address, tls) in listeners {
                 let mut port = MemberPort { member, address, tls, open: None, reservation: None };
@@ -210,7 +211,8 @@ impl MemberPort {
         state: Arc<ServerState>,
         mut alive: watch::Receiver<()>,
     ) {
-        let ((stop, stopped), tls) = (oneshot::channel(), self.tls.clone());
+        let (stop, stopped) = oneshot::channel();
+        let tls = self.tls.clone();
         let serving = async move {
             let mut connections = JoinSet::new();
             tokio::select! {
@@ -220,7 +222,8 @@ impl MemberPort {
             }
             connections.shutdown().await;
         };
-        (self.open, self.reservation) = (Some((tokio::spawn(serving), stop)), None);
+        self.open = Some((tokio::spawn(serving), stop));
+        self.reservation = None;
     }
 
     /// Returns when the port and all its connections are closed.

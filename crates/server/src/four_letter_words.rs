@@ -151,8 +151,10 @@ fn details(connection: &ConnectionStatus) -> String {
 
 fn conf(status: &ServerStatus, config: &ServerConfig) -> String {
     let ServerConfig { address, secure_address, max_per_address, id } = config;
-    let (port, secure) = (address.port(), secure_address.map_or(-1, |it| it.port().into()));
-    let (tick, (min, max)) = (status.tick.as_millis(), status.session_timeouts);
+    let port = address.port();
+    let secure = secure_address.map_or(-1, |it| it.port().into());
+    let tick = status.tick.as_millis();
+    let (min, max) = status.session_timeouts;
     format!(
         "clientPort={port}\nsecureClientPort={secure}\ndataDir=memory\ndataDirSize=0\n\
          dataLogDir=memory\ndataLogSize=0\ntickTime={tick}\nmaxClientCnxns={max_per_address}\n\
@@ -203,7 +205,8 @@ fn watches(word: &str, sessions: &[SessionStatus]) -> String {
         }
         "wchp" => by_path.iter().map(|(path, sessions)| section(path, sessions)).collect(),
         _ => {
-            let (connections, paths) = (watching.len(), by_path.len());
+            let connections = watching.len();
+            let paths = by_path.len();
             let total: usize = by_path.values().map(Vec::len).sum();
             format!("{connections} connections watching {paths} paths\nTotal watches:{total}")
         }

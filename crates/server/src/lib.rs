@@ -105,7 +105,8 @@ impl Server {
 
     /// Returns the options for a server that serves the nodes of `quorum`, which this process can use at the same time.
     pub fn builder(quorum: MemoryEnsemble) -> ServerBuilder {
-        let (settings, limits) = (ServedSettings::default(), Limits::default());
+        let settings = ServedSettings::default();
+        let limits = Limits::default();
         let tree = InitialTree::Json("{}".into());
         ServerBuilder {
             quorum,
@@ -469,7 +470,8 @@ impl ServerBuilder {
             let wanted = SocketAddr::new(address.ip(), port.copied().unwrap_or(0));
             socket::listen(wanted).await.map_err(|err| listen_error(err).at(wanted.to_string()))
         };
-        let (mut first, mut members) = (Some((listener, address)), Vec::new());
+        let mut first = Some((listener, address));
+        let mut members = Vec::new();
         for index in 0..self.members {
             let (listener, address) = match first.take() {
                 Some(first) => first,
@@ -494,8 +496,8 @@ impl ServerBuilder {
         let unbound = ServerState::new(self.quorum.clone(), self.limits);
         let ensemble = Arc::new(ServedEnsemble::start(self.quorum, self.tree, members, is_alive));
         let ticks = async move { unbound.expire_sessions().await };
-        let (tasks, allowed_hosts) =
-            (vec![tokio::spawn(ticks).abort_handle()], AllowedHosts::new(&self.allowed_hosts));
+        let tasks = vec![tokio::spawn(ticks).abort_handle()];
+        let allowed_hosts = AllowedHosts::new(&self.allowed_hosts);
         Ok(Server { address, ensemble, _alive, allowed_hosts, tasks })
     }
 }

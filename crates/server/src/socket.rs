@@ -231,8 +231,10 @@ mod tests {
     #[tokio::test]
     async fn a_reply_above_the_limit_becomes_an_error_and_the_next_one_is_intact() {
         let (near, far) = tokio::io::duplex(100);
-        let (mut client, mut server) = (Socket::new(near), Socket::new(far));
-        let (large, small) = ([1; 1000], [2; 20]);
+        let mut client = Socket::new(near);
+        let mut server = Socket::new(far);
+        let large = [1; 1000];
+        let small = [2; 20];
         server.put(&large);
         server.put(&small);
         let mut replies = Vec::new();

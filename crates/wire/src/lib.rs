@@ -16,7 +16,7 @@
 //! let mut dialogue = Dialogue::connected();
 //! let sent = ClientFrame::Request { xid: 7, request: request.clone() }.encode();
 //! assert_eq!(dialogue.client(sent)?, ClientFrame::Request { xid: 7, request });
-//! let stat = zkcells::Stat::default();
+//! let stat = zkcells_wire::Stat::default();
 //! let reply = ServerFrame::Reply { xid: 7, zxid: 1, result: Ok(Response::Exists { stat }) };
 //! assert_eq!(dialogue.server(reply.encode())?, reply);
 //! # Ok(()) }

@@ -40,7 +40,9 @@ fn is_allowed_in_multi(op: OpCode) -> bool {
 
 /// Decodes a header. Returns the operation that follows, or `None` at the end.
 fn read_header(from: &mut Bytes) -> Result<Option<i32>, WireError> {
-    let (op, done, _error) = (i32::read(from)?, bool::read(from)?, i32::read(from)?);
+    let op = i32::read(from)?;
+    let done = bool::read(from)?;
+    let _error = i32::read(from)?;
     Ok((!done).then_some(op))
 }
 

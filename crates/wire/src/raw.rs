@@ -83,7 +83,9 @@ mod relayed {
         /// Decodes the header of `payload`. Fails if it is too short.
         pub fn split(mut payload: Bytes) -> Result<Self, WireError> {
             let from = &mut payload;
-            let (xid, zxid, code) = (i32::read(from)?, i64::read(from)?, ErrorCode::read(from)?);
+            let xid = i32::read(from)?;
+            let zxid = i64::read(from)?;
+            let code = ErrorCode::read(from)?;
             Ok(RawReply { xid, zxid, code, body: payload })
         }
 
@@ -95,7 +97,8 @@ mod relayed {
                 return Ok(None);
             }
             let from = &mut self.body.clone();
-            let (kind, state) = (i32::read(from)?, i32::read(from)?);
+            let kind = i32::read(from)?;
+            let state = i32::read(from)?;
             let path = Option::<Bytes>::read(from)?.unwrap_or_default();
             Ok(Some(WatchEvent { kind, state, path: String::from_utf8_lossy(&path).into_owned() }))
         }

@@ -47,7 +47,8 @@ pub fn or_root(path: &str) -> &str {
 
 /// Returns the id in an ACL for the `digest` credential `user:password`.
 pub fn digest_id(credential: &str) -> String {
-    let (user, hash) = (credential.split(':').next(), Sha1::digest(credential));
+    let user = credential.split(':').next();
+    let hash = Sha1::digest(credential);
     format!("{}:{}", user.unwrap_or_default(), STANDARD.encode(hash))
 }
 

@@ -51,7 +51,9 @@ fn part() -> impl Strategy<Value = (Request, Response)> {
     let ask = (text(), data(), proptest::option::of(acls()), any::<i32>(), any::<i64>());
     (ask, text(), texts(), stat(), 0..9).prop_map(|(ask, made, children, stat, which)| {
         let (path, data, acl, number, ttl) = ask;
-        let (version, flags, watch) = (number, number, number % 2 == 0);
+        let version = number;
+        let flags = number;
+        let watch = number % 2 == 0;
         let stored = data.clone();
         match which {
             0 => (Request::Create { path, data, acl, flags }, Response::Create { path: made }),
@@ -149,7 +151,8 @@ fn many() -> impl Strategy<Value = (Request, Response)> {
                 (op, error.map_or(Ok(reply), |error| Err(ErrorCode(error))))
             })
             .unzip();
-        let (ops, results) = (MultiRequest(ops), MultiResult(results));
+        let ops = MultiRequest(ops);
+        let results = MultiResult(results);
         if write {
             (Request::Multi { ops }, Response::Multi { results })
         } else {
@@ -223,7 +226,8 @@ proptest! {
         };
         let reply =
             ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
-        let (ask, reply) = (ClientFrame::Connect(ask), ServerFrame::Connected(reply));
+        let ask = ClientFrame::Connect(ask);
+        let reply = ServerFrame::Connected(reply);
         let mut dialogue = Dialogue::new();
         prop_assert_eq!(dialogue.client(ask.encode()).unwrap(), ask);
         prop_assert_eq!(dialogue.server(reply.encode()).unwrap(), reply);
@@ -256,7 +260,8 @@ proptest! {
         piece in 1_usize..50,
     ) {
         let stream: Vec<u8> = payloads.iter().flat_map(|p| frame::framed(p)).collect();
-        let (mut buffer, mut read) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut read = Vec::new();
         for piece in stream.chunks(piece) {
             buffer.put_slice(piece);
             while let Some(payload) = frame::next(&mut buffer, 100).unwrap() {

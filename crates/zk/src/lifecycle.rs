@@ -106,7 +106,8 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     // A backup reports that itself.
     let is_backup = matches!(args.subcommand, Subcommand::Backup(_));
     let consistency = offline.as_ref().filter(|_| !is_backup).map(Source::consistency);
-    (context.offline, context.offline_options) = (offline, files.options());
+    context.offline = offline;
+    context.offline_options = files.options();
     let close_timeout =
         if args.subcommand.only_reads() { CLOSE_TIMEOUT_AFTER_READS } else { timeout };
     let extra_conns = context.extra_conns.clone();

@@ -194,7 +194,8 @@ fn without_short_verbose(subcommand: Command) -> Command {
 
 /// Replaces the list of subcommands in the help by `GROUPS`.
 fn grouped(command: Command) -> Command {
-    let (title, bold) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let title = *command.get_styles().get_header();
+    let bold = *command.get_styles().get_literal();
     let order =
         GROUPS.iter().flat_map(|(group, names)| names.split(' ').map(|name| (*group, name)));
     let mut subcommands: Vec<_> = order.collect();
@@ -204,7 +205,8 @@ fn grouped(command: Command) -> Command {
             subcommands.push(("Other", name));
         }
     }
-    let (mut list, mut last) = (String::new(), "");
+    let mut list = String::new();
+    let mut last = "";
     for (group, name) in subcommands {
         let Some(about) = command.find_subcommand(name).and_then(Command::get_about) else {
             continue;

@@ -4,7 +4,7 @@ use std::mem::size_of;
 
 use super::subtree::Ticket;
 use crate::model::{
-    Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Stat, ZkPath,
+    Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
 
 /// The kind of a cached read: `get`, `exists` or `children`.
@@ -53,7 +53,7 @@ pub(super) enum CachedValue {
 
 impl CachedValue {
     /// Converts the reply to a read of `path`. `NoNode` becomes `Absent`; other errors are returned.
-    pub(super) fn of(reply: Result<Reply, Error>, path: &ZkPath) -> Result<CachedValue, Error> {
+    pub(super) fn of(reply: Result<Reply>, path: &ZkPath) -> Result<CachedValue> {
         match reply {
             Ok(Reply::Node(node, _)) => Ok(CachedValue::Node(node)),
             Ok(Reply::Children(children, _)) => Ok(CachedValue::Children(children)),
@@ -66,10 +66,7 @@ impl CachedValue {
 
     /// Converts one result of `read_many`. Lists of children lack a stat there, so they need `stat` from
     /// the read before.
-    pub(super) fn of_read(
-        reply: &Result<ReadReply, Error>,
-        stat: Option<Stat>,
-    ) -> Option<CachedValue> {
+    pub(super) fn of_read(reply: &Result<ReadReply>, stat: Option<Stat>) -> Option<CachedValue> {
         match reply {
             Ok(ReadReply::Children(names)) => {
                 let stat =
@@ -94,7 +91,7 @@ impl CachedValue {
     }
 
     /// The reply to `request`, which asks for `kind`; `None` if this value does not have it.
-    pub(super) fn reply(&self, kind: ReadKind, request: &Request) -> Option<Result<Reply, Error>> {
+    pub(super) fn reply(&self, kind: ReadKind, request: &Request) -> Option<Result<Reply>> {
         let reply = match (kind, self) {
             (ReadKind::Stat, CachedValue::Absent) => Reply::Exists(None, None),
             (_, CachedValue::Absent) => return Some(Err(request.error(ErrorKind::NoNode))),

@@ -33,7 +33,9 @@ use self::order::Callers;
 use self::subtree::{Subtrees, Ticket, WatchedSubtree};
 use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
-use crate::model::{Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Stat, ZkPath};
+use crate::model::{
+    Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
+};
 
 /// A connection that answers reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -90,7 +92,7 @@ struct CacheState {
 }
 
 /// The reply to a read that may have several callers.
-type FillReply = BoxFuture<'static, Result<CachedValue, Error>>;
+type FillReply = BoxFuture<'static, Result<CachedValue>>;
 
 /// A read in flight whose reply will be cached.
 struct Fill {
@@ -149,7 +151,8 @@ impl CachedConn {
             .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
             .build();
         let subtrees = Subtrees::new(conn.clone(), listener);
-        let (fills, sync_queues) = (Mutex::default(), Arc::default());
+        let fills = Mutex::default();
+        let sync_queues = Arc::default();
         let cache =
             Arc::new(CacheState { conn, options, callers, entries, subtrees, fills, sync_queues });
         preload::start(&cache);
@@ -188,10 +191,7 @@ impl CachedConn {
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn read_together(
-        &self,
-        reads: Vec<Read>,
-    ) -> Pending<Vec<Result<CachedReply, Error>>> {
+    pub(crate) fn read_together(&self, reads: Vec<Read>) -> Pending<Vec<Result<CachedReply>>> {
         let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
         let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
         let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
@@ -244,7 +244,7 @@ enum Reuse {
 
 /// A reply from memory.
 struct Hit {
-    reply: Result<Reply, Error>,
+    reply: Result<Reply>,
     ticket: Ticket,
     age: Duration,
     is_reachable: bool,
@@ -390,9 +390,11 @@ impl CacheState {
         });
         let is_joined = joined.is_some();
         let answer = joined.unwrap_or_else(|| {
-            let (id, deadline) = (fastrand::u64(..), request.deadline());
+            let id = fastrand::u64(..);
+            let deadline = request.deadline();
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
-            let (stored, sent) = (ticket.clone(), Moment::now());
+            let stored = ticket.clone();
+            let sent = Moment::now();
             let read = self.conn.call(request.clone());
             let answer = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             if let Some(answer) = answer.downgrade() {
@@ -485,7 +487,8 @@ impl CacheState {
         }
         let reads = missing.iter().map(|(.., read)| read.clone()).collect();
         let answer = self.conn.call(request.subrequest(Op::ReadMany(reads), request.path.clone()));
-        let (cache, sent) = (self.clone(), Moment::now());
+        let cache = self.clone();
+        let sent = Moment::now();
         answer.and_then(move |answer| {
             let Reply::Many(found) = answer else { return Ok(answer) };
             let mut last_node: Option<(ZkPath, Stat)> = None;
@@ -521,12 +524,7 @@ struct FillGuard {
 }
 
 impl FillGuard {
-    fn finish(
-        self,
-        reply: Result<Reply, Error>,
-        ticket: Ticket,
-        sent: Moment,
-    ) -> Result<CachedValue, Error> {
+    fn finish(self, reply: Result<Reply>, ticket: Ticket, sent: Moment) -> Result<CachedValue> {
         let value = CachedValue::of(reply, &self.key.path)?;
         self.cache.store(&self.key.path, value.clone(), ticket, sent);
         Ok(value)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{Error, IntoPath, ZkPath};
+use crate::model::{IntoPath, Result, ZkPath};
 
 /// How much a [`CachedConn`](crate::CachedConn) keeps, and how old its replies may be.
 ///
@@ -86,7 +86,7 @@ impl CacheOptions {
     /// # Errors
     ///
     /// `BadPath`.
-    pub fn with_preload(mut self, path: impl IntoPath) -> Result<Self, Error> {
+    pub fn with_preload(mut self, path: impl IntoPath) -> Result<Self> {
         self.preload.push(path.into_path().map_err(|err| err.with_op("preload"))?);
         Ok(self)
     }

@@ -16,8 +16,8 @@ use super::stamps::{PathStamp, Stamps};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Request, Session, SessionState,
-    TreeEvent, TreeWatch, ZkPath,
+    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Request, Result, Session,
+    SessionState, TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 use crate::runtime::backoff::Backoff;
@@ -256,7 +256,7 @@ struct Invalidator<'a> {
 }
 
 impl WatchConsumer for Invalidator<'_> {
-    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<(), Error> {
+    async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         self.table.follow_session(watch, self.subtree, self.root).await?;
         backoff.reset();
         Ok(())
@@ -310,11 +310,13 @@ impl SubtreeTable {
         mut tree: TreeWatch,
         subtree: &Arc<WatchedSubtree>,
         root: &ZkPath,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let session = self.conn.session(root).await?;
         let gap = Arc::new(Notify::new());
-        let (table, changed, callback_session, missed) =
-            (self.clone(), subtree.clone(), session.clone(), gap.clone());
+        let table = self.clone();
+        let changed = subtree.clone();
+        let callback_session = session.clone();
+        let missed = gap.clone();
         let top = root.clone();
         tree.deliver_to(move |event| match event {
             TreeEvent::Changed(event) => {

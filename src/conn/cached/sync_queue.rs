@@ -8,9 +8,9 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 
 use crate::conn::{Conn, Pending};
-use crate::model::{Error, Reply, Request};
+use crate::model::{Reply, Request, Result};
 
-type SharedSync = Shared<BoxFuture<'static, Result<(), Error>>>;
+type SharedSync = Shared<BoxFuture<'static, Result<()>>>;
 
 /// The syncs of each subtree.
 ///
@@ -46,8 +46,10 @@ impl SyncQueues {
                 sync
             }
             (None, Some(running)) => {
-                let (sync_queues, conn) = (self.clone(), conn.clone());
-                let (subtree, request): (Box<str>, _) = (subtree.into(), request.clone());
+                let sync_queues = self.clone();
+                let conn = conn.clone();
+                let subtree: Box<str> = subtree.into();
+                let request = request.clone();
                 let next = async move {
                     // The result is ignored: that sync was sent before these calls.
                     let _ = running.await;

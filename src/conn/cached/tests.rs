@@ -81,8 +81,8 @@ async fn a_read_sees_earlier_writes_by_any_name_of_the_cell() {
 
 #[tokio::test]
 async fn callers_share_a_read_unless_the_node_has_changed() {
-    let (inner, (late, replies)) =
-        (Arc::new(MemoryConn::new()), tokio::sync::mpsc::unbounded_channel());
+    let inner = Arc::new(MemoryConn::new());
+    let (late, replies) = tokio::sync::mpsc::unbounded_channel();
     inner.create("/a", "1", Mode::Persistent).await.unwrap();
     let behind = inner.clone();
     // Each reply waits for the test.
@@ -101,7 +101,8 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
     let conn = CachedConn::new(conn, CacheOptions::default());
     conn.exists("/a").await.unwrap();
     conn.watched("/a").await;
-    let (one, two) = (conn.get("/a"), conn.get("/a"));
+    let one = conn.get("/a");
+    let two = conn.get("/a");
     let first = replies.recv().await.unwrap();
     assert!(replies.try_recv().is_err(), "two reads for one path");
     inner.set("/a", "2", Version::Any).await.unwrap();
@@ -178,7 +179,8 @@ async fn fresh_reads_that_wait_for_a_sync_share_the_next_one() {
 async fn cache_behind_its_server() -> (CachedConn, Arc<Intercept<MemoryConn>>) {
     let nodes = |data| format!(r#"{{"/x": "{data}", "/y": "{data}", "/z": "{data}"}}"#);
     let connect = |data| Arc::new(MemoryEnsemble::from_json(&nodes(data)).unwrap().connect());
-    let (old, new) = (connect("old"), connect("new"));
+    let old = connect("old");
+    let new = connect("new");
     let inner = Intercept::new(old);
     let conn = CachedConn::new(inner.clone(), CacheOptions::default().with_acl_bound(HOUR));
     conn.watched("/").await;
@@ -207,7 +209,9 @@ async fn data_of(read: Pending<Vec<Result<ReadReply, Error>>>) -> Vec<bytes::Byt
 async fn a_read_does_not_overtake_a_sync() {
     let (conn, _inner) = cache_behind_its_server().await;
     let synced = conn.sync("/");
-    let (one, many, read) = (conn.get("/x"), conn.read_many([get("/y")]), conn.read(get("/x")));
+    let one = conn.get("/x");
+    let many = conn.read_many([get("/y")]);
+    let read = conn.read(get("/x"));
     assert_eq!(one.await.unwrap().data, "new");
     assert_eq!(data_of(many).await, ["new"]);
     assert!(!read.await.unwrap().is_cached);

@@ -13,7 +13,7 @@ use super::meters::Meters;
 use super::outcome::{self, WriteOutcome};
 use super::owned_node::{Call, unclaimed};
 use crate::conn::{Pending, Responder};
-use crate::model::{Error, ErrorKind, Reply, Request};
+use crate::model::{ErrorKind, Reply, Request, Result};
 use crate::runtime::reports;
 
 /// The size above which a request may have exceeded a limit of the servers.
@@ -62,7 +62,7 @@ impl<S: Default> Job<S> {
 
 impl<S> Job<S> {
     /// Sends the reply to the caller. Only the first reply counts.
-    pub(crate) fn answer(&mut self, result: Result<Reply, Error>) {
+    pub(crate) fn answer(&mut self, result: Result<Reply>) {
         let result = unclaimed(result, &self.request, self.abandon.as_ref());
         if let Some(responder) = self.responder.take() {
             let result = if self.may_be_applied {
@@ -108,7 +108,7 @@ impl<S> Job<S> {
     }
 
     /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
-    pub(crate) fn resolved(mut self, outcome: Result<WriteOutcome, Error>) -> Option<Self> {
+    pub(crate) fn resolved(mut self, outcome: Result<WriteOutcome>) -> Option<Self> {
         self.was_cut = true;
         let broke = "the connection broke";
         match outcome {
@@ -138,8 +138,10 @@ impl<S> Job<S> {
 }
 
 /// Logs a request with its result, and without its data.
-fn log_request(meters: &Meters, request: &Request, took: Duration, result: &Result<Reply, Error>) {
-    let (cell, op, path) = (meters.cell.clone(), request.op.name(), request.path.clone());
+fn log_request(meters: &Meters, request: &Request, took: Duration, result: &Result<Reply>) {
+    let cell = meters.cell.clone();
+    let op = request.op.name();
+    let path = request.path.clone();
     let result = result.as_ref().map_or_else(|err| format!("{:?}", err.kind()), |_| "ok".into());
     let took_ms = took.as_micros() as f64 / 1000.0;
     reports::send(Level::TRACE, move || {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, Unit};
 use parking_lot::Mutex;
 
-use crate::model::{Error, ErrorKind};
+use crate::model::{ErrorKind, Result};
 
 /// The meters of one connection.
 pub(crate) struct Meters {
@@ -47,7 +47,7 @@ impl Meters {
     }
 
     /// Counts a reply that came `took` after the call.
-    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, result: &Result<T, Error>) {
+    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, result: &Result<T>) {
         self.update_op(op, |meters| {
             let outcome = match result {
                 Ok(_) => &meters.ok,

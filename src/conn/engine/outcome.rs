@@ -15,7 +15,8 @@ use bytes::Bytes;
 use super::late_copy::LateCopy;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Stat, Version, ZkPath,
+    CreateOptions, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Result, Stat, Version,
+    ZkPath,
 };
 
 /// The outcome of a write, or of one operation.
@@ -48,7 +49,7 @@ pub(crate) async fn resolve(
     request: &Request,
     zxid_before: i64,
     late_copy: LateCopy,
-) -> Result<WriteOutcome, Error> {
+) -> Result<WriteOutcome> {
     let only_checks = matches!(&request.op, Op::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })));
     // Checks change nothing and can be repeated.
     if only_checks {
@@ -80,7 +81,7 @@ enum VersionGuard {
     Passed,
 }
 
-async fn version_guard(conn: &dyn Conn, request: &Request) -> Result<VersionGuard, Error> {
+async fn version_guard(conn: &dyn Conn, request: &Request) -> Result<VersionGuard> {
     let condition = match &request.op {
         Op::Set { version: Version::Exact(expected), .. } => Some((&request.path, *expected)),
         Op::SetAcl { version: Version::Exact(_), .. } => return Ok(VersionGuard::Open),
@@ -107,7 +108,7 @@ async fn resolve_so_far(
     conn: &dyn Conn,
     request: &Request,
     zxid_before: i64,
-) -> Result<WriteOutcome, Error> {
+) -> Result<WriteOutcome> {
     let is_single_write = match &request.op {
         // Checks and the retryable prefix can be repeated, so they do not count.
         Op::Multi(ops) => {
@@ -150,7 +151,7 @@ struct Resolver<'a> {
 
 impl Resolver<'_> {
     /// Data and stat of a node, if it exists and is readable.
-    async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>, Error> {
+    async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>> {
         match self.conn.get(path).await {
             Ok(node) => Ok(Some((node.data, node.stat))),
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
@@ -159,7 +160,7 @@ impl Resolver<'_> {
     }
 
     /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
-    async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool, Error> {
+    async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool> {
         let parent = parent_of(path);
         // At a gateway, `/zk` belongs to no cell, and its stat never changes.
         if parent == "/zk" {
@@ -174,7 +175,7 @@ impl Resolver<'_> {
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
-    ) -> Result<OpOutcome, Error> {
+    ) -> Result<OpOutcome> {
         if self.is_parent_unchanged(path).await? {
             return Ok(OpOutcome::NotApplied);
         }
@@ -224,7 +225,7 @@ impl Resolver<'_> {
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
-    ) -> Result<OpOutcome, Error> {
+    ) -> Result<OpOutcome> {
         let Some(id) = &options.id else {
             return Ok(OpOutcome::Unknown("its sequence number is not known".into()));
         };
@@ -272,7 +273,7 @@ impl Resolver<'_> {
         })
     }
 
-    async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<OpOutcome, Error> {
+    async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<OpOutcome> {
         let Some((found, stat)) = self.data(path).await? else {
             return Ok(OpOutcome::Unknown("the node is gone, or cannot be read".into()));
         };
@@ -297,7 +298,7 @@ impl Resolver<'_> {
         })
     }
 
-    async fn delete(&self, path: &ZkPath) -> Result<OpOutcome, Error> {
+    async fn delete(&self, path: &ZkPath) -> Result<OpOutcome> {
         Ok(match self.conn.exists(path).await? {
             Some(stat) if stat.czxid <= self.zxid_before => OpOutcome::NotApplied,
             Some(_) => OpOutcome::Unknown("there is a node, which may be a new one".into()),
@@ -306,7 +307,7 @@ impl Resolver<'_> {
         })
     }
 
-    async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<OpOutcome, Error> {
+    async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<OpOutcome> {
         let stat = self.conn.exists(path).await?;
         Ok(match (stat, version) {
             (Some(stat), Version::Exact(expected))
@@ -320,7 +321,7 @@ impl Resolver<'_> {
     }
 
     /// The outcome of a transaction. If it is known for one operation, it is known for all.
-    async fn multi(&self, ops: &[MultiOp]) -> Result<WriteOutcome, Error> {
+    async fn multi(&self, ops: &[MultiOp]) -> Result<WriteOutcome> {
         let mut seen = String::new();
         for op in ops {
             let step = match op {
@@ -340,7 +341,7 @@ impl Resolver<'_> {
     }
 
     /// The reply to a multi that transaction `zxid` applied, as far as the servers still show it.
-    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome, Error> {
+    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome> {
         let mut replies = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
             replies.push(match op {
@@ -411,7 +412,7 @@ fn contains(data: &[u8], id: &str) -> bool {
 }
 
 /// Turns any error into `OutcomeUnknown`, for a write that was [`Absent`](WriteOutcome::Absent) and sent again.
-pub(crate) fn after_retry(request: &Request, result: Result<Reply, Error>) -> Result<Reply, Error> {
+pub(crate) fn after_retry(request: &Request, result: Result<Reply>) -> Result<Reply> {
     result.map_err(|err| match err.kind() {
         ErrorKind::OutcomeUnknown => err,
         _ => request

@@ -18,7 +18,8 @@ use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp,
-    MultiReply, Op, Reply, Request, Session, SessionState, Stat, Unclaimed, Version, ZkPath,
+    MultiReply, Op, Reply, Request, Result, Session, SessionState, Stat, Unclaimed, Version,
+    ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -118,7 +119,8 @@ impl OwnedNode {
     ) -> Pending<Created> {
         request.delete_if_abandoned = true;
         let unexpected = request.error(ErrorKind::Unexpected);
-        let (owner, session) = (conn.clone(), session.clone());
+        let owner = conn.clone();
+        let session = session.clone();
         conn.call(request).and_then(move |reply| {
             let created = match reply.claimed() {
                 Reply::Created(path, stat) => Some((path, Some(stat))),
@@ -145,8 +147,11 @@ impl OwnedNode {
         path: &ZkPath,
         stat: &Stat,
     ) -> Self {
-        let (path, stat) = (path.clone(), *stat);
-        let (lease, release_write, denied) = (None, None, Arc::default());
+        let path = path.clone();
+        let stat = *stat;
+        let lease = None;
+        let release_write = None;
+        let denied = Arc::default();
         OwnedNode(Some(Owned {
             conn,
             session,
@@ -314,7 +319,7 @@ impl Owned {
     }
 
     /// Reads the stat after all earlier requests of the session, including requests on an earlier connection.
-    async fn read(&self) -> Result<Option<Stat>, Error> {
+    async fn read(&self) -> Result<Option<Stat>> {
         let synced = self.conn.sync(&self.path);
         let read = self.conn.exists(&self.path);
         synced.await?;
@@ -331,7 +336,9 @@ impl Owned {
     }
 
     async fn delete(mut self, mut pending_delete: Option<Pending<()>>) -> Removed {
-        let (mut delays, mut may_have_deleted, mut was_denied) = (DELETE_BACKOFF, false, false);
+        let mut delays = DELETE_BACKOFF;
+        let mut may_have_deleted = false;
+        let mut was_denied = false;
         loop {
             let is_attempt = pending_delete.is_some();
             let result = match pending_delete.take() {
@@ -384,10 +391,10 @@ pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
 ///
 /// `call` is `None` unless the request [deletes abandoned nodes](Request::delete_if_abandoned).
 pub(crate) fn unclaimed(
-    result: Result<Reply, Error>,
+    result: Result<Reply>,
     request: &Request,
     call: Option<&Call>,
-) -> Result<Reply, Error> {
+) -> Result<Reply> {
     let (Ok(reply), Some(call)) = (&result, call) else { return result };
     let stat_of =
         |stat: Option<Stat>| stat.unwrap_or_else(|| owner_only_stat(request.session.unwrap_or(0)));

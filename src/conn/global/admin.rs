@@ -13,7 +13,7 @@ use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
 use crate::model::{
-    Error, ErrorKind, Mode, Moment, Multi, Op, Request, Version, ZkPath, if_exists,
+    Error, ErrorKind, Mode, Moment, Multi, Op, Request, Result, Version, ZkPath, if_exists,
 };
 use crate::tree::{self, ScanOptions};
 
@@ -78,16 +78,16 @@ impl GlobalConn {
     /// # Cancel safety
     ///
     /// If the future is dropped, another call finishes the setup.
-    pub async fn init(&self) -> Result<(), Error> {
+    pub async fn init(&self) -> Result<()> {
         self.init_with(Existing::Refuse).await
     }
 
     /// Like [`init`](Self::init), with a policy for ensembles that are not empty.
-    pub async fn init_with(&self, existing: Existing) -> Result<(), Error> {
+    pub async fn init_with(&self, existing: Existing) -> Result<()> {
         self.set_up(existing).await.map_err(Error::after_write)
     }
 
-    async fn set_up(&self, existing: Existing) -> Result<(), Error> {
+    async fn set_up(&self, existing: Existing) -> Result<()> {
         let cell = &self.0;
         cell.enroll(existing).await?;
         self.settled().await?;
@@ -103,7 +103,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// `NotReplicated` if a replica is not valid or has no replicator.
-    pub async fn settled(&self) -> Result<(), Error> {
+    pub async fn settled(&self) -> Result<()> {
         let cell = &self.0;
         let end = Moment::after(Duration::from_secs(3600));
         loop {
@@ -148,7 +148,8 @@ impl GlobalConn {
 
     /// Compares the replica `index` with the ensemble `primary`, and adds the result to `status`.
     async fn add_differences(&self, primary: usize, index: usize, status: &mut EnsembleStatus) {
-        let (cell, mut lasting) = (&self.0, 0_u32);
+        let cell = &self.0;
+        let mut lasting = 0_u32;
         // Changes that a working replicator is about to copy are lag, not a problem.
         let top = &cell.options.top;
         let keeps_up = status.is_followed
@@ -207,7 +208,7 @@ fn needed(members: usize, require: usize) -> usize {
 
 impl ReplicatedCell {
     /// Returns the index of the ensemble `number`.
-    pub(super) fn index(&self, number: usize) -> Result<usize, Error> {
+    pub(super) fn index(&self, number: usize) -> Result<usize> {
         let count = self.ensembles.len();
         if (1..=count).contains(&number) {
             return Ok(number - 1);
@@ -221,7 +222,7 @@ impl ReplicatedCell {
     }
 
     /// Returns the route to the primary, after a fresh read has shown that its identity is unchanged.
-    pub(super) async fn current_route(self: &Arc<Self>) -> Result<Arc<Route>, Error> {
+    pub(super) async fn current_route(self: &Arc<Self>) -> Result<Arc<Route>> {
         let request = self.admin_request();
         while !request.deadline().is_past() {
             self.call(request.clone(), None).await?;
@@ -245,14 +246,14 @@ impl ReplicatedCell {
         route: &Route,
         paths: &[ZkPath],
         enough: impl Fn(&[usize]) -> bool,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let request = self.admin_request();
         let position = (route.identity.term, self.announce(route, &request, paths).await?);
         self.wait_for(position, paths, enough, request.deadline()).await
     }
 
     /// Gives all ensembles identities with the same members. Returns whether anything has changed.
-    pub(super) async fn enroll(&self, existing: Existing) -> Result<bool, Error> {
+    pub(super) async fn enroll(&self, existing: Existing) -> Result<bool> {
         use ErrorKind::{BadVersion, NodeExists, SessionExpired};
         for step in 0..20 {
             match self.enroll_step(existing).await {
@@ -267,7 +268,7 @@ impl ReplicatedCell {
     }
 
     /// Surveys the ensembles and makes the next change that `enroll` needs. Returns `false` if none is left.
-    async fn enroll_step(&self, existing: Existing) -> Result<bool, Error> {
+    async fn enroll_step(&self, existing: Existing) -> Result<bool> {
         let survey = MemberSurvey::take(self, |_| false).await;
         let count = self.ensembles.len();
         survey.first_error().map_or(Ok(()), Err)?;
@@ -318,8 +319,9 @@ impl ReplicatedCell {
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
 
-    async fn check_empty(&self, index: usize) -> Result<(), Error> {
-        let (top, excluded) = (&self.options.top, self.options.scope(&self.options.top).excluded);
+    async fn check_empty(&self, index: usize) -> Result<()> {
+        let top = &self.options.top;
+        let excluded = self.options.scope(&self.options.top).excluded;
         let nodes = tree::scan(
             self.ensemble(index),
             top,
@@ -342,8 +344,9 @@ impl ReplicatedCell {
         survey: &MemberSurvey<'_>,
         index: usize,
         identity: MemberIdentity,
-    ) -> Result<(), Error> {
-        let (conn, options) = (self.ensemble(index), &self.options);
+    ) -> Result<()> {
+        let conn = self.ensemble(index);
+        let options = &self.options;
         for parent in [&options.home, &options.top].into_iter().filter_map(ZkPath::parent) {
             tree::ensure_path(conn, parent).await?;
         }
@@ -366,7 +369,7 @@ impl ReplicatedCell {
         &self,
         survey: &MemberSurvey<'_>,
         change: impl Fn(&mut MemberIdentity),
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         let mut members = survey.members();
         members.sort_by_key(|it| it.is_primary());
         members.retain(|it| {
@@ -425,7 +428,7 @@ impl ReplicatedCell {
         &self,
         primary: &MemberState,
         member: &str,
-        reply: &Result<Option<MemberState>, Error>,
+        reply: &Result<Option<MemberState>>,
         status: &mut EnsembleStatus,
     ) {
         let replicator = self.ensemble(primary.index).get(self.options.replicator(member));

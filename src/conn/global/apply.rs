@@ -15,7 +15,7 @@ use super::undo::Records;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Stat, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Result, Stat, Version, ZkPath,
 };
 use crate::tree::batch::{Batch, counter_step};
 use crate::tree::{self, Entry, Pair, ScanOptions, hidden_acl};
@@ -129,7 +129,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Takes over from earlier replicators. Call it before the first round.
-    pub(super) async fn start(&mut self) -> Result<(), Error> {
+    pub(super) async fn start(&mut self) -> Result<()> {
         self.fence().await?;
         // After the fence, no batch of an earlier run in this session can create the node any more.
         let follower = self.cell.options.follower(self.replica.session.id());
@@ -138,12 +138,12 @@ impl<'a> Copier<'a> {
     }
 
     /// Raises the version of the replica's node `applied`, so that batches of earlier replicators fail.
-    pub(super) async fn fence(&mut self) -> Result<(), Error> {
+    pub(super) async fn fence(&mut self) -> Result<()> {
         self.send(Vec::new(), None).await
     }
 
     /// Reads `paths` and their ancestors on both ensembles.
-    async fn read(&self, paths: &[ZkPath]) -> Result<Pairs, Error> {
+    async fn read(&self, paths: &[ZkPath]) -> Result<Pairs> {
         self.cell.read_pairs(self.primary, &self.conn, with_ancestors(paths)).await
     }
 
@@ -164,7 +164,7 @@ impl<'a> Copier<'a> {
         &self,
         mut sources: Nodes,
         known: Nodes,
-    ) -> Result<Option<Pairs>, Error> {
+    ) -> Result<Option<Pairs>> {
         sources.retain(|path, _| self.cell.options.is_replicated(path));
         let paths: Vec<_> = sources.keys().cloned().collect();
         let wanted = with_ancestors(&paths);
@@ -194,7 +194,7 @@ impl<'a> Copier<'a> {
         &mut self,
         scans: Vec<(ZkPath, i64)>,
         mut paths: Vec<ZkPath>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         for (root, since) in scans {
             let excluded = self.cell.options.scope(&root).excluded;
             let mut entries =
@@ -222,7 +222,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Copies `paths`, and deletes their children that only the replica has.
-    async fn copy_and_prune(&mut self, paths: Vec<ZkPath>) -> Result<(), Error> {
+    async fn copy_and_prune(&mut self, paths: Vec<ZkPath>) -> Result<()> {
         for chunk in paths.chunks(CHUNK_SIZE) {
             let pairs = self.read(chunk).await?;
             let lists = chunk
@@ -243,7 +243,7 @@ impl<'a> Copier<'a> {
         &mut self,
         pairs: Pairs,
         end: &RoundEnd,
-    ) -> Result<BTreeSet<ZkPath>, Error> {
+    ) -> Result<BTreeSet<ZkPath>> {
         self.copy(pairs, MAX_COUNTER_STEPS, Some(end)).await?;
         self.clear_records().await?;
         Ok(std::mem::take(&mut self.lagging))
@@ -257,7 +257,7 @@ impl<'a> Copier<'a> {
         mut pairs: Pairs,
         max_steps: u32,
         end: Option<&RoundEnd>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         loop {
             let err = match self.write(&pairs, max_steps, end).await {
                 Err(err) if is_refusal(&err) => err,
@@ -286,7 +286,7 @@ impl<'a> Copier<'a> {
     /// Copies the nearest changed ACL at or above `refused`, because it may allow the rejected write.
     ///
     /// Returns whether an ACL was set.
-    async fn set_acls_first(&mut self, pairs: &Pairs, refused: &ZkPath) -> Result<bool, Error> {
+    async fn set_acls_first(&mut self, pairs: &Pairs, refused: &ZkPath) -> Result<bool> {
         let changed =
             pairs.values().flatten().rfind(|pair| refused.is_in(&pair.path) && pair.acl_differs());
         let Some(Pair { path, source: Some(source), target: Some(target) }) = changed else {
@@ -306,7 +306,7 @@ impl<'a> Copier<'a> {
         pairs: &Pairs,
         max_steps: u32,
         end: Option<&RoundEnd>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let plan = self.plan(pairs, max_steps).await?;
         if let Some(ops) = end.and_then(|_| plan.as_one_multi(self.cell.options.max_multi())) {
             match self.send(ops, end).await {
@@ -337,7 +337,7 @@ impl<'a> Copier<'a> {
     /// Plans the writes for `pairs`.
     ///
     /// The nodes were read at different moments, so all nodes below an absent node count as absent.
-    async fn plan(&mut self, pairs: &Pairs, max_steps: u32) -> Result<Plan, Error> {
+    async fn plan(&mut self, pairs: &Pairs, max_steps: u32) -> Result<Plan> {
         let mut plan = Plan::default();
         // For each node that the replica has after the plan: how far its counter is behind.
         let mut lags = BTreeMap::<ZkPath, u32>::new();
@@ -415,12 +415,9 @@ impl<'a> Copier<'a> {
     }
 
     /// Sends one batch. It fails if the replica was sealed, or another replicator has written.
-    pub(super) async fn send(
-        &mut self,
-        ops: Vec<MultiOp>,
-        end: Option<&RoundEnd>,
-    ) -> Result<(), Error> {
-        let (options, mut applied) = (&self.cell.options, self.replica.applied.clone());
+    pub(super) async fn send(&mut self, ops: Vec<MultiOp>, end: Option<&RoundEnd>) -> Result<()> {
+        let options = &self.cell.options;
+        let mut applied = self.replica.applied.clone();
         if let Some(RoundEnd { position, beat, integrity }) = end {
             applied = Applied {
                 position: Some(*position),

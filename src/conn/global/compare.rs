@@ -10,7 +10,7 @@ use super::apply::CHUNK_SIZE;
 use super::route::Route;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, IntoPath, Op, Request, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, IntoPath, Op, Request, Result, ZkPath, if_exists};
 use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
 
@@ -18,7 +18,7 @@ use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
 pub(super) type Pairs = BTreeMap<ZkPath, Option<Pair>>;
 
 /// Nodes of one ensemble. `None` marks an absent node.
-pub(super) type Nodes = BTreeMap<ZkPath, Result<Option<Entry>, Error>>;
+pub(super) type Nodes = BTreeMap<ZkPath, Result<Option<Entry>>>;
 
 impl GlobalConn {
     /// Calls `found` with each node of the subtree `path` that differs on the replica `ensemble`.
@@ -33,7 +33,7 @@ impl GlobalConn {
         ensemble: usize,
         path: impl IntoPath,
         found: impl FnMut(Pair) + Send,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         self.differences(ensemble, path.into_path()?, false, found).await
     }
 
@@ -49,7 +49,7 @@ impl GlobalConn {
         ensemble: usize,
         path: impl IntoPath,
         found: impl FnMut(Pair) + Send,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         self.differences(ensemble, path.into_path()?, true, found).await.map_err(Error::after_write)
     }
 
@@ -59,8 +59,9 @@ impl GlobalConn {
         path: ZkPath,
         repairs: bool,
         mut found: impl FnMut(Pair) + Send,
-    ) -> Result<(), Error> {
-        let (cell, index) = (&self.0, self.0.index(ensemble)?);
+    ) -> Result<()> {
+        let cell = &self.0;
+        let index = self.0.index(ensemble)?;
         let route = cell.current_route().await?;
         if index == route.index || !cell.options.is_replicated(&path) {
             let why = format!("{path} is not replicated to ensemble {ensemble}");
@@ -93,11 +94,7 @@ impl GlobalConn {
 
 impl ReplicatedCell {
     /// Counts the nodes in which the ensemble `index` differs from the ensemble `primary`.
-    pub(super) async fn count_differences(
-        &self,
-        primary: usize,
-        index: usize,
-    ) -> Result<u32, Error> {
+    pub(super) async fn count_differences(&self, primary: usize, index: usize) -> Result<u32> {
         let top = &self.options.top;
         let (source, target) = self.trees(primary, index, top);
         let differences = tree::diff(&source, &target, Aspects::default());
@@ -113,11 +110,7 @@ impl ReplicatedCell {
     /// Makes the replicator copy each node in which the replica `index` differs, and returns the count.
     ///
     /// Unlike `GlobalConn::repair`, it includes nodes that change meanwhile, and `primary` may be sealed.
-    pub(super) async fn copy_differences(
-        &self,
-        primary: &Route,
-        index: usize,
-    ) -> Result<usize, Error> {
+    pub(super) async fn copy_differences(&self, primary: &Route, index: usize) -> Result<usize> {
         let top = &self.options.top;
         let (source, target) = self.trees(primary.index, index, top);
         let mut chunks = tree::diff(&source, &target, Aspects::default()).chunks(CHUNK_SIZE);
@@ -147,7 +140,7 @@ impl ReplicatedCell {
     }
 
     /// Fails if a replica differs in what `request` reads.
-    pub(super) async fn compare(&self, route: &Route, request: &Request) -> Result<(), Error> {
+    pub(super) async fn compare(&self, route: &Route, request: &Request) -> Result<()> {
         let reads: Vec<_> = match &request.op {
             Op::ReadMany(reads) => reads.iter().map(|read| (read.op(), read.path())).collect(),
             Op::Get(_) | Op::Exists(_) | Op::Acl | Op::Children(_) => {
@@ -177,8 +170,9 @@ impl ReplicatedCell {
         route: &Route,
         index: usize,
         reads: &[(Op, &ZkPath)],
-    ) -> Result<(), Error> {
-        let (primary, replica) = (self.ensemble(route.index), self.ensemble(index));
+    ) -> Result<()> {
+        let primary = self.ensemble(route.index);
+        let replica = self.ensemble(index);
         let mut paths = BTreeSet::new();
         for (op, path) in reads {
             paths.insert((*path).clone());
@@ -209,7 +203,7 @@ impl ReplicatedCell {
         route: &Route,
         index: usize,
         paths: BTreeSet<ZkPath>,
-    ) -> Result<Vec<Pair>, Error> {
+    ) -> Result<Vec<Pair>> {
         let pairs =
             self.read_pairs(self.ensemble(route.index), self.ensemble(index), paths).await?;
         Ok(pairs
@@ -224,7 +218,7 @@ impl ReplicatedCell {
         route: &Route,
         index: usize,
         pairs: Vec<Pair>,
-    ) -> Result<Vec<Pair>, Error> {
+    ) -> Result<Vec<Pair>> {
         if !pairs.is_empty() {
             self.flush(route, &[], |have| have.contains(&index)).await?;
         }
@@ -239,7 +233,7 @@ impl ReplicatedCell {
         primary: &dyn Conn,
         replica: &dyn Conn,
         paths: BTreeSet<ZkPath>,
-    ) -> Result<Pairs, Error> {
+    ) -> Result<Pairs> {
         let paths: Vec<_> =
             paths.into_iter().filter(|path| self.options.is_replicated(path)).collect();
         let (sources, targets) = tokio::join!(read(primary, &paths), read(replica, &paths));
@@ -254,9 +248,9 @@ impl ReplicatedCell {
 /// Joins the reads of one node on the primary and a replica. Returns `None` if either lacks permission.
 pub(super) fn pair(
     path: ZkPath,
-    source: Result<Option<Entry>, Error>,
-    target: Result<Option<Entry>, Error>,
-) -> Result<Option<Pair>, Error> {
+    source: Result<Option<Entry>>,
+    target: Result<Option<Entry>>,
+) -> Result<Option<Pair>> {
     match (source, target) {
         (Ok(source), Ok(target)) => {
             let source = source.filter(|entry| !entry.stat.is_ephemeral());
@@ -268,7 +262,7 @@ pub(super) fn pair(
 }
 
 /// Reads the nodes `paths` with their ACLs.
-pub(super) async fn read(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Option<Entry>, Error>> {
+pub(super) async fn read(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Option<Entry>>> {
     let acls: Vec<_> = paths.iter().map(|path| conn.acl(path)).collect();
     let (entries, acls) = tokio::join!(get_all(conn, paths), futures::future::join_all(acls));
     let entries =
@@ -281,7 +275,7 @@ pub(super) async fn children_only_in(
     one: &dyn Conn,
     other: &dyn Conn,
     path: &ZkPath,
-) -> Result<Vec<ZkPath>, Error> {
+) -> Result<Vec<ZkPath>> {
     let (own, others) = tokio::join!(one.children(path), other.children(path));
     let own = if_exists(own)?.unwrap_or_default().names;
     let others = if_exists(others)?.unwrap_or_default().names;

@@ -16,7 +16,7 @@ use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, ZkPath};
+use crate::model::{ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::sleep;
 
 /// How long `close` waits for replicas to get the last write.
@@ -51,7 +51,7 @@ impl ReplicatedCell {
         paths: &[ZkPath],
         enough: impl Fn(&[usize]) -> bool,
         deadline: Moment,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let Confirmations { written, waits, seen, .. } = &self.confirmations;
         written.send_modify(|newest| *newest = Some(position).max(*newest));
         if enough(&[]) {
@@ -87,7 +87,8 @@ impl ReplicatedCell {
         let Some(primary) = self.route.borrow().clone() else {
             return Err(self.error(ErrorKind::NotReplicated, "the primary is no longer available"));
         };
-        let (replicas, seen) = (self.replicas.borrow().clone(), seen.borrow());
+        let replicas = self.replicas.borrow().clone();
+        let seen = seen.borrow();
         let lacking = (0..)
             .zip(replicas)
             .filter(|(index, _)| *index != primary.index && !seen.get(index).is_some_and(has));
@@ -179,7 +180,7 @@ impl ReplicatedCell {
     }
 
     /// Publishes the position of the replica `index`, and waits until a reread is due.
-    async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<(), Error> {
+    async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<()> {
         let Confirmations { written, waits, seen, .. } = &self.confirmations;
         let before = *waits.borrow();
         let wanted = *written.borrow();

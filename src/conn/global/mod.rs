@@ -54,7 +54,7 @@ pub use self::promote::Promotion;
 use self::confirm::Confirmations;
 use self::route::{Gate, Route};
 use super::{Conn, Pending};
-use crate::model::{Error, ErrorKind, Reply, Request};
+use crate::model::{Error, ErrorKind, Reply, Request, Result};
 use crate::runtime::background::Background;
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
@@ -91,7 +91,7 @@ struct ReplicatedCell {
     /// The verified primary.
     route: watch::Sender<Option<Arc<Route>>>,
     /// For each ensemble: its member id if it is a valid replica, or else why not.
-    replicas: watch::Sender<Vec<Result<String, Error>>>,
+    replicas: watch::Sender<Vec<Result<String>>>,
     confirmations: Confirmations,
     /// The state of each ensemble, as the metrics last reported it.
     reported: Mutex<Vec<EnsembleStatus>>,
@@ -180,9 +180,7 @@ fn reason(err: &Error) -> String {
 }
 
 /// Runs `work` whether or not its result is awaited.
-fn spawn<T: Send + 'static>(
-    work: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> Pending<T> {
+fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Pending<T> {
     let (responder, pending) = Pending::channel(|| ErrorKind::OutcomeUnknown.into());
     // Without a thread, the dropped responder gives the error.
     let _ = THREAD.spawn(async move { responder.send(work.await) });

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::GlobalOptions;
-use crate::model::{Error, ErrorKind, MultiOp, ZkPath, wall_clock};
+use crate::model::{Error, ErrorKind, MultiOp, Result, ZkPath, wall_clock};
 use crate::tree::Scope;
 
 /// The name prefix of `follower-<session>` nodes.
@@ -152,7 +152,7 @@ pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T, Error> {
+pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T> {
     serde_json::from_slice(data).map_err(|err| {
         let why =
             format!("{path} is damaged ({err}); delete that subtree, then run zk global init");

@@ -18,7 +18,7 @@ use super::nodes::{FOLLOWER_PREFIX, Integrity, MemberIdentity, Term, json, rando
 use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Multi, Version, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, ZkPath};
 
 /// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
@@ -56,7 +56,7 @@ impl GlobalConn {
     ///
     /// If the future is dropped or an ensemble fails, writes may be rejected until another promotion has finished.
     /// The next promotion may also choose the old primary.
-    pub async fn promote(&self, promotion: Promotion) -> Result<usize, Error> {
+    pub async fn promote(&self, promotion: Promotion) -> Result<usize> {
         for _ in 0..3 {
             match self.promote_once(promotion).await {
                 // Clients may still act on an earlier promotion.
@@ -68,7 +68,7 @@ impl GlobalConn {
         self.promote_once(promotion).await.map_err(Error::after_write)
     }
 
-    async fn promote_once(&self, mut promotion: Promotion) -> Result<usize, Error> {
+    async fn promote_once(&self, mut promotion: Promotion) -> Result<usize> {
         let cell = &self.0;
         promotion.ensemble.map(|number| cell.index(number)).transpose()?;
         if cell.route.borrow().is_some() {
@@ -129,7 +129,8 @@ impl GlobalConn {
         let state = Multi::new()
             .set(cell.options.applied(), json(&winner.state()), Version::Any)
             .set(cell.options.writes(), "", Version::Any);
-        let (member, primary) = (winner.identity.member.clone(), winner.identity.member.clone());
+        let member = winner.identity.member.clone();
+        let primary = winner.identity.member.clone();
         let identity =
             MemberIdentity { member, primary, term, sealed: None, blocked: None, ..newest };
         cell.update_identity(winner, state, |it| *it = identity).await?;
@@ -147,7 +148,7 @@ impl GlobalConn {
         survey: &MemberSurvey<'_>,
         index: usize,
         term: Term,
-    ) -> Result<MemberState, Error> {
+    ) -> Result<MemberState> {
         let cell = &self.0;
         if index == old.index {
             return cell.seal(old, term).await;
@@ -190,14 +191,14 @@ impl ReplicatedCell {
     }
 
     /// Returns a copier that only works on the undo records of `replica`.
-    async fn with_records(&self, replica: &MemberState) -> Result<Copier<'_>, Error> {
+    async fn with_records(&self, replica: &MemberState) -> Result<Copier<'_>> {
         let mut copier = Copier::new(self, &**self.ensemble(replica.index), replica.clone());
         copier.load_records().await?;
         Ok(copier)
     }
 
     /// Fails with the paths in doubt if `replica` is known to have no way back to a cut.
-    async fn check_undoable(&self, replica: &MemberState) -> Result<(), Error> {
+    async fn check_undoable(&self, replica: &MemberState) -> Result<()> {
         let copier = self.with_records(replica).await?;
         let is_undoable = matches!(replica.applied.integrity, Integrity::Undoable { .. });
         if is_undoable && copier.can_read_records().await {
@@ -212,7 +213,7 @@ impl ReplicatedCell {
         chosen: &MemberState,
         old: Option<&MemberState>,
         promotion: Promotion,
-    ) -> Result<MemberState, Error> {
+    ) -> Result<MemberState> {
         if chosen.state().integrity == Integrity::AtCut {
             return Ok(chosen.clone());
         }
@@ -239,7 +240,7 @@ impl ReplicatedCell {
     }
 
     /// Fails with the paths in doubt unless the replica of `copier` is at a cut.
-    fn check_at_cut(&self, copier: &Copier<'_>) -> Result<(), Error> {
+    fn check_at_cut(&self, copier: &Copier<'_>) -> Result<()> {
         let (paths, advice) = match copier.replica.state().integrity {
             Integrity::AtCut => return Ok(()),
             Integrity::Undoable { .. } => {
@@ -257,7 +258,7 @@ impl ReplicatedCell {
     }
 
     /// Waits until the replica `index` has the last write and the tree of the primary `sealed`.
-    async fn finish_copy(&self, sealed: &MemberState, index: usize) -> Result<(), Error> {
+    async fn finish_copy(&self, sealed: &MemberState, index: usize) -> Result<()> {
         let last = (sealed.identity.term, sealed.writes.mzxid);
         let deadline = Moment::after(self.options.wait);
         self.wait_for(last, &[], |have| have.contains(&index), deadline).await?;
@@ -271,7 +272,7 @@ impl ReplicatedCell {
     }
 
     /// Repairs the replica `index`, and returns how many nodes differed. Fails if its copy is incomplete.
-    async fn repair_replica(&self, primary: &MemberState, index: usize) -> Result<usize, Error> {
+    async fn repair_replica(&self, primary: &MemberState, index: usize) -> Result<usize> {
         let replica = self.read_fresh(index).await?;
         let replica = replica.ok_or_else(|| self.wrong_ensemble(index, "has lost its identity"))?;
         self.check_complete(&replica)?;
@@ -289,7 +290,7 @@ impl ReplicatedCell {
     }
 
     /// Fails if the replicator has recorded that `replica` lacks a part of the tree.
-    fn check_complete(&self, replica: &MemberState) -> Result<(), Error> {
+    fn check_complete(&self, replica: &MemberState) -> Result<()> {
         if let Some(path) = replica.applied.skipped.first() {
             let why = self.skipped_message(replica.index, path);
             return Err(self.error(ErrorKind::WrongEnsemble, why));
@@ -305,7 +306,7 @@ impl ReplicatedCell {
     /// Fails unless the ensemble `index` has the tree of `primary`, after an interrupted promotion.
     ///
     /// The replica may be sealed already, so it cannot be repaired.
-    async fn check_equal(&self, primary: &MemberState, index: usize) -> Result<(), Error> {
+    async fn check_equal(&self, primary: &MemberState, index: usize) -> Result<()> {
         if index == primary.index {
             return Ok(());
         }
@@ -326,7 +327,7 @@ impl ReplicatedCell {
     }
 
     /// Seals `member`, and returns its state after that.
-    async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
+    async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState> {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
             let name = self.name();
@@ -336,7 +337,7 @@ impl ReplicatedCell {
         })
     }
 
-    async fn write_seal(&self, member: &MemberState, term: Term) -> Result<MemberState, Error> {
+    async fn write_seal(&self, member: &MemberState, term: Term) -> Result<MemberState> {
         self.update_identity(member, Multi::new(), |it| it.sealed = Some(term)).await?;
         let now = self.read(member.index).await?;
         now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
@@ -345,7 +346,7 @@ impl ReplicatedCell {
     /// Fails unless a process that has replicated to `replica` is still running.
     ///
     /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be queried.
-    async fn check_followed(&self, replica: &MemberState) -> Result<(), Error> {
+    async fn check_followed(&self, replica: &MemberState) -> Result<()> {
         let names = self.ensemble(replica.index).children(&self.options.home).await?.names;
         if names.iter().any(|name| name.starts_with(FOLLOWER_PREFIX)) {
             return Ok(());
@@ -364,7 +365,7 @@ impl ReplicatedCell {
     }
 
     /// Fails if a confirmed write may be only on ensembles that have not replied.
-    fn check_count(&self, survey: &MemberSurvey, promotion: Promotion) -> Result<(), Error> {
+    fn check_count(&self, survey: &MemberSurvey, promotion: Promotion) -> Result<()> {
         let needed = survey.members().iter().map(|it| it.identity.needed).max().unwrap_or(1);
         let count = candidates(survey)?.len();
         if count >= needed || promotion.accept_loss {
@@ -382,7 +383,7 @@ impl ReplicatedCell {
         &self,
         survey: &'a MemberSurvey,
         promotion: Promotion,
-    ) -> Result<&'a MemberState, Error> {
+    ) -> Result<&'a MemberState> {
         self.check_count(survey, promotion)?;
         let candidates = candidates(survey)?;
         let rank = |it: &&&MemberState| {
@@ -418,8 +419,9 @@ impl ReplicatedCell {
 }
 
 /// Returns the members whose positions can be trusted.
-fn candidates<'a>(survey: &'a MemberSurvey) -> Result<Vec<&'a MemberState>, Error> {
-    let (newest, mut members) = (survey.newest()?, survey.members());
+fn candidates<'a>(survey: &'a MemberSurvey) -> Result<Vec<&'a MemberState>> {
+    let newest = survey.newest()?;
+    let mut members = survey.members();
     members.retain(|it| {
         let is_restored = it.identity.member == newest.primary && it.identity.term < newest.term;
         newest.members.contains(&it.identity.member)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::GlobalConn;
 use super::nodes::Term;
-use crate::model::{Error, ErrorKind, Moment, Op, Request, ZkPath};
+use crate::model::{ErrorKind, Moment, Op, Request, Result, ZkPath};
 
 /// The primary of a replicated cell, until the next promotion.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl Primary {
     ///
     /// `WrongEnsemble` if the primary is sealed or replaced, and `NotReplicated` if too few replicas have `paths`
     /// at the deadline.
-    pub async fn confirm(self, mut paths: Vec<ZkPath>, deadline: Moment) -> Result<(), Error> {
+    pub async fn confirm(self, mut paths: Vec<ZkPath>, deadline: Moment) -> Result<()> {
         let cell = &self.conn.0;
         let route = tokio::time::timeout(deadline.remaining(), cell.next_route()).await;
         let route =

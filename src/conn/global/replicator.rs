@@ -34,8 +34,8 @@ use super::{GlobalOptions, Replicate, ReplicatedCell, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, Mode, Moment, Multi, TreeEvent, TreeWatch, Version, ZkPath,
-    if_exists,
+    Error, ErrorKind, Event, EventKind, Mode, Moment, Multi, Result, TreeEvent, TreeWatch, Version,
+    ZkPath, if_exists,
 };
 use crate::runtime::backoff::Backoff;
 use crate::tree::cut::Tracker;
@@ -178,7 +178,7 @@ impl ReplicatedCell {
         index: usize,
         member: &str,
         backoff: &mut Backoff,
-    ) -> Result<Infallible, Error> {
+    ) -> Result<Infallible> {
         let path = self.options.replicator(member);
         let host = hostname::get().unwrap_or_default();
         let suffix =
@@ -203,7 +203,7 @@ impl ReplicatedCell {
         index: usize,
         path: &ZkPath,
         name: &str,
-    ) -> Result<Infallible, Error> {
+    ) -> Result<Infallible> {
         let primary = self.bound_primary(route);
         let replica = self.ensemble(index).session("/").await?;
         let mut version = 0;
@@ -226,7 +226,7 @@ impl ReplicatedCell {
         index: usize,
         member: &str,
         backoff: &mut Backoff,
-    ) -> Result<Infallible, Error> {
+    ) -> Result<Infallible> {
         let primary = self.bound_primary(route);
         let inbox = Arc::new(Inbox::default());
         let (replica, heartbeat) = self.verify(route, index, member).await?;
@@ -251,22 +251,18 @@ impl ReplicatedCell {
     }
 
     /// Waits until the election node `path` is free or may be taken over, and then creates it.
-    async fn campaign(
-        &self,
-        route: &Route,
-        index: usize,
-        path: &ZkPath,
-        name: &str,
-    ) -> Result<(), Error> {
+    async fn campaign(&self, route: &Route, index: usize, path: &ZkPath, name: &str) -> Result<()> {
         let primary = self.ensemble(route.index);
         // The holder's last keepalive, and when this process first saw it.
-        let (mut keepalive_zxid, mut seen_at) = (0, Moment::now());
+        let mut keepalive_zxid = 0;
+        let mut seen_at = Moment::now();
         let take_over = loop {
             let (children, holder) =
                 tokio::join!(primary.children_watch(&self.options.home), primary.get(path));
             let Some(holder) = if_exists(holder)? else { break Multi::new() };
             if holder.stat.mzxid != keepalive_zxid {
-                (keepalive_zxid, seen_at) = (holder.stat.mzxid, Moment::now());
+                keepalive_zxid = holder.stat.mzxid;
+                seen_at = Moment::now();
             }
             let is_preferred = name.ends_with(PREFERRED_SUFFIX)
                 && !holder.data.ends_with(PREFERRED_SUFFIX.as_bytes());
@@ -292,7 +288,7 @@ impl ReplicatedCell {
         route: &Route,
         index: usize,
         member: &str,
-    ) -> Result<(MemberState, i32), Error> {
+    ) -> Result<(MemberState, i32)> {
         loop {
             let replica = self.read_fresh(index).await?.filter(|it| it.identity.member == member);
             let replica =
@@ -302,7 +298,8 @@ impl ReplicatedCell {
                 self.adopt(route, &replica).await?;
                 continue;
             }
-            let (primary, beat) = (self.ensemble(route.index), replica.applied.beat);
+            let primary = self.ensemble(route.index);
+            let beat = replica.applied.beat;
             let ((), known) = tokio::try_join!(primary.sync("/"), self.heartbeat(route, member))?;
             let (restored, unchanged) = match known {
                 None if beat.id.is_none() => {
@@ -336,8 +333,10 @@ impl ReplicatedCell {
         primary: &dyn Conn,
         top: &ZkPath,
         inbox: &Arc<Inbox>,
-    ) -> Result<TreeWatch, Error> {
-        let (inbox, options, writes) = (inbox.clone(), self.options.clone(), self.options.writes());
+    ) -> Result<TreeWatch> {
+        let inbox = inbox.clone();
+        let options = self.options.clone();
+        let writes = self.options.writes();
         let mut watch = primary.watch_tree(top).await?;
         watch.deliver_to(move |event| {
             let TreeEvent::Changed(event) = event else {
@@ -362,7 +361,8 @@ impl ReplicatedCell {
         loop {
             let start = Moment::now();
             let (source, target) = self.trees(route.index, index, &self.options.top);
-            let (source, target) = (BackgroundScan(source), BackgroundScan(target));
+            let source = BackgroundScan(source);
+            let target = BackgroundScan(target);
             let mut differences = tree::diff(&source, &target, Default::default());
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));
@@ -379,7 +379,7 @@ impl ReplicatedCell {
 
 impl Rounds<'_> {
     /// Runs a round after each change, until an error.
-    async fn run(&mut self) -> Result<Infallible, Error> {
+    async fn run(&mut self) -> Result<Infallible> {
         loop {
             // Without changes, a round shows that the replica is up to date.
             let _ = timeout(IDLE_ROUND_INTERVAL, self.inbox.wake.notified()).await;
@@ -390,9 +390,12 @@ impl Rounds<'_> {
     }
 
     /// Runs one replication round.
-    async fn run_one(&mut self) -> Result<(), Error> {
-        let (cell, primary, inbox) = (self.copier.cell, self.copier.primary, self.inbox);
-        let (options, id) = (&cell.options, random());
+    async fn run_one(&mut self) -> Result<()> {
+        let cell = self.copier.cell;
+        let primary = self.copier.primary;
+        let inbox = self.inbox;
+        let options = &cell.options;
+        let id = random();
         let Applied { position: before, term, beat: finished, .. } = self.copier.replica.applied;
         if self.is_far_behind() {
             self.catch_up().await?;
@@ -417,7 +420,8 @@ impl Rounds<'_> {
             (writes, stat, copier.read_replica(&late, known).await)
         };
         let (cut, (writes, stat, known)) = tokio::join!(self.tracker.cut(primary), read_ahead);
-        let (writes, stat) = (writes?, stat?);
+        let writes = writes?;
+        let stat = stat?;
         self.heartbeat = stat.version;
         let pairs = match cut {
             Err(err) if err.kind() != ErrorKind::Contended => return Err(err),
@@ -465,9 +469,10 @@ impl Rounds<'_> {
     /// Copies all changes so far in chunks. Only nodes that change meanwhile may differ afterwards.
     ///
     /// Returns whether that took a scan.
-    async fn catch_up(&mut self) -> Result<bool, Error> {
+    async fn catch_up(&mut self) -> Result<bool> {
         let cell = self.copier.cell;
-        let (copier, options) = (&mut self.copier, &cell.options);
+        let copier = &mut self.copier;
+        let options = &cell.options;
         let (work, tracker) = self.inbox.restart(options);
         self.tracker = tracker;
         let applied = &copier.replica.applied;

@@ -15,7 +15,8 @@ use super::{Existing, ReplicatedCell, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Moment, Op, Reply, Request, Session, SessionState, Watch,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Moment, Op, Reply, Request, Result, Session, SessionState,
+    Watch,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -76,7 +77,8 @@ impl ReplicatedCell {
         {
             return self.send(&route, request, gate.calls);
         }
-        let (not_sent, deadline) = (request.error(ErrorKind::NotSent), request.deadline());
+        let not_sent = request.error(ErrorKind::NotSent);
+        let deadline = request.deadline();
         if gate.waiting.len() >= MAX_WAITING {
             let err = not_sent.with_detail("too many calls wait for the primary");
             return Pending::ready(Err(err));
@@ -95,7 +97,7 @@ impl ReplicatedCell {
         mut released: oneshot::Receiver<Pending<Reply>>,
         deadline: Moment,
         not_sent: Error,
-    ) -> Result<Reply, Error> {
+    ) -> Result<Reply> {
         let reply = tokio::select! {
             Ok(reply) = &mut released => reply,
             () = sleep(deadline.remaining()) => {
@@ -129,7 +131,7 @@ impl ReplicatedCell {
         request: Request,
         number: u64,
         reply: Pending<Reply>,
-    ) -> Result<Reply, Error> {
+    ) -> Result<Reply> {
         let reply = reply.await;
         if shows_outdated_route(&request, &reply) {
             self.invalidate_route(&route);
@@ -146,7 +148,8 @@ impl ReplicatedCell {
         }
         match reply? {
             Reply::Session(session) => {
-                let (name, epoch) = (self.options.home.name(), route.identity.term.epoch);
+                let name = self.options.home.name();
+                let epoch = route.identity.term.epoch;
                 Ok(Reply::Session(session.in_epoch(name, epoch)))
             }
             reply => Ok(reply),
@@ -276,10 +279,7 @@ impl ReplicatedCell {
     }
 
     /// Reads the metadata of the ensemble `index`, and watches its identity.
-    async fn read_and_watch(
-        &self,
-        index: usize,
-    ) -> Result<(Option<MemberState>, IdentityWatch), Error> {
+    async fn read_and_watch(&self, index: usize) -> Result<(Option<MemberState>, IdentityWatch)> {
         let conn = self.ensemble(index);
         let ((_, watch), member, session) = tokio::try_join!(
             conn.exists_watch(&self.options.home),
@@ -320,7 +320,7 @@ impl ReplicatedCell {
         self: &Arc<Self>,
         route: &Arc<Route>,
         call: &QueuedCall,
-    ) -> Result<Pending<Reply>, Error> {
+    ) -> Result<Pending<Reply>> {
         if call.request.op.is_write() && route.identity.sealed.is_some() {
             return Err(self.sealed_error(route.index));
         }
@@ -349,11 +349,7 @@ impl ReplicatedCell {
     }
 
     /// Returns the route to `primary`, and ends the session on the `last` primary if that was replaced.
-    fn route_to(
-        &self,
-        primary: &MemberState,
-        last: &mut Option<Arc<Route>>,
-    ) -> Result<Arc<Route>, Error> {
+    fn route_to(&self, primary: &MemberState, last: &mut Option<Arc<Route>>) -> Result<Arc<Route>> {
         let key = |it: &MemberState| (it.index, it.version, it.session.id());
         if let Some(same) = self.route.borrow().clone().filter(|now| key(now) == key(primary)) {
             return Ok(same);
@@ -373,7 +369,7 @@ impl ReplicatedCell {
 }
 
 /// Whether `reply` shows that the route of `request` was out of date, so that nothing was done.
-fn shows_outdated_route(request: &Request, reply: &Result<Reply, Error>) -> bool {
+fn shows_outdated_route(request: &Request, reply: &Result<Reply>) -> bool {
     let is_outdated = |err: &Error| match err.kind() {
         ErrorKind::SessionExpired => request.session.is_none(),
         kind => kind == ErrorKind::WrongEnsemble,
@@ -401,7 +397,7 @@ async fn until_stale(watch: Option<IdentityWatch>) {
 
 impl Gate {
     /// Sends or rejects the waiting calls up to the number `last`.
-    fn release(&mut self, last: u64, send: impl Fn(&QueuedCall) -> Result<Pending<Reply>, Error>) {
+    fn release(&mut self, last: u64, send: impl Fn(&QueuedCall) -> Result<Pending<Reply>>) {
         let count = self.waiting.partition_point(|call| call.number <= last);
         for call in self.waiting.drain(..count).filter(|call| !call.sent.is_closed()) {
             let Request { op, path, .. } = &call.request;

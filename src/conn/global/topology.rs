@@ -11,7 +11,7 @@ use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, json, pars
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
-use crate::model::{Error, ErrorKind, Moment, Multi, Session, Stat, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Session, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
@@ -53,12 +53,12 @@ pub(super) struct MemberSurvey<'a> {
     cell: &'a ReplicatedCell,
     /// The id of the cell that this connection has used so far.
     known_cell: Option<String>,
-    pub(super) replies: Vec<Result<Option<MemberState>, Error>>,
+    pub(super) replies: Vec<Result<Option<MemberState>>>,
 }
 
 impl ReplicatedCell {
     /// Syncs and then reads the metadata of the ensemble `index`, so that the result is not stale.
-    pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<MemberState>, Error> {
+    pub(super) async fn read_fresh(&self, index: usize) -> Result<Option<MemberState>> {
         let synced = self.ensemble(index).sync("/");
         match tokio::try_join!(synced, self.read(index)) {
             Err(err) if err.kind() == ErrorKind::SessionExpired => self.read(index).await,
@@ -66,8 +66,9 @@ impl ReplicatedCell {
         }
     }
 
-    pub(super) async fn read(&self, index: usize) -> Result<Option<MemberState>, Error> {
-        let (options, home) = (&self.options, &self.options.home);
+    pub(super) async fn read(&self, index: usize) -> Result<Option<MemberState>> {
+        let options = &self.options;
+        let home = &self.options.home;
         let session = self.ensemble(index).session(home).await?;
         if session.is_keeper() {
             // Replication relies on sequence counters, and on deletions that raise `pzxid`.
@@ -96,7 +97,7 @@ impl ReplicatedCell {
         &self,
         primary: &MemberState,
         member: &str,
-    ) -> Result<Option<(Heartbeat, Stat)>, Error> {
+    ) -> Result<Option<(Heartbeat, Stat)>> {
         let path = self.options.heartbeat(member);
         let node = if_exists(self.ensemble(primary.index).get(&path).await)?;
         node.map(|node| Ok((parse(&path, &node.data)?, node.stat))).transpose()
@@ -110,7 +111,7 @@ impl ReplicatedCell {
         member: &MemberState,
         other_ops: Multi,
         change: impl FnOnce(&mut MemberIdentity),
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let mut identity = member.identity.clone();
         change(&mut identity);
         let conn = BoundConn::new(self.ensemble(member.index).clone(), &member.session);
@@ -119,11 +120,7 @@ impl ReplicatedCell {
     }
 
     /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
-    pub(super) async fn adopt(
-        &self,
-        primary: &MemberState,
-        member: &MemberState,
-    ) -> Result<(), Error> {
+    pub(super) async fn adopt(&self, primary: &MemberState, member: &MemberState) -> Result<()> {
         let before = member.state();
         // Equal trees need no comparison: only changes since the promotion are copied.
         let is_equal = before.exact_position().is_some()
@@ -143,7 +140,7 @@ impl ReplicatedCell {
         &self,
         primary: &MemberIdentity,
         member: &MemberState,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let own = &member.identity;
         let problem = match own.blocked {
             _ if own.cell != primary.cell => {
@@ -235,7 +232,7 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Returns the identity with the newest term.
-    pub(super) fn newest(&self) -> Result<&MemberIdentity, Error> {
+    pub(super) fn newest(&self) -> Result<&MemberIdentity> {
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
@@ -260,7 +257,7 @@ impl<'a> MemberSurvey<'a> {
         (0..self.replies.len()).find_map(|index| self.reply(index).err())
     }
 
-    fn reply(&self, index: usize) -> Result<&Option<MemberState>, Error> {
+    fn reply(&self, index: usize) -> Result<&Option<MemberState>> {
         // Invariant: there is a result for each ensemble.
         self.replies[index].as_ref().map_err(|err| {
             let kind = if err.is_safe_to_retry() { ErrorKind::NotSent } else { err.kind() };
@@ -269,7 +266,7 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Returns the primary, which may be sealed.
-    pub(super) fn primary(&self) -> Result<&MemberState, Error> {
+    pub(super) fn primary(&self) -> Result<&MemberState> {
         let newest = self.newest()?;
         let name = self.cell.name();
         let advice = &format!("make a replica the primary with `zk global promote {name}`");
@@ -293,7 +290,7 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Returns the ensemble `index` if it is a valid replica.
-    pub(super) fn replica(&self, index: usize) -> Result<&MemberState, Error> {
+    pub(super) fn replica(&self, index: usize) -> Result<&MemberState> {
         let Some(member) = self.reply(index)? else {
             let name = self.cell.name();
             let why = &format!("is new or has lost its data; add it with `zk global init {name}`");
@@ -309,7 +306,7 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Blocks primaries that were replaced or restored, so that no client writes to them.
-    pub(super) async fn block_outdated(&mut self) -> Result<(), Error> {
+    pub(super) async fn block_outdated(&mut self) -> Result<()> {
         let Ok(newest) = self.newest() else { return Ok(()) };
         let is_open = |it: &&MemberState| it.is_primary() && it.identity.blocked.is_none();
         let mut outdated = Vec::new();
@@ -339,7 +336,7 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Whether a replica has applied a heartbeat that `primary` lacks.
-    async fn lacks_heartbeat(&self, primary: &MemberState) -> Result<bool, Error> {
+    async fn lacks_heartbeat(&self, primary: &MemberState) -> Result<bool> {
         let mut replicas = self.members();
         replicas
             .retain(|it| it.applied.term == primary.identity.term && it.applied.beat.id.is_some());

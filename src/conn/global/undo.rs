@@ -18,7 +18,7 @@ use super::apply::{CHUNK_SIZE, Copier, MAX_COUNTER_STEPS, Plan, delete, is_refus
 use super::compare::{Nodes, Pairs, read};
 use super::nodes::{Integrity, decode_path, encode_path};
 use crate::conn::ConnExt as _;
-use crate::model::{CreateOptions, Error, ErrorKind, MultiOp, Stat, ZkPath, if_exists};
+use crate::model::{CreateOptions, Error, ErrorKind, MultiOp, Result, Stat, ZkPath, if_exists};
 use crate::tree::{Entry, hidden_acl};
 
 /// The most bytes of node data in the records of one replica.
@@ -52,7 +52,7 @@ fn listed_size(record: &ZkPath) -> usize {
 
 impl Copier<'_> {
     /// Lists the records that earlier replicators have left.
-    pub(super) async fn load_records(&mut self) -> Result<(), Error> {
+    pub(super) async fn load_records(&mut self) -> Result<()> {
         let parent = self.cell.options.undo();
         let children = if_exists(self.conn.children(&parent).await)?;
         self.records = Records { has_parent: children.is_some(), ..Records::default() };
@@ -65,7 +65,7 @@ impl Copier<'_> {
     }
 
     /// Deletes the records, unless they still count.
-    pub(super) async fn clear_records(&mut self) -> Result<(), Error> {
+    pub(super) async fn clear_records(&mut self) -> Result<()> {
         if matches!(self.replica.applied.integrity, Integrity::Undoable { .. }) {
             return Ok(());
         }
@@ -83,7 +83,7 @@ impl Copier<'_> {
     /// Saves the nodes `paths`, or marks them as in doubt. `pairs` has nodes that were read already.
     ///
     /// The next batch stores the new [`Integrity`], so one must be sent before or with the change.
-    pub(super) async fn save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<(), Error> {
+    pub(super) async fn save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<()> {
         // An incomplete first copy has no state to return to.
         if self.replica.applied.position.is_none() || !self.cell.options.takes_cuts {
             return Ok(());
@@ -99,13 +99,14 @@ impl Copier<'_> {
     }
 
     /// Writes the missing records of `paths`. Returns `false` if that is not possible.
-    async fn try_save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<bool, Error> {
+    async fn try_save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<bool> {
         let mut bytes = match self.replica.applied.integrity {
             Integrity::AtCut => 0,
             Integrity::Undoable { bytes } => bytes,
             Integrity::InDoubt(_) => return Ok(false),
         };
-        let (mut old, mut unread) = (Nodes::new(), Vec::new());
+        let mut old = Nodes::new();
+        let mut unread = Vec::new();
         for path in paths.iter().filter(|path| !self.records.by_path.contains_key(*path)) {
             match pairs.get(path) {
                 Some(Some(pair)) => drop(old.insert(path.clone(), Ok(pair.target.clone()))),
@@ -114,12 +115,14 @@ impl Copier<'_> {
         }
         old.extend(unread.iter().cloned().zip(read(&self.conn, &unread).await));
 
-        let (parent, mut plan) = (self.cell.options.undo(), Plan::default());
+        let parent = self.cell.options.undo();
+        let mut plan = Plan::default();
         let create = |path, data, options| [MultiOp::Create { path, data, options }];
         if !self.records.has_parent {
             plan.push(create(parent.clone(), Default::default(), CreateOptions::default()));
         }
-        let (mut list_size, mut saved) = (self.records.list_size, BTreeMap::new());
+        let mut list_size = self.records.list_size;
+        let mut saved = BTreeMap::new();
         for (path, node) in old {
             let (kind, data, options) = match node {
                 Ok(Some(node)) if hidden_acl(&node).is_some() => return Ok(false),
@@ -196,7 +199,7 @@ impl Copier<'_> {
     /// Returns an undoable replica to its last cut. It stays undoable if this connection lacks permissions.
     ///
     /// The replica must be sealed. After an interruption, another call finishes the work.
-    pub(super) async fn undo(&mut self) -> Result<(), Error> {
+    pub(super) async fn undo(&mut self) -> Result<()> {
         let paths: Vec<_> = self.records.by_path.keys().cloned().collect();
         // Parents sort before their children, so each chunk finds its ancestors restored.
         for chunk in paths.chunks(CHUNK_SIZE) {
@@ -214,7 +217,7 @@ impl Copier<'_> {
     }
 
     /// Gives the nodes `paths` their saved states. Returns whether all could be written.
-    async fn restore(&mut self, paths: &[ZkPath]) -> Result<bool, Error> {
+    async fn restore(&mut self, paths: &[ZkPath]) -> Result<bool> {
         let saved = self.read_records(paths).await;
         loop {
             self.skipped.clear();

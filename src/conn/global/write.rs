@@ -17,7 +17,7 @@ use super::route::Route;
 use crate::conn::engine::outcome::at_creation;
 use crate::conn::{Conn as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Stat,
+    Acl, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Result, Stat,
     Version, ZkPath, largest_request,
 };
 use crate::tree::batch::create_and_delete;
@@ -63,7 +63,8 @@ impl ReplicatedCell {
             own if own == 0 || request.is_acked_by_primary() => 0,
             own => own.max(route.identity.require),
         };
-        let (primary, ops) = (self.ensemble(route.index), operations(&request));
+        let primary = self.ensemble(route.index);
+        let ops = operations(&request);
         if let Some(op) = ops.iter().find(|op| self.options.would_be_lost(op)) {
             let why = "/zookeeper is replicated only if each ensemble's address has a chroot; use another name";
             return Pending::ready(Err(request
@@ -102,7 +103,7 @@ impl ReplicatedCell {
     }
 
     /// Awaits the primary's reply to `write`, and then the confirmation of the replicas.
-    async fn finish_write(self: Arc<Self>, write: SentWrite) -> Result<Reply, Error> {
+    async fn finish_write(self: Arc<Self>, write: SentWrite) -> Result<Reply> {
         let SentWrite { request, mut route, ops, required, .. } = write;
         let _in_progress = write.in_progress;
         let mut written = Written::default();
@@ -150,7 +151,7 @@ impl ReplicatedCell {
         request: &Request,
         mut written: Written,
         required: usize,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         written.paths.retain(|path| self.options.is_replicated(path));
         if written.paths.is_empty() {
             return Ok(());
@@ -177,7 +178,7 @@ impl ReplicatedCell {
         request: &Request,
         written: Written,
         required: usize,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let Written { mut zxid, paths, restricted } = written;
         // Newer servers hide the events of nodes that the replicator may not read.
         if (required > 0 && zxid.is_none()) || !restricted.is_empty() {
@@ -194,7 +195,7 @@ impl ReplicatedCell {
         route: &Route,
         request: &Request,
         paths: &[ZkPath],
-    ) -> Result<i64, Error> {
+    ) -> Result<i64> {
         let request = request.subrequest(Op::Sync, request.path.clone());
         let mut chunks = paths.chunks(NOTES_PER_REQUEST);
         loop {

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 
 use crate::cells::Cells;
 use crate::model::{
-    Acl, Children, Error, ErrorKind, EventKind, LeaveWatch, Node, Op, Perms, Reply, Request, Stat,
+    Acl, Children, ErrorKind, EventKind, LeaveWatch, Node, Op, Perms, Reply, Request, Result, Stat,
     Watch, WatchSender, ZkPath,
 };
 
@@ -27,7 +27,7 @@ struct CellListWatches {
 }
 
 impl CellList {
-    pub(super) fn answer(&self, cells: &Cells, request: &Request) -> Result<Reply, Error> {
+    pub(super) fn answer(&self, cells: &Cells, request: &Request) -> Result<Reply> {
         if self.watches.lock().closed {
             return Err(request.error(ErrorKind::Closed));
         }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{CellRoute, MetaConn};
 use crate::conn::{Conn as _, Pending};
-use crate::model::{Error, ErrorKind, Mode, Op, Reply, Request, ZkPath};
+use crate::model::{ErrorKind, Mode, Op, Reply, Request, Result, ZkPath};
 
 impl MetaConn {
-    pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>, Error> {
+    pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>> {
         let route = self.route(&request.path)?;
         if request.is_sequential_create()
             && let Some(why) = refuse_sequential_root(&request.path)
@@ -62,7 +62,7 @@ impl CellRoute {
         &self,
         request: &Request,
         creates_root: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let root = self.rebase.to();
         let last = if creates_root { root.parent() } else { Some(root.clone()) };
         let create = |path: &ZkPath| {
@@ -81,7 +81,8 @@ impl CellRoute {
         // The first create is for `/` or its child, so `NoNode` can only mean a missing chroot.
         match results.into_iter().next() {
             Some(Err(err)) if err.kind() == ErrorKind::NoNode => {
-                let (err, cell) = (request.error(ErrorKind::NoNode), &self.cell);
+                let err = request.error(ErrorKind::NoNode);
+                let cell = &self.cell;
                 Err(err.with_detail(format!(
                     "the chroot in the address of {cell} is not on its servers; \
                      check the address, or create it with the node /zk/{cell}, \

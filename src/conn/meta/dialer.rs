@@ -16,14 +16,14 @@ use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 
 /// Creates connections to cells with one kind of address.
 pub trait Dialer: Debug + Send + Sync + 'static {
     /// Returns a connection to `cell`, or `None` if the dialer does not support its address.
     ///
     /// Does no network I/O: the connection dials when it is first used.
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>>;
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>>;
 }
 
 /// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
@@ -82,7 +82,7 @@ struct CellDialer {
 }
 
 impl Dialer for CellDialer {
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>> {
         Some(match &cell.address {
             Address::Zk(hosts) => self
                 .sessions
@@ -96,10 +96,7 @@ impl Dialer for CellDialer {
 }
 
 /// Connects to one ensemble of a replicated cell.
-fn dial_ensemble(
-    cell: &CellConfig,
-    give_up_after: Option<Duration>,
-) -> Result<CellConnection, Error> {
+fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection> {
     match &cell.address {
         Address::Zk(hosts) => {
             ZkConn::with_hosts(hosts.clone(), options(cell, give_up_after)).map(movable)
@@ -114,7 +111,7 @@ fn dial_ensemble(
 pub fn whole_ensemble(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
-) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+) -> Result<(Arc<dyn Conn>, ZkPath)> {
     let top = cell.mount().to().clone();
     let (address, top) = match &cell.address {
         Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
@@ -128,12 +125,12 @@ pub fn whole_ensemble(
 }
 
 /// Connects to the single ensemble in the address of `cell`. Paths are relative to its chroot.
-pub fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>, Error> {
+pub fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>> {
     Ok(dial_ensemble(cell, Some(Duration::ZERO))?.conn)
 }
 
 /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`.
-pub fn memory_ensemble(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryEnsemble, Error> {
+pub fn memory_ensemble(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryEnsemble> {
     let key = (cell.name.clone(), cell.replica, cell.address.clone());
     cell.embedded.ensemble(key, || match file {
         None => Ok(MemoryEnsemble::new()),
@@ -141,7 +138,7 @@ pub fn memory_ensemble(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryE
     })
 }
 
-fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection, Error> {
+fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection> {
     Ok(CellConnection::new(memory_ensemble(cell, file)?.connect_with(options(cell, None))))
 }
 
@@ -191,7 +188,7 @@ fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
 
 /// Connects to the ensembles of a replicated cell.
 ///
-/// Each ensemble keeps its identity in [`home`], below the chroot of its address. Ensembles in memory
+/// Each ensemble keeps its identity in `home`, below the chroot of its address. Ensembles in memory
 /// are initialized at once.
 ///
 /// # Errors
@@ -201,7 +198,7 @@ pub fn replicated(
     cell: &CellConfig,
     give_up_after: Option<Duration>,
     adjust: impl FnOnce(&mut GlobalOptions),
-) -> Result<(GlobalConn, Vec<CellConnection>), Error> {
+) -> Result<(GlobalConn, Vec<CellConnection>)> {
     let Address::Replicated(set) = &cell.address else {
         let err = Error::new("cell", cell.name.as_str(), ErrorKind::BadArguments);
         return Err(err.with_detail(format!(
@@ -221,7 +218,7 @@ pub fn replicated(
             give_up_after,
         )
     });
-    let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_, Error>>()?;
+    let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_>>()?;
     let mut options = GlobalOptions {
         require: set.require,
         reads: set.reads,

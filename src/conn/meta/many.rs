@@ -5,7 +5,9 @@ use std::sync::Arc;
 use super::{CellRoute, MetaConn, cell_list, cell_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
-use crate::model::{Error, ErrorKind, MultiOp, Op, Read, ReadReply, Rebase, Reply, Request};
+use crate::model::{
+    Error, ErrorKind, MultiOp, Op, Read, ReadReply, Rebase, Reply, Request, Result,
+};
 
 /// The reads for one cell, with their indexes in the reply and the mappings of their paths.
 struct CellReads {
@@ -22,7 +24,7 @@ impl MetaConn {
         let Op::ReadMany(reads) = request.op else {
             return Pending::ready(Err(request.error(ErrorKind::Unexpected)));
         };
-        let mut replies: Vec<Result<ReadReply, Error>> = Vec::with_capacity(reads.len());
+        let mut replies: Vec<Result<ReadReply>> = Vec::with_capacity(reads.len());
         let mut parts: Vec<CellReads> = Vec::new();
         for (index, read) in reads.into_iter().enumerate() {
             match self.assign(&mut parts, index, &read) {
@@ -69,7 +71,7 @@ impl MetaConn {
         parts: &mut Vec<CellReads>,
         index: usize,
         read: &Read,
-    ) -> Result<(), Result<ReadReply, Error>> {
+    ) -> Result<(), Result<ReadReply>> {
         if cell_list::is_cell_list(read.path()) {
             return Err(self.read_cell_list(read));
         }
@@ -91,13 +93,13 @@ impl MetaConn {
         Ok(())
     }
 
-    fn read_cell_list(&self, read: &Read) -> Result<ReadReply, Error> {
+    fn read_cell_list(&self, read: &Read) -> Result<ReadReply> {
         let request = Request::new(read.op(), read.path().clone());
         read.reply(self.cell_list.answer(&self.cells(), &request)?)
     }
 
     /// Sends a transaction. Rejects it if it spans cells.
-    pub(super) fn multi(&self, request: Request) -> Result<Pending<Reply>, Error> {
+    pub(super) fn multi(&self, request: Request) -> Result<Pending<Reply>> {
         let Op::Multi(ops) = &request.op else {
             return Err(request.error(ErrorKind::Unexpected));
         };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::{Conn, Pending, rebase};
 use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, Op, Reply, Request, ZkPath};
+use crate::model::{Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
 use dialer::Dialer;
 use pool::{CellRoute, ConnCache};
 
@@ -106,7 +106,7 @@ impl MetaConn {
     /// # Errors
     ///
     /// `UnknownCell`; `BadArguments` if the cell has a connection already; `Closed`.
-    pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self, Error> {
+    pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
         self.cache.supply(cell, Arc::new(conn))?;
         Ok(self)
     }
@@ -116,7 +116,7 @@ impl MetaConn {
         self.cache.cells()
     }
 
-    fn route(&self, path: &ZkPath) -> Result<Arc<CellRoute>, Error> {
+    fn route(&self, path: &ZkPath) -> Result<Arc<CellRoute>> {
         let mut components = path.components();
         let written = match (components.next(), components.next()) {
             (Some("zk"), Some(cell)) => cell,

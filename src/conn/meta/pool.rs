@@ -14,7 +14,7 @@ use super::read_server::{ReadServer, ReadTarget};
 use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::{Conn, Pending};
-use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
+use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
 
 /// A connection pool: one connection per cell, shared by aliases such as `local`.
 ///
@@ -30,7 +30,8 @@ use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request};
 /// use zkcells::{CellName, Cells, ConnCache, ConnExt};
 /// let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
 /// let cache = ConnCache::new(cells);
-/// let (local, nyc) = (cache.conn(&CellName::local())?, cache.conn(&CellName::new("nyc")?)?);
+/// let local = cache.conn(&CellName::local())?;
+/// let nyc = cache.conn(&CellName::new("nyc")?)?;
 /// assert_eq!(local.session("/").await?.id(), nyc.session("/").await?.id());
 /// # Ok(()) }
 /// ```
@@ -96,7 +97,7 @@ impl ConnCache {
     }
 
     /// Uses `conn` for the cell `name`, in place of its address and read server.
-    pub(super) fn supply(&self, name: &str, conn: Arc<dyn Conn>) -> Result<(), Error> {
+    pub(super) fn supply(&self, name: &str, conn: Arc<dyn Conn>) -> Result<()> {
         let state = &mut *self.0.state.lock();
         let cell = state.cells.cell(&CellName::new(name)?)?;
         let Some(slots) = state.slots.as_mut() else {
@@ -114,7 +115,7 @@ impl ConnCache {
     }
 
     /// Returns the route for `name`, the cell name or alias in a path.
-    pub(crate) fn route(&self, name: &str) -> Result<Arc<CellRoute>, Error> {
+    pub(crate) fn route(&self, name: &str) -> Result<Arc<CellRoute>> {
         let state = &mut *self.0.state.lock();
         if let Some(route) = state.routes.get(name) {
             return Ok(route.clone());
@@ -138,7 +139,7 @@ impl ConnCache {
     /// `UnknownCell`, `Closed` after [`close`](Self::close), `Unsupported` if no dialer supports
     /// the address, and errors of the dialer.
     #[doc(alias = "ConnForPath")]
-    pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>, Error> {
+    pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>> {
         let state = &mut *self.0.state.lock();
         let config = state.cells.cell(cell)?;
         state.read_targets.entry(config.name.clone()).or_default().lock().bypass();
@@ -223,7 +224,7 @@ impl Pool {
         self: &Arc<Self>,
         state: &mut PoolState,
         cell: &CellConfig,
-    ) -> Result<Arc<dyn Conn>, Error> {
+    ) -> Result<Arc<dyn Conn>> {
         let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
         let read_server = read_server.filter(|_| !state.supplied.contains_key(&cell.name));
         let ensemble = self.conn(state, cell.clone())?;
@@ -250,11 +251,7 @@ impl Pool {
     }
 
     /// Returns the connection to a cell. Creates it if there is none.
-    fn conn(
-        self: &Arc<Self>,
-        state: &mut PoolState,
-        cell: CellConfig,
-    ) -> Result<Arc<dyn Conn>, Error> {
+    fn conn(self: &Arc<Self>, state: &mut PoolState, cell: CellConfig) -> Result<Arc<dyn Conn>> {
         let name = cell.name.clone();
         let Some(slots) = state.slots.as_mut() else {
             return Err(Error::new("cell", name.as_str(), ErrorKind::Closed));
@@ -274,7 +271,7 @@ impl Pool {
         Ok(Arc::new(PooledConn { cache: Arc::downgrade(self), cell: name, conn }))
     }
 
-    fn dial(&self, config: &CellConfig) -> Result<CellConnection, Error> {
+    fn dial(&self, config: &CellConfig) -> Result<CellConnection> {
         let dialled = self.dialers.iter().find_map(|dialer| dialer.dial(config));
         dialled.unwrap_or_else(|| {
             Err(Error::new("cell", config.name.as_str(), ErrorKind::Unsupported)

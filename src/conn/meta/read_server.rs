@@ -13,7 +13,7 @@ use super::dialer;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending, rebase};
-use crate::model::{Error, LeaveWatch, Moment, Op, Rebase, Reply, Request};
+use crate::model::{LeaveWatch, Moment, Op, Rebase, Reply, Request, Result};
 
 /// How long reads go to the ensemble after the read server has failed.
 const FALLBACK_DURATION: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ impl ReadServer {
         config: &CellConfig,
         address: &str,
         target: Arc<Mutex<ReadTarget>>,
-    ) -> Result<ReadServer, Error> {
+    ) -> Result<ReadServer> {
         // Credentials that the cell gets encrypted must not reach its read server as plain text.
         let mut options = dialer::options(config, Some(Duration::ZERO));
         options.label = Some(format!("{}:_zkocc", config.name));
@@ -154,7 +154,8 @@ impl Conn for ReadServer {
     }
 
     fn close(&self) -> Pending<()> {
-        let (server, cell) = (self.0.server.close(), self.0.cell.close());
+        let server = self.0.server.close();
+        let cell = self.0.cell.close();
         Pending::new(async move {
             server.await?;
             cell.await

@@ -10,7 +10,7 @@ use zkcells_os::files::Stamp;
 
 use super::MetaConn;
 use crate::cells::Cells;
-use crate::model::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, Result};
 use crate::runtime::background::SESSION_IO;
 
 /// The log target of this module.
@@ -56,7 +56,7 @@ impl MetaConn {
     ///
     /// `Config`. The old configuration stays, and [`reload_error`](Self::reload_error) returns the
     /// error until a reload succeeds.
-    pub fn reload(&self) -> Result<(), Error> {
+    pub fn reload(&self) -> Result<()> {
         match self.cells().reload() {
             Ok(cells) => {
                 self.replace(cells);
@@ -97,7 +97,7 @@ impl MetaConn {
     ///
     /// `Config` if the configuration did not come from a file, `NotSent` if this process cannot
     /// start a thread.
-    pub fn reload_when_changed(self: &Arc<Self>, period: Duration) -> Result<(), Error> {
+    pub fn reload_when_changed(self: &Arc<Self>, period: Duration) -> Result<()> {
         let files = self.cells().files().to_vec();
         if files.is_empty() {
             return Err(Error::new("reload", "", ErrorKind::Config)

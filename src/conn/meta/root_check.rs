@@ -13,7 +13,9 @@ use futures::future::{BoxFuture, Shared};
 
 use crate::cells::{CellConfig, Cells, TopLevel};
 use crate::conn::{Conn, Pending};
-use crate::model::{Error, ErrorKind, LeaveWatch, MultiOp, Op, ReadReply, Reply, Request, ZkPath};
+use crate::model::{
+    Error, ErrorKind, LeaveWatch, MultiOp, Op, ReadReply, Reply, Request, Result, ZkPath,
+};
 
 /// A connection that turns "no such node" into `NoCellRoot` while the root is missing on an ensemble in use.
 pub(super) struct RootCheck(Arc<CheckedCell>);
@@ -66,7 +68,7 @@ impl CheckedCell {
     }
 
     /// Fails with `NoCellRoot`, unless the root exists by now or the cell is new. `exists` asks for the root.
-    async fn check(&self, exists: Request) -> Result<(), Error> {
+    async fn check(&self, exists: Request) -> Result<()> {
         let list = exists.subrequest(Op::Children(LeaveWatch::No), ZkPath::root());
         // In this order, a root that another client creates meanwhile does not count as a foreign node.
         let listed = self.ensemble.call(list).and_then(|reply| match reply {
@@ -93,7 +95,7 @@ impl CheckedCell {
 }
 
 /// Whether the reply to an `exists` shows that the node exists.
-fn shows_node(reply: Result<Reply, Error>) -> Result<bool, Error> {
+fn shows_node(reply: Result<Reply>) -> Result<bool> {
     match reply {
         Ok(reply) => Ok(matches!(reply, Reply::Exists(Some(_), _))),
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
@@ -102,7 +104,7 @@ fn shows_node(reply: Result<Reply, Error>) -> Result<bool, Error> {
 }
 
 /// Whether a missing root would cause `reply`. A recursive watch can be set on any path.
-fn fits_missing_root(reply: &Result<Reply, Error>) -> bool {
+fn fits_missing_root(reply: &Result<Reply>) -> bool {
     match reply {
         Ok(Reply::Exists(None, _) | Reply::Tree(_)) => true,
         Ok(Reply::Many(replies)) => replies.iter().all(|reply| match reply {

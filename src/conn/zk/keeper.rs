@@ -4,7 +4,7 @@
 //! read first. All of this follows Keeper's source; it has been tested against an imitation only.
 
 use super::client::{ClientHandle, ConnectError};
-use crate::model::{Error, ErrorKind, Mode, MultiOp, Op, Request};
+use crate::model::{ErrorKind, Mode, MultiOp, Op, Request, Result};
 
 /// Keeper counts sessions from 1. ZooKeeper's ids have the server's number and a time above this limit, so its
 /// clients skip the check.
@@ -46,7 +46,7 @@ impl Keeper {
     }
 
     /// Fails with `Unsupported` if the server lacks an operation of `request`.
-    pub(super) fn check(&self, request: &Request) -> Result<(), Error> {
+    pub(super) fn check(&self, request: &Request) -> Result<()> {
         let missing = match &request.op {
             Op::Create { options, .. } => self.missing_for_create(options.mode),
             Op::Multi(ops) => ops.iter().find_map(|op| match op {

@@ -31,7 +31,7 @@ use crate::conn::mounted::Chroot;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, largest_request, paused_clock,
+    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, Result, largest_request, paused_clock,
 };
 use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
@@ -76,7 +76,7 @@ impl ZkConn {
     ///
     /// `Config` if `hosts` is not a connect string or the session timeout is not valid, `NotSent` if
     /// this process cannot start a thread.
-    pub fn new(hosts: &str, options: SessionOptions) -> Result<Self, Error> {
+    pub fn new(hosts: &str, options: SessionOptions) -> Result<Self> {
         Self::with_hosts(hosts.parse()?, options)
     }
 
@@ -86,18 +86,20 @@ impl ZkConn {
     ///
     /// `Config` if the session timeout is not valid, `NotSent` if this process cannot start a
     /// thread.
-    pub fn with_hosts(hosts: Hosts, options: SessionOptions) -> Result<Self, Error> {
+    pub fn with_hosts(hosts: Hosts, options: SessionOptions) -> Result<Self> {
         Self::with_lookup(hosts, options, dial::resolve::system())
     }
 
-    fn with_lookup(hosts: Hosts, options: SessionOptions, lookup: Lookup) -> Result<Self, Error> {
+    fn with_lookup(hosts: Hosts, options: SessionOptions, lookup: Lookup) -> Result<Self> {
         check_timeout(options.session_timeout).map_err(|why| {
             Error::new("dial", hosts.to_string(), ErrorKind::Config).with_detail(why)
         })?;
         paused_clock::never_follow();
-        let (shown, max_request) = (hosts.to_string(), largest_request(options.max_request));
+        let shown = hosts.to_string();
+        let max_request = largest_request(options.max_request);
         let acl = options.acl.clone().into();
-        let (chroot, hosts) = (Chroot::of(&hosts), Arc::new(hosts.without_chroot()));
+        let chroot = Chroot::of(&hosts);
+        let hosts = Arc::new(hosts.without_chroot());
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
         let meters = Arc::new(Meters::new(&cell));
         let (queue, commands) = CallQueue::new(meters.clone());
@@ -140,7 +142,7 @@ impl ZkConn {
     ///
     /// Dropping the future cancels the dial, and closes the session if it was opened.
     #[doc(alias = "DialZkTimeout")]
-    pub async fn connect(hosts: &str, options: SessionOptions) -> Result<Self, Error> {
+    pub async fn connect(hosts: &str, options: SessionOptions) -> Result<Self> {
         let conn = Self::new(hosts, options)?;
         conn.session("/").await.map_err(|err| err.with_op("connect").at(hosts))?;
         Ok(conn)

@@ -118,7 +118,8 @@ impl CallQueue {
         let commands = commands.downgrade();
         Arc::new(move |request| match commands.upgrade() {
             Some(commands) => {
-                let (waiting, meters) = (waiting.clone(), meters.clone());
+                let waiting = waiting.clone();
+                let meters = meters.clone();
                 CallQueue { commands, waiting, meters }.push(request)
             }
             None => Pending::ready(Err(request.error(ErrorKind::Closed))),

@@ -8,7 +8,9 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use super::queue::CallQueue;
 use crate::conn::{LARGE_NODE_BYTES, Pending};
-use crate::model::{Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request, ZkPath};
+use crate::model::{
+    Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request, Result, ZkPath,
+};
 
 /// The maximum number of nodes whose data one multi-read returns. A server builds the whole reply in memory, and
 /// any node may have the largest size, however small the earlier ones were.
@@ -35,7 +37,7 @@ pub(super) fn read_many(
 ) -> Pending<Reply> {
     let unanswered =
         reads.iter().map(|read| Err(Error::new(read.name(), read.path(), ErrorKind::Unexpected)));
-    let mut replies: Vec<Result<ReadReply, Error>> = unanswered.collect();
+    let mut replies: Vec<Result<ReadReply>> = unanswered.collect();
     let reads = reads.into_iter().enumerate().collect();
     // In the worst case, a reply is as large as with the default limit.
     let max_nodes = (MAX_NODES * MAX_REQUEST / max_request.max(1)).clamp(1, MAX_NODES);
@@ -100,7 +102,7 @@ pub(super) fn read_many(
     })
 }
 
-fn put(replies: &mut [Result<ReadReply, Error>], index: usize, reply: Result<ReadReply, Error>) {
+fn put(replies: &mut [Result<ReadReply>], index: usize, reply: Result<ReadReply>) {
     if let Some(place) = replies.get_mut(index) {
         *place = reply;
     }
@@ -132,7 +134,7 @@ struct Batches {
     singles: Vec<(usize, Read)>,
 }
 
-type Batch = BoxFuture<'static, (Vec<(usize, Read)>, Result<Reply, Error>)>;
+type Batch = BoxFuture<'static, (Vec<(usize, Read)>, Result<Reply>)>;
 
 impl Batches {
     fn max_in_flight(&self) -> usize {
@@ -171,7 +173,7 @@ impl Batches {
     }
 
     /// Adapts the size of the next multi-reads to the last reply.
-    fn adapt_size(&mut self, reads: &[(usize, Read)], found: &[Result<ReadReply, Error>]) {
+    fn adapt_size(&mut self, reads: &[(usize, Read)], found: &[Result<ReadReply>]) {
         let bytes: usize = found.iter().map(|reply| reply.as_ref().map_or(0, size)).sum();
         let each = bytes / found.len().max(1) + 1;
         self.has_large_nodes = each > LARGE_NODE_BYTES;

@@ -94,7 +94,8 @@ impl SessionReporter {
     /// Reports that the first dial of a connection failed. The address may have a typo.
     pub(super) fn unreached(&mut self, err: &DialError) {
         self.outage().is_reported = true;
-        let (reason, advice) = (err.why.clone(), err.advice);
+        let reason = err.why.clone();
+        let advice = err.advice;
         report!(self, WARN, "cell not reached yet", reason = reason, advice = advice);
     }
 
@@ -175,11 +176,13 @@ impl SessionReporter {
             Some(lost) => lost.add(path),
             None => lost.push(LostLeases { reason, count: 1, paths: vec![path.clone()] }),
         }
-        let (all, session) = (self.lost.clone(), session.map(id));
+        let all = self.lost.clone();
+        let session = session.map(id);
         let report = move |cell: &str| {
             let all = std::mem::take(&mut *all.lock());
             for lost in all {
-                let (leases, reason) = (lost.count, lost.reason);
+                let leases = lost.count;
+                let reason = lost.reason;
                 warn!(target: TARGET, cell, session, leases, paths = %lost, ?reason, "leases lost");
             }
         };
@@ -190,14 +193,16 @@ impl SessionReporter {
 
     /// Reports a retry.
     pub(super) fn retried(&self, request: &Request) {
-        let (op, path) = (request.op.name(), request.path.clone());
+        let op = request.op.name();
+        let path = request.path.clone();
         self.meters.retried(op);
         report!(self, DEBUG, "retrying", op = op, path = display(path));
     }
 
     /// Reports the outcome of a write whose reply was lost.
     pub(super) fn resolved(&self, request: &Request, outcome: &'static str) {
-        let (op, path) = (request.op.name(), request.path.clone());
+        let op = request.op.name();
+        let path = request.path.clone();
         report!(self, DEBUG, "outcome resolved", op = op, path = display(path), outcome = outcome);
     }
 

@@ -17,7 +17,7 @@ use tracing::{Level, warn};
 use super::ZkConn;
 use crate::conn::options::SessionOptions;
 use crate::conn::{CLOSE_TIMEOUT, Conn as _, Pending, Responder};
-use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Version, ZkPath};
+use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Result, Version, ZkPath};
 use crate::runtime::background::{self, SESSION_IO};
 use crate::runtime::reports;
 
@@ -71,7 +71,7 @@ impl SharedSessions {
         hosts: &Hosts,
         top: &ZkPath,
         options: SessionOptions,
-    ) -> Result<ZkConn, Error> {
+    ) -> Result<ZkConn> {
         let region = hosts.on_servers(top);
         let mut sessions = self.0.lock();
         sessions.retain(|shared| shared.strong_count() > 0);
@@ -147,7 +147,7 @@ impl CellMembership {
     }
 
     /// Rejects calls after the cell was closed.
-    pub(super) fn check(&self, request: &Request) -> Result<(), Error> {
+    pub(super) fn check(&self, request: &Request) -> Result<()> {
         if self.closed.load(Ordering::Acquire) {
             return Err(request.error(ErrorKind::Closed));
         }
@@ -157,7 +157,8 @@ impl CellMembership {
     /// Gives sessions and leases in `result` the name of this cell, and ends them when it is
     /// closed.
     pub(super) fn bind_to_cell(&self, result: Pending<Reply>) -> Pending<Reply> {
-        let (cell, ended) = (self.cell.clone(), self.ended.subscribe());
+        let cell = self.cell.clone();
+        let ended = self.ended.subscribe();
         result.and_then(move |reply| {
             Ok(match reply {
                 Reply::Session(session) => Reply::Session(session.for_cell(cell, ended)),
@@ -196,8 +197,9 @@ impl CellMembership {
     fn clear(&self, responder: Responder<()>) {
         // Queued before this returns, so it comes after all calls of this cell.
         let listing = self.shared.conn.call(cleanup_request(Op::Ephemerals, self.region.clone()));
-        let (shared, region, ended) =
-            (self.shared.clone(), self.region.clone(), self.ended.clone());
+        let shared = self.shared.clone();
+        let region = self.region.clone();
+        let ended = self.ended.clone();
         let clearing = async move {
             shared.clear(&region, listing, &ended).await;
             shared.regions.lock().taken.retain(|taken| *taken != region);

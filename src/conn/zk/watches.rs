@@ -215,7 +215,8 @@ impl SessionWatches {
 
     /// Adds an active recursive watch and returns its number.
     pub(super) fn tree_added(&mut self, path: &ZkPath, sender: TreeSender) -> u64 {
-        let (id, active) = (self.next_number(), self.gauge.track());
+        let id = self.next_number();
+        let active = self.gauge.track();
         let tree = self.trees.entry(path.clone()).or_default();
         tree.adding = tree.adding.saturating_sub(1);
         tree.active.push((id, sender, active));
@@ -448,7 +449,8 @@ mod tests {
 
     #[test]
     fn an_event_during_a_fed_read_repeats_the_read() {
-        let (mut watches, at) = (SessionWatches::default(), path("/a"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
         watches.tree_requested(&at);
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let id = watches.tree_added(&at, sender);
@@ -466,7 +468,8 @@ mod tests {
 
     #[test]
     fn a_read_is_repeated_if_the_tree_watch_that_would_feed_it_failed() {
-        let (mut watches, at) = (SessionWatches::default(), path("/a"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
         watches.tree_requested(&at);
         watches.feed_requested(&at, WatchKind::Data, 1);
         watches.tree_failed(&at);
@@ -475,7 +478,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_later_read_fires_watches_that_missed_a_change() {
-        let (mut watches, at) = (SessionWatches::default(), path("/a"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
         let (_, unchanged) = wait(&mut watches, &at, WatchKind::Data, stat(5, 1));
         let (_, changed) = wait(&mut watches, &at, WatchKind::Data, stat(4, 1));
         let (_, more) = wait(&mut watches, &at, WatchKind::Children, stat(5, 0));
@@ -487,7 +491,8 @@ mod tests {
 
     #[test]
     fn a_dropped_tree_watch_is_kept_while_a_one_shot_watch_needs_it() {
-        let (mut watches, at) = (SessionWatches::default(), path("/a"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
         assert!(watches.reserve(&at, WatchKind::Children));
         let (id, watch) = wait(&mut watches, &at, WatchKind::Children, stat(1, 1));
         let (sender, _tree) = TreeWatch::channel(at.clone());
@@ -502,7 +507,8 @@ mod tests {
 
     #[test]
     fn parked_watches_are_removed_with_the_tree_watch() {
-        let (mut watches, at) = (SessionWatches::default(), path("/a"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
         let (sender, _tree) = TreeWatch::channel(at.clone());
         let tree = watches.tree_added(&at, sender);
         assert!(watches.reserve(&at, WatchKind::Data));
@@ -516,7 +522,9 @@ mod tests {
 
     #[test]
     fn after_a_break_only_needed_watches_are_set_again() {
-        let (mut watches, at, beside) = (SessionWatches::default(), path("/a"), path("/b"));
+        let mut watches = SessionWatches::default();
+        let at = path("/a");
+        let beside = path("/b");
         let (sender, _tree) = TreeWatch::channel(at.clone());
         watches.tree_added(&at, sender);
         let (sender, gone) = TreeWatch::channel(beside.clone());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::model::{Error, ErrorKind, Moment, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
 /// Extra time at the deadline, so that the error can say what the wait was for.
@@ -37,14 +37,14 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 #[must_use = "it does nothing until it is awaited"]
 pub struct Wait<'a, T> {
     /// `Err` if the path is bad; the first poll returns that error.
-    limit: Result<WaitLimit, Error>,
+    limit: Result<WaitLimit>,
     stop: Option<BoxFuture<'a, ()>>,
     start: Option<Start<'a, T>>,
-    running: BoxFuture<'a, Result<T, Error>>,
+    running: BoxFuture<'a, Result<T>>,
 }
 
 type Start<'a, T> =
-    Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T, Error>> + Send + 'a>;
+    Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
 impl<'a, T: Send + 'a> Wait<'a, T> {
     /// Sets a timeout of `wait` from now. When it expires, the wait fails with `Timeout`, and the error says
@@ -73,7 +73,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     }
 
     /// Returns the result, or `None` if the recipe would have to wait for another client.
-    pub(crate) async fn without_waiting(self) -> Result<Option<T>, Error> {
+    pub(crate) async fn without_waiting(self) -> Result<Option<T>> {
         let limit = self.limit.clone();
         match self.within(Duration::ZERO).await {
             Err(err)
@@ -93,11 +93,11 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     /// Creates a wait that runs `work` and drops it at the limit. Errors name `op` and `path`.
     pub(crate) fn new<F>(
         op: &'static str,
-        path: &Result<ZkPath, Error>,
+        path: &Result<ZkPath>,
         work: impl FnOnce(WaitLimit) -> F + Send + 'a,
     ) -> Self
     where
-        F: Future<Output = Result<T, Error>> + Send + 'a,
+        F: Future<Output = Result<T>> + Send + 'a,
     {
         Wait::with_end(op, path, async move |limit, end| {
             tokio::select! {
@@ -112,11 +112,11 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     /// a future that resolves to the `Timeout` or `Cancelled` error.
     pub(crate) fn with_end<F>(
         op: &'static str,
-        path: &Result<ZkPath, Error>,
+        path: &Result<ZkPath>,
         work: impl FnOnce(WaitLimit, BoxFuture<'a, Error>) -> F + Send + 'a,
     ) -> Self
     where
-        F: Future<Output = Result<T, Error>> + Send + 'a,
+        F: Future<Output = Result<T>> + Send + 'a,
     {
         let limit = path.clone().map(|path| WaitLimit::none(op, path));
         Wait {
@@ -132,7 +132,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
 }
 
 impl<T> Future for Wait<'_, T> {
-    type Output = Result<T, Error>;
+    type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(start) = self.start.take() {

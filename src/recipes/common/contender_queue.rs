@@ -40,8 +40,8 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Session,
-    ZkPath, if_exists,
+    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Result,
+    Session, ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -52,7 +52,7 @@ const MAX_CREATE_ATTEMPTS: u32 = 10;
 #[derive(Clone, Debug)]
 pub(crate) struct ContenderQueue {
     pub(crate) conn: PrimaryAckConn,
-    pub(crate) dir: Result<ZkPath, Error>,
+    pub(crate) dir: Result<ZkPath>,
     pub(crate) names: NameChoice,
     /// For an election: the directory of the candidates in the other layout, which do not see this queue.
     pub(crate) rival_dir: Option<ZkPath>,
@@ -73,7 +73,7 @@ impl ContenderQueue {
     /// The queue in `dir`, with an open ACL.
     pub(crate) fn new(
         conn: PrimaryAckConn,
-        dir: Result<ZkPath, Error>,
+        dir: Result<ZkPath>,
         names: LockNames,
         role: LockRole,
         op: &'static str,
@@ -98,7 +98,7 @@ impl ContenderQueue {
     }
 
     /// Same as [`wait`](Self::wait), with the limit of another wait.
-    pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard, Error> {
+    pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard> {
         if !limit.may_wait && self.is_taken(&limit.path).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
         }
@@ -106,14 +106,14 @@ impl ContenderQueue {
     }
 
     /// Whether a new contender would have to wait. Costs one read.
-    async fn is_taken(&self, dir: &ZkPath) -> Result<bool, Error> {
+    async fn is_taken(&self, dir: &ZkPath) -> Result<bool> {
         let Some(children) = if_exists(self.conn.children(dir).await)? else { return Ok(false) };
         let mut others = children.names.iter().filter_map(|name| ContenderName::parse(name));
         Ok(others.any(|other| self.role.waits_for(&other)))
     }
 
     /// Enters the queue, and waits until this client's node is first.
-    async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard, Error> {
+    async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard> {
         loop {
             let (waiter, listing) = self.enter(limit).await?;
             let place = Place { queue: self, waiter, early_lease: EarlyLease::default() };
@@ -143,7 +143,7 @@ impl ContenderQueue {
     }
 
     /// Describes the candidates in `rival_dir`, if there are any.
-    async fn rivals(&self, waiter: &Waiter) -> Result<Option<String>, Error> {
+    async fn rivals(&self, waiter: &Waiter) -> Result<Option<String>> {
         let Some(dir) = &self.rival_dir else { return Ok(None) };
         let children = loop {
             match waiter.conn.children(dir).await {
@@ -171,7 +171,7 @@ impl ContenderQueue {
     }
 
     /// Creates this client's node, and lists the directory in the same round trip.
-    async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children, Error>), Error> {
+    async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children>)> {
         let stem = |id: &str| {
             self.names.stem(self.role, id).ok_or_else(|| {
                 limit.error(ErrorKind::BadArguments).with_detail(format!(
@@ -187,9 +187,9 @@ impl ContenderQueue {
     pub(crate) async fn enter_as<T: Send + 'static>(
         &self,
         limit: &WaitLimit,
-        stem: impl Fn(&str) -> Result<String, Error>,
+        stem: impl Fn(&str) -> Result<String>,
         read: impl Fn(&BoundConn<PrimaryAckConn>) -> Pending<T>,
-    ) -> Result<(Waiter, Result<T, Error>), Error> {
+    ) -> Result<(Waiter, Result<T>)> {
         let dir = &limit.path;
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
         let mut obstacle = Error::new(self.op, dir, ErrorKind::Contended)
@@ -249,7 +249,7 @@ impl ContenderQueue {
 
     /// Returns the cached session if `use_cached` is set and that session is alive. Otherwise asks the
     /// connection.
-    async fn session(&self, limit: &WaitLimit, use_cached: bool) -> Result<Session, Error> {
+    async fn session(&self, limit: &WaitLimit, use_cached: bool) -> Result<Session> {
         let cached = self.session.lock().clone();
         if let Some(session) = cached.filter(|session| use_cached && !session.state().is_over()) {
             return Ok(session);
@@ -260,7 +260,7 @@ impl ContenderQueue {
     }
 
     /// Creates the directory. It is persistent where clients of another system rely on that.
-    async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<(), Error> {
+    async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<()> {
         let mode = match self.names.current() {
             LockNames::Kazoo => Mode::Persistent,
             // Its data records the last grant.
@@ -305,7 +305,7 @@ struct Place<'a> {
 
 impl Place<'_> {
     /// Follows the queue, starting with the `listing` that was sent together with the create.
-    async fn wait_for_turn(mut self, listing: Result<Children, Error>) -> Result<Turn, Error> {
+    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Turn> {
         let mut children = self.until_listed(listing).await?;
         // One check is enough, because later contenders of a semaphore see this node and leave.
         if is_semaphore(&self.waiter, &children).await? {
@@ -331,10 +331,7 @@ impl Place<'_> {
     }
 
     /// Returns `listing`, or lists again after transient errors.
-    async fn until_listed(
-        &mut self,
-        mut listing: Result<Children, Error>,
-    ) -> Result<Children, Error> {
+    async fn until_listed(&mut self, mut listing: Result<Children>) -> Result<Children> {
         loop {
             match listing {
                 Ok(children) => return Ok(children),
@@ -349,7 +346,7 @@ impl Place<'_> {
     /// Waits until `nearest` may be gone, and returns the next listing.
     ///
     /// Each waiter watches only its neighbour, so a release does not wake the whole queue.
-    async fn wait_for(&mut self, nearest: &str, ahead: usize) -> Result<Children, Error> {
+    async fn wait_for(&mut self, nearest: &str, ahead: usize) -> Result<Children> {
         self.early_lease.discard();
         self.waiter.watch().await;
         let waiter = &self.waiter;
@@ -369,7 +366,7 @@ impl Place<'_> {
     }
 
     /// Turns the first place into a guard.
-    async fn take_turn(self) -> Result<Guard, Error> {
+    async fn take_turn(self) -> Result<Guard> {
         let Place { queue, mut waiter, early_lease } = self;
         if let Some(why) = queue.rivals(&waiter).await? {
             return Err(refuse(waiter, why).await);

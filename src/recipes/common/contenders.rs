@@ -8,7 +8,7 @@ use super::read_nodes::{NodeRead, read_nodes};
 use super::sequence_reset::is_ordered;
 use super::token::Token;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, IntoPath, Stat, ZkPath, if_exists};
+use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
 
 /// A holder of a lock, or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct Contender {
 /// The errors of `children`, except `NoNode`: a missing path has no contenders. A contender whose data may not
 /// be read has no owner. If its stat is unreadable too, the contender is left out, and later contenders do not
 /// count as holders.
-pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>, Error> {
+pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>> {
     const OP: &str = "contenders";
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;
     let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(OP))?;
@@ -68,7 +68,8 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
     let paths: Vec<ZkPath> = queue.iter().map(|(name, _)| dir.child(name)).collect();
     let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(OP))?;
     let mut contenders = Vec::with_capacity(queue.len());
-    let (mut any_ahead, mut writer_ahead) = (false, false);
+    let mut any_ahead = false;
+    let mut writer_ahead = false;
     let mut queue: Vec<_> = queue.iter().zip(paths).zip(found).collect();
     // Other libraries keep using a directory after its last number. Those nodes are the newest.
     queue.sort_by_key(|(((_, parsed), _), found)| match found {

@@ -19,7 +19,7 @@ use super::json::Json;
 use super::record::GrantRecord;
 use super::waiter::Waiter;
 use crate::conn::ConnExt;
-use crate::model::{Error, ErrorKind, Multi, Version, ZkPath};
+use crate::model::{ErrorKind, Multi, Result, Version, ZkPath};
 
 /// Takes over from the last holder, after a pause of `delay` if that holder did not release. Returns `false`
 /// if a pause is needed and the limit allows none.
@@ -27,11 +27,7 @@ use crate::model::{Error, ErrorKind, Multi, Version, ZkPath};
 /// # Errors
 ///
 /// This client's node is deleted, or the session has ended; `NoAuth` without `WRITE` on the directory.
-pub(crate) async fn take_over(
-    waiter: &mut Waiter,
-    dir: &ZkPath,
-    delay: Duration,
-) -> Result<bool, Error> {
+pub(crate) async fn take_over(waiter: &mut Waiter, dir: &ZkPath, delay: Duration) -> Result<bool> {
     waiter.watch().await;
     let mut waited_for = None;
     loop {

@@ -1,7 +1,7 @@
 //! Creates the parent node (directory) under which a recipe puts its nodes.
 
 use crate::conn::Conn;
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Perms, ZkPath};
+use crate::model::{Acl, CreateOptions, ErrorKind, Mode, Perms, Result, ZkPath};
 use crate::tree;
 
 /// The data of a directory that a member of a group has created. `zk who` recognizes a group by it.
@@ -17,7 +17,7 @@ pub(crate) async fn make(
     data: impl AsRef<[u8]>,
     acl: &[Acl],
     mode: Mode,
-) -> Result<(), Error> {
+) -> Result<()> {
     let for_directory = |entry: &Acl| Acl { perms: Perms::DIRECTORY, ..entry.clone() };
     let acl: Vec<Acl> = acl.iter().map(for_directory).collect();
     let options = |mode: Mode| CreateOptions::from(mode).with_acl(acl.clone());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::grant::{Grant, grant_methods, loss_error};
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Error, Loss, ZkPath};
+use crate::model::{Loss, Result, ZkPath};
 use crate::runtime::background::sleep;
 
 /// A held lock or leadership. It lasts until the guard is released, dropped or lost.
@@ -150,7 +150,7 @@ impl Guard {
 /// # Cancel safety
 ///
 /// Dropping the future drops the work and releases.
-pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T, Error> {
+pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
     let done = tokio::select! {
         biased;
         loss = guard.lost() => Err(loss_error("with", guard.path(), loss)),

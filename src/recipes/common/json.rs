@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
-use crate::model::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, Result};
 
 /// A value that a recipe keeps in a node.
 pub(crate) trait Json: Serialize + DeserializeOwned {
@@ -29,7 +29,7 @@ pub(crate) fn encode<T: Serialize + ?Sized>(
     op: &'static str,
     path: &str,
     value: &T,
-) -> Result<Vec<u8>, Error> {
+) -> Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(|_| {
         let why = format!("this {} has no JSON form; check its map keys", type_name::<T>());
         Error::new(op, path, ErrorKind::BadData).with_detail(why)
@@ -37,11 +37,7 @@ pub(crate) fn encode<T: Serialize + ?Sized>(
 }
 
 /// Parses `data`, or returns a `BadData` error of `op` on `path`. The error never has the data, which may be secret.
-pub(crate) fn decode<T: DeserializeOwned>(
-    op: &'static str,
-    path: &str,
-    data: &[u8],
-) -> Result<T, Error> {
+pub(crate) fn decode<T: DeserializeOwned>(op: &'static str, path: &str, data: &[u8]) -> Result<T> {
     serde_json::from_slice(data)
         .map_err(|err| Error::new(op, path, ErrorKind::BadData).with_detail(describe::<T>(&err)))
 }

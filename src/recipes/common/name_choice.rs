@@ -172,7 +172,8 @@ impl NameChoice {
         let Some(mine) = ContenderName::parse(own) else { return Verdict::Stay };
         let others = children.iter().filter(|name| *name != own);
         let others: Vec<_> = others.filter_map(|name| ContenderName::parse(name)).collect();
-        let (own_style, styles) = (Style::of(&mine), Style::all_of(others.iter().copied()));
+        let own_style = Style::of(&mine);
+        let styles = Style::all_of(others.iter().copied());
         let is_seen_by_all = |style: Style| styles.iter().all(|other| other.sees(style));
         if self.may_adopt && !is_seen_by_all(own_style) {
             let fits = |style: &&Style| is_seen_by_all(**style) && style.stem(role, "").is_some();

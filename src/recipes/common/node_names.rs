@@ -123,7 +123,9 @@ impl<'a> ContenderName<'a> {
                 None => before.is_empty().then_some(None)?,
                 Some(head) => Some(before.strip_prefix(head).filter(|id| !id.is_empty())?),
             };
-            let (names, role, mode) = (*names, *role, role.mode());
+            let names = *names;
+            let mode = role.mode();
+            let role = *role;
             Some(ContenderName { names, role, mode, id, sequence: sequence_of(sequence)? })
         })
     }

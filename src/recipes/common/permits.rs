@@ -6,7 +6,7 @@ use super::json::Json;
 use super::node_names::{ContenderName, distance, sequence_of};
 use super::waiter::Waiter;
 use crate::conn::ConnExt;
-use crate::model::{Children, Error, ErrorKind};
+use crate::model::{Children, ErrorKind, Result};
 
 /// A `LimitRecord` has at most this size, even with spaces. A `GrantRecord` is larger.
 const MAX_RECORD_BYTES: i32 = 40;
@@ -66,7 +66,7 @@ impl<'a> PermitName<'a> {
 ///
 /// Costs a read only if the directory has a few bytes of data. A later contender of a semaphore does not count:
 /// it sees the node of `waiter`, and leaves.
-pub(super) async fn is_semaphore(waiter: &Waiter, listing: &Children) -> Result<bool, Error> {
+pub(super) async fn is_semaphore(waiter: &Waiter, listing: &Children) -> Result<bool> {
     let Some(own) = ContenderName::parse(waiter.path.name()) else { return Ok(false) };
     let mut permits = listing.names.iter().filter_map(|name| PermitName::parse(name));
     if permits.any(|other| distance(other.sequence, own.sequence) > 0) {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
 
 /// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ impl NodeRead {
 /// # Errors
 ///
 /// The errors of `read_many` and of each read, except `NoNode` and `NoAuth`.
-pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<NodeRead>, Error> {
+pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<NodeRead>> {
     let read = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
     let mut nodes = Vec::with_capacity(paths.len());
     for read in read {

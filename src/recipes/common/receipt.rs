@@ -18,7 +18,7 @@ use crate::conn::reorderable::Reorderable;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Op, Read, ReadReply,
-    Request, Version, ZkPath, if_exists, wall_clock,
+    Request, Result, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
@@ -43,7 +43,7 @@ pub(crate) async fn write_once(
     receipt: &mut Receipt,
     acl: &[Acl],
     ops: Vec<MultiOp>,
-) -> Result<(), Error> {
+) -> Result<()> {
     // Such a version stops a late copy, too.
     let uses_up_version =
         ops.iter().any(|op| matches!(op, MultiOp::Set { version: Version::Exact(_), .. }));
@@ -131,7 +131,7 @@ impl Receipt {
     ///
     /// It writes the receipt. A write is ordered after the transaction, and on a replicated cell it waits for the
     /// replicas, as the transaction would have.
-    pub(crate) async fn is_committed(&self) -> Result<bool, Error> {
+    pub(crate) async fn is_committed(&self) -> Result<bool> {
         let set = Op::Set { data: Bytes::new(), version: Version::Any };
         let request = Request { ack: Some(Ack::Replicas), ..Request::new(set, self.path.clone()) };
         Ok(if_exists(self.conn.call(request).await)?.is_some())
@@ -183,8 +183,8 @@ mod tests {
             faulty.get("/dir").await.unwrap();
             fault(&faulty, OpKind::Multi);
             let ops = Multi::new().create("/dir/item-", "", Mode::PersistentSequential);
-            let (faulty, dir): (Arc<dyn Conn>, _) =
-                (Arc::new(faulty), ZkPath::new("/dir").unwrap());
+            let faulty: Arc<dyn Conn> = Arc::new(faulty);
+            let dir = ZkPath::new("/dir").unwrap();
             write_once(&mut Receipt::new(faulty.clone(), &dir), &[], ops.into_ops().unwrap())
                 .await
                 .unwrap();
@@ -199,8 +199,8 @@ mod tests {
         for path in ["/dir", "/dir/other", "/dir/receipt-a"] {
             conn.create(path, "", Mode::Persistent).await.unwrap();
         }
-        let (dir, created) =
-            (ZkPath::new("/dir").unwrap(), conn.get("/dir").await.unwrap().stat.created());
+        let dir = ZkPath::new("/dir").unwrap();
+        let created = conn.get("/dir").await.unwrap().stat.created();
         sweep_at(&conn, &dir, created + ABANDONED_AFTER / 2).await;
         assert_eq!(conn.children("/dir").await.unwrap().names, ["other", "receipt-a"]);
         sweep_at(&conn, &dir, created + ABANDONED_AFTER * 2).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind};
+use crate::model::{Error, ErrorKind, Result};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
@@ -36,9 +36,9 @@ pub(crate) fn retry_pause(err: &Error) -> Option<Duration> {
 pub(crate) async fn acquire_with_retries<T, F>(
     conn: &dyn Conn,
     acquire: impl Fn() -> F,
-) -> Result<T, Error>
+) -> Result<T>
 where
-    F: Future<Output = Result<T, Error>>,
+    F: Future<Output = Result<T>>,
 {
     let mut pauses = ACQUIRE_BACKOFF;
     loop {
@@ -57,7 +57,7 @@ where
 /// # Errors
 ///
 /// `err`, if it is not transient.
-pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
+pub(crate) async fn pause_after(err: Error) -> Result<()> {
     let Some(pause) = retry_pause(&err) else { return Err(err) };
     sleep(pause).await;
     Ok(())
@@ -68,7 +68,7 @@ pub(crate) async fn pause_after(err: Error) -> Result<(), Error> {
 /// # Errors
 ///
 /// `err`, if it is not transient.
-pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<(), Error> {
+pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<()> {
     if err.kind() != ErrorKind::SessionExpired {
         return pause_after(err).await;
     }

@@ -13,7 +13,7 @@ use super::retry::pause_after;
 use super::watched_read;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Multi, Session, Version, ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Multi, Result, Session, Version, ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -57,7 +57,7 @@ pub(crate) fn expect_creations(steps: Multi, dir: &ZkPath, count: i32) -> Multi 
 ///
 /// The caller reads the directory again: another client may have been faster, or may have added a child. The new
 /// directory is persistent, because clients cannot see whether a node is a container.
-pub(crate) async fn try_reset(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<(), Error> {
+pub(crate) async fn try_reset(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<()> {
     let Err(err) = replace(conn, dir, count).await else { return Ok(()) };
     match err.kind() {
         ErrorKind::NoNode | ErrorKind::NotEmpty | ErrorKind::BadVersion => Ok(()),
@@ -68,7 +68,7 @@ pub(crate) async fn try_reset(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Resu
     }
 }
 
-async fn replace(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<(), Error> {
+async fn replace(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<()> {
     let node = conn.get(dir).await?;
     let (acl, _) = conn.acl(dir).await?;
     if acl.iter().any(|entry| entry.scheme == "digest" && entry.id.ends_with(":x")) {
@@ -90,7 +90,7 @@ pub(super) async fn wait_for_numbers(
     conn: &dyn Conn,
     session: &Session,
     limit: &WaitLimit,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut has_warned = false;
     let mut attempts = 0;
     loop {
@@ -110,7 +110,7 @@ async fn has_numbers(
     session: &Session,
     limit: &WaitLimit,
     has_warned: &mut bool,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let dir = &limit.path;
     let listed = if_exists(conn.children(dir).await)?;
     let Some(listed) = listed.filter(|listed| listed.stat.sequences_left() == 0) else {

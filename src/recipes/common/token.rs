@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::node_names::LockMode;
-use crate::model::{Error, ErrorKind, Hosts, Session, UNNAMED_CELL};
+use crate::model::{Error, ErrorKind, Hosts, Result, Session, UNNAMED_CELL};
 
 /// The fencing token of a grant: a later grant of the same lock has a greater token.
 ///
@@ -109,7 +109,7 @@ impl FromStr for Token {
     /// # Errors
     ///
     /// `BadArguments`, with the text and the expected form.
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self> {
         parse(text).ok_or_else(|| {
             Error::new("token", text, ErrorKind::BadArguments)
                 .with_detail("expected cell/epoch/mode/zxid, as in nyc/0/w/0x100000002")

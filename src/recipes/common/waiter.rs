@@ -18,7 +18,8 @@ use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Moment, Op, Reply, Request, Session, Stat, ZkPath,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Moment, Op, Reply, Request, Result, Session, Stat,
+    ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -40,9 +41,9 @@ const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
 pub(crate) async fn retry_after_expiry<T, F>(
     limit: &WaitLimit,
     attempt: impl Fn() -> F,
-) -> Result<T, Error>
+) -> Result<T>
 where
-    F: Future<Output = Result<T, Error>>,
+    F: Future<Output = Result<T>>,
 {
     // The time and the error of the last session expiry.
     let mut ended: Option<(Moment, Error)> = None;
@@ -107,13 +108,15 @@ impl Waiter {
         conn: &BoundConn<PrimaryAckConn>,
         session: &Session,
         limit: &WaitLimit,
-        created: impl Future<Output = Result<Created, Error>>,
-    ) -> Result<Self, Error> {
+        created: impl Future<Output = Result<Created>>,
+    ) -> Result<Self> {
         let (own_node, path, stat) = created.await?;
         if !session.owns(&stat) {
             return Err(limit.error(ErrorKind::SessionExpired));
         }
-        let (conn, session, limit) = (conn.clone(), session.clone(), limit.clone());
+        let conn = conn.clone();
+        let session = session.clone();
+        let limit = limit.clone();
         Ok(Waiter { conn, session, limit, path, stat, own_node, lease: None })
     }
 
@@ -125,7 +128,9 @@ impl Waiter {
         stat: Stat,
     ) -> Self {
         let own_node = OwnedNode::new(conn.clone(), session, &limit.path, &stat);
-        let (conn, session, limit) = (conn.clone(), session.clone(), limit.clone());
+        let conn = conn.clone();
+        let session = session.clone();
+        let limit = limit.clone();
         let path = limit.path.clone();
         Waiter { conn, session, limit, path, stat, own_node, lease: None }
     }
@@ -163,7 +168,7 @@ impl Waiter {
     /// # Errors
     ///
     /// This client's node is deleted, or the session has ended.
-    pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken, Error> {
+    pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken> {
         let watched = self.conn.exists_watch(next);
         let deleted = async {
             if let (Some(stat), watch) = watched.await? {
@@ -186,10 +191,7 @@ impl Waiter {
     /// # Errors
     ///
     /// This client's node is deleted, or the session has ended.
-    pub(crate) async fn until(
-        &self,
-        event: impl Future<Output = Result<(), Error>>,
-    ) -> Result<Woken, Error> {
+    pub(crate) async fn until(&self, event: impl Future<Output = Result<()>>) -> Result<Woken> {
         let err = tokio::select! {
             biased;
             err = self.lost() => return Err(err),
@@ -220,7 +222,7 @@ impl Waiter {
     /// # Errors
     ///
     /// This client's node is deleted, or the session has ended.
-    pub(crate) async fn pause(&self, wait: Duration) -> Result<(), Error> {
+    pub(crate) async fn pause(&self, wait: Duration) -> Result<()> {
         tokio::select! {
             biased;
             err = self.lost() => Err(err),
@@ -233,7 +235,7 @@ impl Waiter {
     /// # Errors
     ///
     /// `err`, if a retry is pointless.
-    pub(crate) async fn pause_after(&self, err: Error) -> Result<(), Error> {
+    pub(crate) async fn pause_after(&self, err: Error) -> Result<()> {
         let pause = match err.kind() {
             // The list must be readable; the node ahead need not be.
             ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
@@ -249,7 +251,7 @@ impl Waiter {
     /// # Errors
     ///
     /// This client's node is deleted, or the session has ended.
-    pub(crate) async fn lease(&mut self) -> Result<Lease, Error> {
+    pub(crate) async fn lease(&mut self) -> Result<Lease> {
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {
                 Ok(lease) if lease.is_valid() => return Ok(lease),
@@ -288,10 +290,7 @@ pub(crate) fn with_long_timeout(
 }
 
 /// Returns the session that serves `limit.path`, by the deadline of `limit`.
-pub(crate) async fn wait_for_session(
-    conn: &PrimaryAckConn,
-    limit: &WaitLimit,
-) -> Result<Session, Error> {
+pub(crate) async fn wait_for_session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<Session> {
     let request = Request::new(Op::Session, limit.path.clone()).no_later_than(limit.deadline);
     match conn.call(request).await? {
         Reply::Session(session) => Ok(session),

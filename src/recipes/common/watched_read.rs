@@ -8,7 +8,7 @@ use futures::future::select_all;
 use super::retry::LONG_PAUSE;
 use super::waiter::recheck_interval;
 use crate::conn::{Conn, ConnExt, Pending};
-use crate::model::{Children, Error, ErrorKind, EventKind, Node, Session, Stat, Watch, ZkPath};
+use crate::model::{Children, ErrorKind, EventKind, Node, Result, Session, Stat, Watch, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -53,7 +53,7 @@ pub(crate) async fn wait_for_change(session: &Session, hints: impl IntoIterator<
 pub(crate) fn exists(
     conn: &dyn Conn,
     path: ZkPath,
-) -> impl Future<Output = Result<(Option<Stat>, Hint), Error>> + Send {
+) -> impl Future<Output = Result<(Option<Stat>, Hint)>> + Send {
     or_unwatched(conn.exists_watch(&path), move || conn.exists(&path))
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn exists(
 pub(crate) fn get(
     conn: &dyn Conn,
     path: ZkPath,
-) -> impl Future<Output = Result<(Node, Hint), Error>> + Send {
+) -> impl Future<Output = Result<(Node, Hint)>> + Send {
     or_unwatched(conn.get_watch(&path), move || conn.get(&path))
 }
 
@@ -69,14 +69,14 @@ pub(crate) fn get(
 pub(crate) fn children(
     conn: &dyn Conn,
     path: ZkPath,
-) -> impl Future<Output = Result<(Children, Hint), Error>> + Send {
+) -> impl Future<Output = Result<(Children, Hint)>> + Send {
     or_unwatched(conn.children_watch(&path), move || conn.children(&path))
 }
 
 async fn or_unwatched<T: Send + 'static>(
     watched: Pending<(T, Watch)>,
     unwatched: impl FnOnce() -> Pending<T> + Send,
-) -> Result<(T, Hint), Error> {
+) -> Result<(T, Hint)> {
     match watched.await {
         Ok((found, watch)) => Ok((found, Hint::Watch(watch))),
         Err(err) if err.kind() == ErrorKind::TooManyWatches => Ok((unwatched().await?, Hint::Poll)),

@@ -51,7 +51,7 @@ pub(super) use self::snapshot::read_cyclic_snapshot;
 use self::state::{Arrival, CyclicState};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Version, ZkPath, if_exists,
+    Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Result, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::{Json, Owner, PrimaryAckConn, Wait, directory};
 use crate::runtime::backoff;
@@ -83,7 +83,7 @@ const OP: &str = "wait";
 #[doc(alias = "ZkCyclicBarrier")]
 pub struct CyclicBarrier {
     conn: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     parties: usize,
     tolerant: bool,
     acl: Vec<Acl>,
@@ -93,7 +93,8 @@ impl CyclicBarrier {
     /// A barrier at `path` for this number of parties. No request is sent; invalid arguments are reported on
     /// first use.
     pub fn new(conn: impl Conn, path: impl IntoPath, parties: usize) -> Self {
-        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let path = path.into_path();
         CyclicBarrier { conn, path, parties, tolerant: false, acl: Vec::new() }
     }
 
@@ -176,7 +177,7 @@ impl CyclicBarrier {
     /// # Cancel safety
     ///
     /// If the future is dropped, the barrier may be reset or not.
-    pub async fn reset(&self) -> Result<(), Error> {
+    pub async fn reset(&self) -> Result<()> {
         const OP: &str = "reset";
         let path = self.path.clone().map_err(|err| err.with_op(OP))?;
         let why = format!("{} reset it", Owner::here(""));
@@ -194,7 +195,7 @@ impl CyclicBarrier {
     /// # Errors
     ///
     /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
-    pub async fn is_broken(&self) -> Result<bool, Error> {
+    pub async fn is_broken(&self) -> Result<bool> {
         let state = self.read_state("is_broken").await?;
         Ok(state.is_some_and(|state| state.broken.is_some()))
     }
@@ -210,25 +211,25 @@ impl CyclicBarrier {
     ///
     /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
     #[doc(alias = "getNumberWaiting")]
-    pub async fn waiting(&self) -> Result<usize, Error> {
+    pub async fn waiting(&self) -> Result<usize> {
         let state = self.read_state("waiting").await?;
         Ok(state.filter(|state| state.broken.is_none()).map_or(0, |state| state.arrived.len()))
     }
 
-    async fn read_state(&self, op: &'static str) -> Result<Option<CyclicState>, Error> {
+    async fn read_state(&self, op: &'static str) -> Result<Option<CyclicState>> {
         let found = async { self.read(&self.path.clone()?).await };
         let found = found.await.map_err(|err: Error| err.with_op(op))?;
         Ok(found.map(|(_, state)| state))
     }
 
     /// The node and its state; `None` if there is no node.
-    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, CyclicState)>, Error> {
+    async fn read(&self, path: &ZkPath) -> Result<Option<(Node, CyclicState)>> {
         let Some(node) = if_exists(self.conn.get(path).await)? else { return Ok(None) };
         let state = self.parse_state(path, &node)?;
         Ok(Some((node, state)))
     }
 
-    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<CyclicState, Error> {
+    fn parse_state(&self, path: &ZkPath, node: &Node) -> Result<CyclicState> {
         if node.data.is_empty() {
             return Ok(CyclicState::new(self));
         }
@@ -244,7 +245,7 @@ impl CyclicBarrier {
         &self,
         path: &ZkPath,
         mut next: impl FnMut(&Node, &CyclicState) -> Option<CyclicState>,
-    ) -> Result<Option<(Node, CyclicState)>, Error> {
+    ) -> Result<Option<(Node, CyclicState)>> {
         for conflicts in 0..100 {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
             // After this, an arrival that was sent is applied, or never will be.
@@ -266,7 +267,7 @@ impl CyclicBarrier {
         node: &Node,
         state: &CyclicState,
         next: &CyclicState,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         let parties = existing_party_nodes(&self.conn, path, state).await?;
         let ops = parties.iter().fold(ops, |ops, party| ops.delete(party, Version::Any));
@@ -280,7 +281,7 @@ impl CyclicBarrier {
     }
 
     /// Creates the barrier's node with its first state.
-    async fn create_node(&self, path: &ZkPath) -> Result<(), Error> {
+    async fn create_node(&self, path: &ZkPath) -> Result<()> {
         let state = CyclicState::new(self).to_json();
         directory::make(&self.conn, path, state, &self.acl, Mode::Persistent).await
     }
@@ -291,7 +292,7 @@ async fn existing_party_nodes(
     conn: &dyn Conn,
     path: &ZkPath,
     state: &CyclicState,
-) -> Result<Vec<ZkPath>, Error> {
+) -> Result<Vec<ZkPath>> {
     let listed = if_exists(conn.children(path).await)?;
     let names = listed.map(|children| children.names).unwrap_or_default();
     let index_of = |arrival: &Arrival| names.binary_search(&arrival.node_name()).ok();
@@ -323,7 +324,8 @@ mod tests {
         }
         let newcomer = Arc::new(parking_lot::Mutex::new(Some(ours.clone())));
         let arrived = Arc::new(parking_lot::Mutex::new(None));
-        let (other, arriving) = (ensemble.connect(), arrived.clone());
+        let other = ensemble.connect();
+        let arriving = arrived.clone();
         let spy = Spy::meddling(ensemble.connect(), move |request, _| {
             if !matches!(request.op, Op::Multi(_)) {
                 return None;

@@ -12,7 +12,7 @@ use super::{CyclicBarrier, existing_party_nodes};
 use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Multi, Node, Session, Version, ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::{
     Hint, Json, Owner, PrimaryAckConn, WaitLimit, node_names, pause_after, pause_or_reopen,
@@ -53,7 +53,7 @@ fn barrier_id(node: &Node, state: &CyclicState) -> (i64, u64) {
 }
 
 impl Party {
-    pub(super) async fn new(barrier: &CyclicBarrier, limit: WaitLimit) -> Result<Self, Error> {
+    pub(super) async fn new(barrier: &CyclicBarrier, limit: WaitLimit) -> Result<Self> {
         if barrier.parties == 0 {
             let err = limit.error(ErrorKind::BadArguments);
             return Err(err.with_detail("expected at least one party"));
@@ -71,7 +71,7 @@ impl Party {
 
     /// Arrives, and waits until the generation is over. Returns the index of the arrival: the number of
     /// parties that were still missing after it.
-    pub(super) async fn run(&mut self) -> Result<usize, Error> {
+    pub(super) async fn run(&mut self) -> Result<usize> {
         let passed = self.arrive_and_wait().await;
         if passed.as_ref().map_or_else(|err| err.kind() == ErrorKind::Broken, |_| true) {
             self.arrived = None;
@@ -79,9 +79,10 @@ impl Party {
         passed
     }
 
-    async fn arrive_and_wait(&mut self) -> Result<usize, Error> {
+    async fn arrive_and_wait(&mut self) -> Result<usize> {
         // The state after a write by this party need not be read.
-        let (mut written, mut conflicts) = (None, 0);
+        let mut written = None;
+        let mut conflicts = 0;
         loop {
             backoff::under_contention(conflicts).await;
             let found = match written.take() {
@@ -114,7 +115,8 @@ impl Party {
                 }
                 continue;
             };
-            let (barrier_id, generation) = (barrier_id(&node, &state), state.generation);
+            let barrier_id = barrier_id(&node, &state);
+            let generation = state.generation;
             self.arrived = Some(Arrived { barrier_id, generation, position, is_confirmed: true });
             let watched = async {
                 if let Some(gone) = self.watch(&state, position).await? {
@@ -135,7 +137,7 @@ impl Party {
     /// # Errors
     ///
     /// The generation is broken, or the arrival is no longer recorded.
-    fn index_if_opened(&self, node: &Node, state: &CyclicState) -> Result<Option<usize>, Error> {
+    fn index_if_opened(&self, node: &Node, state: &CyclicState) -> Result<Option<usize>> {
         let Some(Arrived { barrier_id: arrived_id, generation, position, is_confirmed }) =
             self.arrived
         else {
@@ -173,7 +175,7 @@ impl Party {
         &mut self,
         node: Node,
         state: &CyclicState,
-    ) -> Result<Option<(Node, CyclicState)>, Error> {
+    ) -> Result<Option<(Node, CyclicState)>> {
         if let Some(why) = &state.broken {
             return Err(self.broken_error(why));
         }
@@ -191,7 +193,8 @@ impl Party {
         let next = state.arrive(self.own.clone());
         let opens = next.generation > state.generation;
         let ops = self.arrival_ops(&node, &state, &next).await?;
-        let (barrier_id, position) = (barrier_id(&node, &state), state.arrived.len());
+        let barrier_id = barrier_id(&node, &state);
+        let position = state.arrived.len();
         let arrived =
             Arrived { barrier_id, generation: state.generation, position, is_confirmed: false };
         let before = self.arrived.replace(arrived);
@@ -222,8 +225,9 @@ impl Party {
         node: &Node,
         state: &CyclicState,
         next: &CyclicState,
-    ) -> Result<Multi, Error> {
-        let (path, tolerant) = (&self.limit.path, self.barrier.tolerant);
+    ) -> Result<Multi> {
+        let path = &self.limit.path;
+        let tolerant = self.barrier.tolerant;
         let ops = Multi::new().set(path, next.to_json(), Version::Exact(node.stat.version));
         if next.generation > state.generation {
             let nodes = if tolerant {
@@ -262,7 +266,7 @@ impl Party {
         node: &Node,
         state: &CyclicState,
         suspect: Option<&Arrival>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         let Some(suspect) = suspect else { return Ok(false) };
         // The node existed at the version of `state`, so a missing node was deleted since.
         if self.barrier.conn.exists(self.party_path(suspect)).await?.is_some() {
@@ -280,7 +284,7 @@ impl Party {
     ///
     /// Each party watches its predecessor's node. The first watches the state and, in a strict barrier, the
     /// node of the newest party.
-    async fn watch(&self, state: &CyclicState, position: usize) -> Result<Option<Arrival>, Error> {
+    async fn watch(&self, state: &CyclicState, position: usize) -> Result<Option<Arrival>> {
         let CyclicBarrier { conn, parties, tolerant, .. } = &self.barrier;
         self.limit.set_wait_reason(format!("{position} of {parties} parties had arrived earlier"));
         if let Some(before) =
@@ -308,10 +312,7 @@ impl Party {
     }
 
     /// Waits for one of the `hints`, or for about a session timeout. Never returns `Some`.
-    async fn until_changed<const N: usize>(
-        &self,
-        hints: [Hint; N],
-    ) -> Result<Option<Arrival>, Error> {
+    async fn until_changed<const N: usize>(&self, hints: [Hint; N]) -> Result<Option<Arrival>> {
         let session_end = (!self.barrier.tolerant).then(|| self.session.lost());
         tokio::select! {
             biased;
@@ -321,7 +322,7 @@ impl Party {
     }
 
     /// Pauses after a transient error.
-    async fn pause_after(&self, err: Error) -> Result<(), Error> {
+    async fn pause_after(&self, err: Error) -> Result<()> {
         if self.barrier.tolerant {
             pause_or_reopen(&self.barrier.conn, err).await
         } else {
@@ -330,7 +331,7 @@ impl Party {
     }
 
     /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
-    async fn break_generation(&self, why: &str) -> Result<(Node, CyclicState), Error> {
+    async fn break_generation(&self, why: &str) -> Result<(Node, CyclicState)> {
         let broken = self.barrier.end_generation(&self.limit.path, |_, state| {
             let waits = state.position(&self.own.id).is_some() && state.broken.is_none();
             waits.then(|| state.to_broken(why))
@@ -339,7 +340,7 @@ impl Party {
     }
 
     /// Breaks the generation, unless it is over. Returns the result of the wait.
-    pub(super) async fn give_up(mut self, err: Error) -> Result<usize, Error> {
+    pub(super) async fn give_up(mut self, err: Error) -> Result<usize> {
         if self.arrived.is_none() {
             return Err(err);
         }

@@ -2,7 +2,7 @@
 
 use super::state::CyclicState;
 use crate::conn::Conn;
-use crate::model::{Error, ZkPath};
+use crate::model::{Result, ZkPath};
 use crate::recipes::common::{Owner, PartyInfo, read_nodes};
 
 /// A snapshot of the current generation of a cyclic barrier.
@@ -30,7 +30,7 @@ pub(crate) async fn read_cyclic_snapshot(
     conn: &dyn Conn,
     path: &ZkPath,
     data: &[u8],
-) -> Result<Option<CyclicSnapshot>, Error> {
+) -> Result<Option<CyclicSnapshot>> {
     let Some(state) = CyclicState::parse(data) else { return Ok(None) };
     // The nodes of a broken generation are deleted, and no party waits.
     let waiting = if state.broken.is_some() { &[][..] } else { &state.arrived[..] };

@@ -15,7 +15,7 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Children, CreateOptions, Error, ErrorKind, EventKind, Lease, Mode, Moment, Multi, Node,
+    Children, CreateOptions, Error, ErrorKind, EventKind, Lease, Mode, Moment, Multi, Node, Result,
     Session, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
@@ -73,8 +73,9 @@ impl<'a> Entrant<'a> {
         barrier: &'a DoubleBarrier,
         own: &ZkPath,
         limit: &'a WaitLimit,
-    ) -> Result<Self, Error> {
-        let (id, dir) = (node_names::random_id(), &limit.path);
+    ) -> Result<Self> {
+        let id = node_names::random_id();
+        let dir = &limit.path;
         let data = MemberData { owner: Owner::here(&id), parties: barrier.parties };
         let options =
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());
@@ -82,7 +83,8 @@ impl<'a> Entrant<'a> {
         let session = barrier.conn.session(dir).await?;
         let conn = BoundConn::new(barrier.conn.clone(), &session);
         let long_conn = with_long_timeout(&conn, &session);
-        let (mut waited, retry_until) = (false, Moment::after(session.timeout()));
+        let mut waited = false;
+        let retry_until = Moment::after(session.timeout());
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let created = OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);
@@ -133,7 +135,7 @@ impl<'a> Entrant<'a> {
 
     /// Waits until `ready` counts this party's node. `None` if an earlier round is in progress; then this
     /// party's node is deleted.
-    pub(super) async fn enter(mut self) -> Result<Option<Inside>, Error> {
+    pub(super) async fn enter(mut self) -> Result<Option<Inside>> {
         match self.wait_for_round().await {
             Ok(Some((round, lease))) => {
                 let Waiter { session, stat, .. } = &self.waiter;
@@ -155,7 +157,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Reads until this party's node belongs to a round, then acquires a lease on it.
-    async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>, Error> {
+    async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>> {
         loop {
             match self.read_and_decide().await {
                 Ok(EntryStep::Inside(round)) => {
@@ -169,7 +171,7 @@ impl<'a> Entrant<'a> {
         }
     }
 
-    async fn read_and_decide(&mut self) -> Result<EntryStep, Error> {
+    async fn read_and_decide(&mut self) -> Result<EntryStep> {
         // If the new `ready` lists its members, they need not be read.
         if self.was_ready
             && let Some((stat, Some(ready))) =
@@ -193,7 +195,7 @@ impl<'a> Entrant<'a> {
 
     /// Deletes this party's node if the earlier round is still in progress at this `version` of the
     /// directory. At a later version, the node may already count for the next round.
-    async fn step_back(&mut self, version: i32) -> Result<EntryStep, Error> {
+    async fn step_back(&mut self, version: i32) -> Result<EntryStep> {
         let removal = Multi::new()
             .check(self.dir, Version::Exact(version))
             .check(self.dir.child(READY), Version::Any)
@@ -211,7 +213,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Reads the directory and `ready`.
-    async fn view(&self) -> Result<EntryView, Error> {
+    async fn view(&self) -> Result<EntryView> {
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
         let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir));
@@ -243,7 +245,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Waits until something may have changed.
-    async fn wait(&mut self, EntryView { changed, children, .. }: EntryView) -> Result<(), Error> {
+    async fn wait(&mut self, EntryView { changed, children, .. }: EntryView) -> Result<()> {
         let Waiter { conn, session, .. } = &self.waiter;
         // One member reads after each change, in case the last to arrive dies before it creates `ready`.
         let watches_children = children.names.first() == Some(&self.barrier.id);
@@ -270,7 +272,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Returns what to do next, and creates `ready` if all members are there.
-    async fn decide(&mut self, view: &EntryView) -> Result<EntryStep, Error> {
+    async fn decide(&mut self, view: &EntryView) -> Result<EntryStep> {
         let count = view.children.names.iter().filter(|name| *name != READY).count();
         let what = format!("{count} of {} parties had arrived", self.barrier.parties);
         self.waiter.limit.set_wait_reason(what);
@@ -331,7 +333,7 @@ impl<'a> Entrant<'a> {
         &mut self,
         ready: &Stat,
         ready_data: Option<&Ready>,
-    ) -> Result<EntryStep, Error> {
+    ) -> Result<EntryStep> {
         // Each round writes the directory. Its version shows whether `ready` is left from the earlier
         // round.
         let dir = self.waiter.conn.get(self.dir);
@@ -367,7 +369,7 @@ impl<'a> Entrant<'a> {
         self.first.as_ref().unwrap_or(&view.children)
     }
 
-    fn enter_by_ready(&self, stat: &Stat, ready: &Ready) -> Result<EntryStep, Error> {
+    fn enter_by_ready(&self, stat: &Stat, ready: &Ready) -> Result<EntryStep> {
         if ready.parties != self.barrier.parties {
             return Err(self.disagreement_error(ready.parties));
         }
@@ -385,7 +387,7 @@ impl<'a> Entrant<'a> {
         &self,
         view: &EntryView,
         stat: Option<&Stat>,
-    ) -> Result<EntryStep, Error> {
+    ) -> Result<EntryStep> {
         let max = max_members(self.first_listing(view), &view.children);
         if max < self.barrier.parties {
             return Err(self.disagreement_error(max));
@@ -400,11 +402,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Creates `ready` if all `members` exist.
-    async fn create_ready(
-        &mut self,
-        members: &[RoundMember],
-        dir: &Node,
-    ) -> Result<EntryStep, Error> {
+    async fn create_ready(&mut self, members: &[RoundMember], dir: &Node) -> Result<EntryStep> {
         let ready = Ready {
             parties: self.barrier.parties,
             members: members.iter().map(|member| member.name.clone()).collect(),
@@ -437,7 +435,7 @@ impl<'a> Entrant<'a> {
         Ok(EntryStep::ReadAgain)
     }
 
-    fn check_admitted(&self, members: &[RoundMember]) -> Result<(), Error> {
+    fn check_admitted(&self, members: &[RoundMember]) -> Result<()> {
         if members.iter().any(|member| member.name == self.barrier.id) {
             Ok(())
         } else {
@@ -458,7 +456,7 @@ impl<'a> Entrant<'a> {
 
 /// Waits for the deletion of `own`, if that node belongs to this party's session. Returns whether it is
 /// deleted.
-async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Result<bool, Error> {
+async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Result<bool> {
     match watched_read::exists(conn, own.clone()).await? {
         (None, _) => Ok(true),
         (Some(stat), gone) if session.owns(&stat) => tokio::select! {

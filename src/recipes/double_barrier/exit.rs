@@ -11,7 +11,7 @@ use super::round::Round;
 use super::{DoubleBarrier, READY};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Version, ZkPath};
+use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Result, Version, ZkPath};
 use crate::recipes::common::{
     Grant, Guard, PrimaryAckConn, Wait, WaitLimit, grant_methods, is_session_over, loss_error,
     pause_after, pause_or_reopen, watched_read,
@@ -76,7 +76,9 @@ impl Inside {
             if let Some(loss) = held.loss() {
                 return Err(loss_error(OP, held.path(), loss));
             }
-            let (conn, non_members, own_node) = (barrier.conn, HashSet::new(), Some(own_node));
+            let conn = barrier.conn;
+            let non_members = HashSet::new();
+            let own_node = Some(own_node);
             Leaver { conn, round, non_members, limit, held, own_node }.leave().await
         })
     }
@@ -95,11 +97,12 @@ impl Inside {
 }
 
 impl Leaver {
-    async fn leave(&mut self) -> Result<(), Error> {
+    async fn leave(&mut self) -> Result<()> {
         // The first step uses the round's member list, which saves a listing of the directory.
         let mut members = self.round.members.clone().unwrap_or_default();
         members.sort();
-        let (mut others, mut listed) = (self.others(&members), None);
+        let mut others = self.others(&members);
+        let mut listed = None;
         loop {
             if let (Some(first), Some(last)) = (others.first(), others.last()) {
                 self.step(first, last).await?;
@@ -137,12 +140,13 @@ impl Leaver {
 
     /// Deletes this party's node and waits for `first`, the first of the other members by name. If this
     /// party's name sorts before `first`, keeps the node and waits for `last` instead.
-    async fn step(&mut self, first: &str, last: &str) -> Result<(), Error> {
+    async fn step(&mut self, first: &str, last: &str) -> Result<()> {
         let held = self.held.clone();
         let is_first = self.own_node.is_some() && held.path().name() < first;
         if !is_first && let Some(mut own) = self.own_node.take() {
             // Wait at most until this party's lease expires.
-            let (until, denied) = (held.valid_until(), own.delete_denied());
+            let until = held.valid_until();
+            let denied = own.delete_denied();
             tokio::select! {
                 biased;
                 removed = own.delete() => if removed != Removed::ByOwner {
@@ -171,7 +175,7 @@ impl Leaver {
     }
 
     /// Waits until the member `next` has left, or something else may have changed.
-    async fn wait_for(&mut self, next: &str) -> Result<(), Error> {
+    async fn wait_for(&mut self, next: &str) -> Result<()> {
         let dir = &self.limit.path;
         let (Some(stat), gone) = watched_read::exists(&self.conn, dir.child(next)).await? else {
             return Ok(());
@@ -195,10 +199,13 @@ impl Leaver {
     ///
     /// If `ready` or the directory cannot be deleted, the transaction is retried without that operation. If
     /// only the directory stays, its version is raised, which shows newcomers that the round is over.
-    async fn tear_down(&mut self, children: &Children) -> Result<(), Error> {
-        let (held, path) = (self.held.clone(), self.limit.path.clone());
-        let (mut delete_ready, mut delete_dir, mut write_dir, mut in_doubt) =
-            (true, true, true, false);
+    async fn tear_down(&mut self, children: &Children) -> Result<()> {
+        let held = self.held.clone();
+        let path = self.limit.path.clone();
+        let mut delete_ready = true;
+        let mut delete_dir = true;
+        let mut write_dir = true;
+        let mut in_doubt = false;
         loop {
             let torn_down = async {
                 let mut ops = Multi::new().delete(held.path(), Version::Any);
@@ -253,7 +260,8 @@ impl Leaver {
         if children.names != [READY] {
             return;
         }
-        let (conn, dir) = (&self.conn, &self.limit.path);
+        let conn = &self.conn;
+        let dir = &self.limit.path;
         let ready = dir.child(READY);
         // Clients of other libraries delete `ready` soon, and fail if another client is faster.
         if let Ok((Some(_), changed)) = watched_read::exists(conn, ready.clone()).await {
@@ -269,7 +277,7 @@ impl Leaver {
         let _ = conn.multi(ops).await;
     }
 
-    async fn pause_after(&mut self, err: Error) -> Result<(), Error> {
+    async fn pause_after(&mut self, err: Error) -> Result<()> {
         match self.own_node {
             Some(_) if self.held.session().state().is_over() => Err(self.disown_node()),
             Some(_) => pause_after(err).await,

@@ -50,7 +50,7 @@ pub(super) use snapshot::read_double_snapshot;
 use self::enter::Entrant;
 use self::round::wait_for_round_end;
 use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, IntoPath, ZkPath};
+use crate::model::{Acl, ErrorKind, IntoPath, Result, ZkPath};
 use crate::recipes::common::{PrimaryAckConn, Wait, WaitLimit};
 
 /// The child that exists during a round.
@@ -68,7 +68,8 @@ const OP: &str = "enter";
 /// let conn = Arc::new(MemoryConn::new());
 /// let [a, b] = ["a", "b"].map(|id| DoubleBarrier::new(conn.clone(), "/app/step", id, 2));
 /// let (a, b) = futures::join!(a.enter(), b.enter());
-/// let (a, b) = (a?, b?);
+/// let a = a?;
+/// let b = b?;
 /// assert_eq!(a.token(), b.token());
 /// let (a, b) = futures::join!(a.exit(), b.exit());
 /// (a?, b?);
@@ -83,7 +84,7 @@ const OP: &str = "enter";
 #[doc(alias = "DistributedDoubleBarrier")]
 pub struct DoubleBarrier {
     conn: PrimaryAckConn,
-    dir: Result<ZkPath, Error>,
+    dir: Result<ZkPath>,
     id: String,
     parties: usize,
     acl: Vec<Acl>,
@@ -98,7 +99,8 @@ impl DoubleBarrier {
         id: impl Into<String>,
         parties: usize,
     ) -> Self {
-        let (conn, dir) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let dir = path.into_path();
         DoubleBarrier { conn, dir, id: id.into(), parties, acl: Vec::new() }
     }
 
@@ -153,7 +155,7 @@ impl DoubleBarrier {
     }
 
     /// The path of this party's node, if the arguments are valid.
-    fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath, Error> {
+    fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath> {
         let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
         if self.parties == 0 {
             return refused("expected at least one party".into());

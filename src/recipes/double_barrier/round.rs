@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::READY;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Children, Error, ErrorKind, Stat, ZkPath, if_exists};
+use crate::model::{Children, ErrorKind, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
     Hint, Json, Owner, PrimaryAckConn, pause_or_reopen, read_nodes, watched_read,
 };
@@ -45,7 +45,7 @@ pub(super) async fn read_ready(
     conn: &dyn Conn,
     dir: &ZkPath,
     stat: Stat,
-) -> Result<Option<(Stat, Option<Ready>)>, Error> {
+) -> Result<Option<(Stat, Option<Ready>)>> {
     match if_exists(conn.get(dir.child(READY)).await) {
         // It counts even if its data may not be read.
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Some((stat, None))),
@@ -77,7 +77,7 @@ pub(super) async fn members(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: &[String],
-) -> Result<Vec<RoundMember>, Error> {
+) -> Result<Vec<RoundMember>> {
     let names: Vec<&String> = names.iter().filter(|name| *name != READY).collect();
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let mut members = Vec::new();
@@ -125,7 +125,7 @@ pub(super) fn may_have_missed_foreign_ready(czxid: i64, first: &Children, now: &
 }
 
 /// Waits until the current round is over: `ready` is deleted, or all members are gone.
-pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> Result<(), Error> {
+pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> Result<()> {
     let mut round = None;
     loop {
         let watched = async {
@@ -146,7 +146,7 @@ async fn watch_round(
     conn: &PrimaryAckConn,
     dir: &ZkPath,
     round: &mut Option<i64>,
-) -> Result<Option<[Hint; 2]>, Error> {
+) -> Result<Option<[Hint; 2]>> {
     let (Some(stat), changed) = watched_read::exists(conn, dir.child(READY)).await? else {
         return Ok(None);
     };
@@ -182,7 +182,8 @@ mod tests {
     #[test]
     fn departed_members_are_counted() {
         // a and b were there; c and `ready` were created, and a has left: 4 creations, 3 children.
-        let (first, now) = (children(&["a", "b"], 2), children(&["b", "c", READY], 5));
+        let first = children(&["a", "b"], 2);
+        let now = children(&["b", "c", READY], 5);
         assert_eq!(max_members(&first, &now), 3);
         // `ready` existed in the first listing, so it may count every child there ever was.
         assert_eq!(max_members(&now, &now), 3);

@@ -3,7 +3,7 @@
 use super::READY;
 use super::round::{MemberData, Ready};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ReadReply, Stat, ZkPath, if_exists};
+use crate::model::{ReadReply, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{Json, PartyInfo, read_nodes};
 use crate::tree::stats::{is_large, stats};
 
@@ -38,7 +38,7 @@ impl DoubleSnapshot {
 pub(crate) async fn read_double_snapshot(
     conn: &dyn Conn,
     dir: &ZkPath,
-) -> Result<Option<DoubleSnapshot>, Error> {
+) -> Result<Option<DoubleSnapshot>> {
     let Some(children) = if_exists(conn.children(dir).await)? else { return Ok(None) };
     let all: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
     // `dir` may be any directory, such as one of files.
@@ -52,18 +52,22 @@ pub(crate) async fn read_double_snapshot(
     }
     let found = read_nodes(conn, &paths).await?;
 
-    let (mut ready, mut ready_data, mut members) = (None, None, Vec::new());
+    let mut ready = None;
+    let mut ready_data = None;
+    let mut members = Vec::new();
     for (name, found) in paths.iter().map(ZkPath::name).zip(found) {
         let Some((data, stat)) = found.into_parts() else { continue };
         if name == READY {
-            (ready, ready_data) = (Some(stat), Ready::from_json(&data));
+            ready = Some(stat);
+            ready_data = Ready::from_json(&data);
             continue;
         }
         let member_data = MemberData::from_json(&data);
         // Members from other libraries have no such data, but their nodes are ephemeral.
         if member_data.is_some() || stat.is_ephemeral() {
             let (owner, parties) = member_data.map(|data| (data.owner, data.parties)).unzip();
-            let (id, stat) = (name.to_owned(), Some(stat));
+            let id = name.to_owned();
+            let stat = Some(stat);
             members.push(PartyInfo { id, owner, parties, stat, inside: false });
         }
     }
@@ -110,7 +114,8 @@ mod tests {
         let conn = Arc::new(ensemble.connect());
         assert_eq!(summary(&conn).await, None);
         let party = |id: &str| DoubleBarrier::new(conn.clone(), "/step", id, 2);
-        let (b, a) = (party("b"), party("a"));
+        let b = party("b");
+        let a = party("a");
         let first = tokio::spawn(async move { b.enter().await });
         while summary(&conn).await.is_none() {
             tokio::task::yield_now().await;

@@ -23,7 +23,8 @@ async fn bad_arguments_are_refused_before_any_write() {
 #[tokio::test]
 async fn a_departed_member_does_not_count() {
     let ensemble = MemoryEnsemble::new();
-    let (member, other) = (ensemble.connect(), ensemble.connect());
+    let member = ensemble.connect();
+    let other = ensemble.connect();
     member.create("/step", "", Mode::Persistent).await.unwrap();
     member.create("/step/a", "", Mode::Ephemeral).await.unwrap();
     let mut leaves = true;
@@ -86,7 +87,8 @@ async fn a_member_counted_while_it_steps_back_is_inside() {
 #[tokio::test]
 async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
     let ensemble = MemoryEnsemble::new();
-    let (other, mut once) = (Arc::new(ensemble.connect()), true);
+    let other = Arc::new(ensemble.connect());
+    let mut once = true;
     // The first watch on `ready` reports the creation of another node.
     let conn = Intercept::new(other.clone()).on(move |request| {
         if request.path.as_str() != "/step/ready" || !std::mem::take(&mut once) {

@@ -26,7 +26,7 @@ pub use run::Leadership;
 
 use self::observe::Observer;
 use crate::conn::Conn;
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Multi, Version, ZkPath};
+use crate::model::{Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Version, ZkPath};
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LockNames, LockRole, NameChoice, Owner, PrimaryAckConn,
     RETRY_PAUSE, Token, Wait, contenders,
@@ -59,7 +59,7 @@ const OP: &str = "campaign";
 #[doc(alias = "LeaderSelector")]
 pub struct Election {
     queue: ContenderQueue,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
 }
 
 /// The current leader of an election.
@@ -125,9 +125,11 @@ impl Election {
 
     /// Sets the directory of the candidates, which depends on the names.
     fn with_layout_of_names(mut self) -> Self {
-        let (top, below) = (self.path.clone(), self.path.clone().map(|it| it.child("candidates")));
+        let top = self.path.clone();
+        let below = self.path.clone().map(|it| it.child("candidates"));
         let (own, rival) = if self.has_leader_node() { (below, top) } else { (top, below) };
-        (self.queue.dir, self.queue.rival_dir) = (own, rival.ok());
+        self.queue.dir = own;
+        self.queue.rival_dir = rival.ok();
         self
     }
 
@@ -195,7 +197,7 @@ impl Election {
     /// # Cancel safety
     ///
     /// Same as [`campaign`](Self::campaign).
-    pub async fn try_campaign(&self) -> Result<Option<Guard>, Error> {
+    pub async fn try_campaign(&self) -> Result<Option<Guard>> {
         self.campaign().without_waiting().await
     }
 
@@ -204,7 +206,7 @@ impl Election {
     /// # Errors
     ///
     /// The errors of `get`.
-    pub async fn leader(&self) -> Result<Option<Leader>, Error> {
+    pub async fn leader(&self) -> Result<Option<Leader>> {
         self.observer()?.read_leader(&mut Vec::new()).await
     }
 
@@ -233,7 +235,7 @@ impl Election {
     /// # Errors
     ///
     /// Items can be errors of `get`. The stream continues after them.
-    pub fn observe(&self) -> impl Stream<Item = Result<Option<Leader>, Error>> + Send + use<> {
+    pub fn observe(&self) -> impl Stream<Item = Result<Option<Leader>>> + Send + use<> {
         futures::stream::unfold(self.observer(), |observer| async {
             match observer {
                 Ok(mut observer) => {
@@ -252,12 +254,12 @@ impl Election {
     /// # Errors
     ///
     /// Same as [`Lock::contenders`](super::Lock::contenders).
-    pub async fn contenders(&self) -> Result<Vec<Contender>, Error> {
+    pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await
     }
 
-    fn observer(&self) -> Result<Observer, Error> {
+    fn observer(&self) -> Result<Observer> {
         let path = self.path.clone().map_err(|err| err.with_op("observe"))?;
         let leader = self.has_leader_node().then(|| path.child("leader"));
         let candidates = self.queue.dir.clone().map_err(|err| err.with_op("observe"))?;
@@ -265,7 +267,7 @@ impl Election {
     }
 
     /// Writes `leader`, if this process still leads.
-    async fn announce(&self, guard: &Guard) -> Result<(), Error> {
+    async fn announce(&self, guard: &Guard) -> Result<()> {
         if !self.has_leader_node() {
             return Ok(());
         }

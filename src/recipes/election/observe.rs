@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
-use crate::model::{Error, ZkPath, if_exists};
+use crate::model::{Result, ZkPath, if_exists};
 use crate::recipes::common::{
     Contender, Hint, Json, LONG_PAUSE, LockMode, PrimaryAckConn, Token, contenders, watched_read,
 };
@@ -34,7 +34,7 @@ impl Observer {
     }
 
     /// Returns the current leader on the first call, and afterwards waits for the next change.
-    pub(super) async fn next(&mut self) -> Result<Option<Leader>, Error> {
+    pub(super) async fn next(&mut self) -> Result<Option<Leader>> {
         if std::mem::take(&mut self.failed) {
             sleep(LONG_PAUSE).await;
         }
@@ -66,7 +66,7 @@ impl Observer {
     }
 
     /// Reads the leader, and adds the watches of these reads to `hints`.
-    pub(super) async fn read_leader(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
+    pub(super) async fn read_leader(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>> {
         let found = match &self.leader {
             Some(leader) => self.read_leader_node(leader, hints).await,
             None => self.read_first_candidate(hints).await,
@@ -79,7 +79,7 @@ impl Observer {
         &self,
         leader: &ZkPath,
         hints: &mut Vec<Hint>,
-    ) -> Result<Option<Leader>, Error> {
+    ) -> Result<Option<Leader>> {
         let node = loop {
             if let Some((node, changed)) =
                 if_exists(watched_read::get(&self.conn, leader.clone()).await)?
@@ -110,7 +110,7 @@ impl Observer {
     }
 
     /// Reads the first candidate, which leads in layouts without the node `leader`.
-    async fn read_first_candidate(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>, Error> {
+    async fn read_first_candidate(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>> {
         loop {
             // The watch is set before the candidates are read, so that it reports each new one.
             let listed = watched_read::children(&self.conn, self.candidates.clone()).await;
@@ -146,12 +146,14 @@ impl Observer {
     async fn first_candidate_if_same_process(
         &self,
         record: &LeaderRecord,
-    ) -> Result<Option<(ZkPath, Token)>, Error> {
+    ) -> Result<Option<(ZkPath, Token)>> {
         let first = contenders(&self.conn, &self.candidates).await?.into_iter().next();
         Ok(first.and_then(|Contender { owner, path, token, stat, .. }| {
             let owner = owner?;
             let same = owner.hostname == record.owner.hostname && owner.pid == record.owner.pid;
-            let (cell, epoch, mode) = (token.cell(), token.epoch(), LockMode::Exclusive);
+            let cell = token.cell();
+            let epoch = token.epoch();
+            let mode = LockMode::Exclusive;
             same.then(|| (path, Token::new(cell, epoch, mode, stat.czxid)))
         }))
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{Election, OP};
-use crate::model::{Error, ZkPath};
+use crate::model::{Result, ZkPath};
 use crate::recipes::common::{Grant, Guard, acquire_with_retries, grant_methods};
 
 /// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
@@ -87,7 +87,7 @@ impl Election {
         &self,
         stop: impl Future<Output = ()>,
         mut task: impl FnMut(Leadership) -> F,
-    ) -> Result<Option<T>, Error>
+    ) -> Result<Option<T>>
     where
         F: Future<Output = ControlFlow<T>>,
     {

@@ -20,7 +20,7 @@ fn connect(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, Election) {
 
 /// The next item of an `observe` stream: a leader, or `None` while there is none.
 async fn next_leader(
-    leaders: &mut (impl Stream<Item = Result<Option<Leader>, Error>> + Unpin),
+    leaders: &mut (impl Stream<Item = Result<Option<Leader>>> + Unpin),
 ) -> Option<Leader> {
     leaders.next().await.unwrap().unwrap()
 }
@@ -85,7 +85,8 @@ async fn curator_participant(conn: &MemoryConn, dir: &str, id: &str) -> ZkPath {
 
 #[tokio::test]
 async fn curator_participants_and_our_candidates_lead_in_turn() {
-    let (ensemble, dir) = (MemoryEnsemble::new(), "/spark/leader_election");
+    let ensemble = MemoryEnsemble::new();
+    let dir = "/spark/leader_election";
     let conn = Arc::new(ensemble.connect());
     let theirs = curator_participant(&conn, dir, "10.0.0.7:7077").await;
     let election = Election::new(ensemble.connect(), dir).with_info("ours");
@@ -138,8 +139,11 @@ async fn two_campaigns_of_one_process_exclude_each_other() {
 async fn run_signals_a_loss_and_waits_for_the_task() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, election) = connect(&ensemble);
-    let (starts, running) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let (starts, running, ensemble) = (&starts, &running, &ensemble);
+    let starts = AtomicUsize::new(0);
+    let running = AtomicUsize::new(0);
+    let starts = &starts;
+    let running = &running;
+    let ensemble = &ensemble;
     let tokens = std::cell::RefCell::new(Vec::new());
     let run = election.run(std::future::pending(), |leadership| {
         tokens.borrow_mut().push(leadership.token().clone());

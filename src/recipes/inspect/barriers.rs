@@ -2,7 +2,7 @@
 
 use crate::conn::{Conn, ConnExt as _};
 
-use crate::model::{Error, ErrorKind, Stat, ZkPath};
+use crate::model::{ErrorKind, Result, Stat, ZkPath};
 use crate::recipes::barrier::parse_barrier_owner;
 use crate::recipes::common::{Owner, PartyInfo};
 use crate::recipes::cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
@@ -22,7 +22,7 @@ pub enum BarrierState {
 
 impl BarrierState {
     /// Reads the state of the barrier at `path`; `None` if there is no barrier.
-    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         let node = match conn.get(path).await {
             Ok(node) => node,
             // Even if the node cannot be read, its children may be. Directly below /zk are only cells.

@@ -34,7 +34,7 @@ use super::group::{GROUP_MARKER, GroupLayout};
 use super::semaphore_layout::curator_lease_number;
 use super::shard_lock::is_shard_group;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Children, Error, ZkPath};
+use crate::model::{Children, Result, ZkPath};
 
 /// What a recipe has stored in the node at its own path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
 /// # Errors
 ///
 /// The errors of `get`. The node is only read if its size fits a group.
-pub async fn is_group(conn: &dyn Conn, path: &ZkPath, children: &Children) -> Result<bool, Error> {
+pub async fn is_group(conn: &dyn Conn, path: &ZkPath, children: &Children) -> Result<bool> {
     let is_party = |name: &String| GroupLayout::of(name) == Ok(GroupLayout::Kazoo);
     if !children.names.is_empty() && children.names.iter().all(is_party) {
         return Ok(true);

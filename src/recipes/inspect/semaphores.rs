@@ -2,7 +2,7 @@
 
 use crate::conn::{Conn, ConnExt as _};
 
-use crate::model::{Error, ErrorKind, Node, Read, ReadReply, ZkPath, if_exists};
+use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::common::contenders;
 use crate::recipes::common::permits::PermitName;
 use crate::recipes::semaphore::PermitRecord;
@@ -38,7 +38,7 @@ pub struct PermitContender {
 
 impl SemaphoreState {
     /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
-    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         match SemaphoreState::read(conn, path).await {
             // Directly below /zk are only cells.
             Err(err)
@@ -53,7 +53,7 @@ impl SemaphoreState {
         }
     }
 
-    async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>, Error> {
+    async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         let Directory { names, node } = Directory::read(conn, path).await?;
         let has_signs_of = |layout: SemaphoreLayout| {
             layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
@@ -129,7 +129,7 @@ async fn read_holders<'a>(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: impl Iterator<Item = &'a str>,
-) -> Result<Vec<PermitContender>, Error> {
+) -> Result<Vec<PermitContender>> {
     let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
     let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
     let mut holders = Vec::new();
@@ -152,7 +152,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiter_without_a_mark_is_told_from_a_holder_under_an_earlier_limit() {
-        let (conn, path) = (Arc::new(MemoryConn::new()), ZkPath::new("/s").unwrap());
+        let conn = Arc::new(MemoryConn::new());
+        let path = ZkPath::new("/s").unwrap();
         let semaphore =
             Semaphore::new(conn.clone(), &path, 2).with_acl(vec![Acl::world(Perms::READ)]);
         let _held = semaphore.acquire_many(2).await.unwrap();

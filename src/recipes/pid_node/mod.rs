@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
-use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, ZkPath};
+use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, ZkPath};
 use crate::recipes::common::{
     Grant, Json, Owner, PrimaryAckConn, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
@@ -103,7 +103,7 @@ enum TaskState {
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {
     conn: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     contents: Bytes,
     policy: PidPolicy,
     jitter: Duration,
@@ -192,7 +192,7 @@ impl PidNode {
     }
 
     /// Creates the node at the path of `limit`, and starts the task that keeps it.
-    pub(super) async fn start(&self, limit: WaitLimit) -> Result<PidGuard, Error> {
+    pub(super) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
         let mut task = PidTask::new(self, &limit);
         let held = task.create().await.map_err(|why| match why {
             PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
@@ -200,7 +200,8 @@ impl PidNode {
             PidLoss::Released => limit.error(ErrorKind::Closed),
         })?;
         let (state_sender, task_state) = watch::channel(TaskState::Held(held));
-        let ((stop, stopped), (writes, to_write)) = (oneshot::channel(), mpsc::channel(1));
+        let (stop, stopped) = oneshot::channel();
+        let (writes, to_write) = mpsc::channel(1);
         BACKGROUND
             .spawn(task.run(state_sender, stopped, to_write))
             .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
@@ -245,7 +246,7 @@ impl PidGuard {
     }
 
     /// Sets the contents of this node and of later ones. Retries transient errors, and waits while away.
-    pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<(), Error> {
+    pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<()> {
         let mut is_in_doubt = false;
         loop {
             let (done, result) = oneshot::channel();

@@ -12,8 +12,8 @@ use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Multi, Node, Session, Version, ZkPath,
-    if_exists,
+    CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Multi, Node, Result, Session, Version,
+    ZkPath, if_exists,
 };
 use crate::recipes::common::{
     Grant, Guard, Hint, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter,
@@ -31,7 +31,7 @@ const RESTORE_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) contents: Bytes,
-    pub(super) done: oneshot::Sender<Result<(), Error>>,
+    pub(super) done: oneshot::Sender<Result<()>>,
 }
 
 /// Creates the node of a `PidNode`, and creates it again after each loss.
@@ -54,7 +54,9 @@ pub(super) struct PidTask {
 
 impl PidTask {
     pub(super) fn new(node: &PidNode, limit: &WaitLimit) -> Self {
-        let (node, path, limit) = (node.clone(), limit.path.clone(), limit.clone());
+        let node = node.clone();
+        let path = limit.path.clone();
+        let limit = limit.clone();
         PidTask {
             node,
             path,
@@ -240,7 +242,7 @@ impl PidTask {
 
     /// Remembers contents that another client has written, so that the next node has them. A member restores
     /// its own contents instead.
-    async fn read_contents(&mut self, held: &Grant) -> Result<Hint, Error> {
+    async fn read_contents(&mut self, held: &Grant) -> Result<Hint> {
         let (node, changed) = watched_read::get(&held.conn, self.path.clone()).await?;
         if !self.is_own(&node) || node.data == self.node.contents {
             return Ok(changed);
@@ -257,7 +259,7 @@ impl PidTask {
     }
 
     /// Sets the data of the node, unless the path has the node of another process by now.
-    async fn write_contents(&self, held: &Grant, contents: &Bytes) -> Result<(), Error> {
+    async fn write_contents(&self, held: &Grant, contents: &Bytes) -> Result<()> {
         let error = |kind| Error::new("set", &self.path, kind);
         let node = if_exists(held.conn.get(&self.path).await)?.filter(|node| self.is_own(node));
         let node = node.ok_or_else(|| error(ErrorKind::Revoked))?;
@@ -283,7 +285,8 @@ impl PidTask {
         session: &Session,
         other: Option<&Node>,
     ) -> Result<(), PidLoss> {
-        let (path, contents) = (&self.path, self.node.contents.clone());
+        let path = &self.path;
+        let contents = self.node.contents.clone();
         let mut options = CreateOptions::from(Mode::Ephemeral).with_acl(self.node.acl.clone());
         if let Ok(contents) = std::str::from_utf8(&contents) {
             options = options.with_id(contents);

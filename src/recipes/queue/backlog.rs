@@ -20,7 +20,8 @@ use super::Queue;
 use super::layout::{Dirs, ItemName, earlier_attempts, is_delayed};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Error, ErrorKind, Lease, Moment, Op, Read, ReadReply, Reply, Request, ZkPath, wall_clock,
+    Error, ErrorKind, Lease, Moment, Op, Read, ReadReply, Reply, Request, Result, ZkPath,
+    wall_clock,
 };
 use crate::recipes::common::watched_read::{self, Hint};
 use crate::runtime::background::{or_pending, sleep};
@@ -205,7 +206,7 @@ impl Backlog {
         queue: &Queue,
         dirs: &Dirs,
         want: usize,
-    ) -> Result<Choice, Error> {
+    ) -> Result<Choice> {
         self.apply_local_changes(queue);
         if is_stale(self.lanes_listing.as_ref()) {
             self.list_lanes(queue, dirs).await?;
@@ -266,7 +267,7 @@ impl Backlog {
         }
     }
 
-    async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<(), Error> {
+    async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<()> {
         if self.prepared.is_none_or(|prepared| prepared.elapsed() > RECHECK_AFTER / 2) {
             dirs.prepare(&queue.primary, &queue.acl).await?;
             self.prepared = Some(Moment::now());
@@ -302,7 +303,7 @@ impl Backlog {
         index: usize,
         want: usize,
         claimed: &mut HashSet<String>,
-    ) -> Result<(Vec<ZkPath>, bool), Error> {
+    ) -> Result<(Vec<ZkPath>, bool)> {
         let Some(lane) = self.lanes.get_mut(index) else { return Ok((Vec::new(), false)) };
         let is_short =
             !dirs.is_append_only(&lane.dir) || lane.first(queue, dirs, want).len() < want;
@@ -316,7 +317,8 @@ impl Backlog {
             if first.is_empty() {
                 return Ok((first, true));
             }
-            let (count, known) = (first.len(), lane.names.len());
+            let count = first.len();
+            let known = lane.names.len();
             let claims = lane.probe(&queue.primary, dirs, &first).await?;
             let (taken, free): (Vec<_>, Vec<_>) = first
                 .into_iter()
@@ -346,11 +348,12 @@ impl Backlog {
         queue: &Queue,
         dirs: &Dirs,
         claimed: &HashSet<String>,
-    ) -> Result<Vec<BoxFuture<'static, ()>>, Error> {
+    ) -> Result<Vec<BoxFuture<'static, ()>>> {
         let mut reasons: Vec<_> = self.lanes_listing.iter().map(|it| it.clone().boxed()).collect();
         let now = SystemTime::UNIX_EPOCH + wall_clock();
         for lane in &self.lanes {
-            let (listing, relist_at) = (lane.listing.clone(), lane.relist_at());
+            let listing = lane.listing.clone();
+            let relist_at = lane.relist_at();
             let relist = async move {
                 OptionFuture::from(listing).await;
                 sleep(relist_at.remaining()).await;
@@ -381,7 +384,8 @@ impl Backlog {
 impl Lane {
     /// Returns the first `count` items that are due and have no ticket.
     fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
-        let (local, now) = (queue.shared.local.borrow(), SystemTime::UNIX_EPOCH + wall_clock());
+        let local = queue.shared.local.borrow();
+        let now = SystemTime::UNIX_EPOCH + wall_clock();
         let due = self
             .names
             .iter()
@@ -396,7 +400,7 @@ impl Lane {
     }
 
     /// Lists the lane if it has changed and the pause since the last listing is over. Returns whether it did.
-    async fn relist_if_stale(&mut self, conn: &dyn Conn, dirs: &Dirs) -> Result<bool, Error> {
+    async fn relist_if_stale(&mut self, conn: &dyn Conn, dirs: &Dirs) -> Result<bool> {
         let is_long = self.names.len() > SHORT_LANE;
         if is_long && !self.relist_at().is_past() || !is_stale(self.listing.as_ref()) {
             return Ok(false);
@@ -404,11 +408,12 @@ impl Lane {
         let (children, hint) = watched_read::children(conn, self.dir.clone()).await?;
         self.set_names(dirs, children.names)?;
         self.arrivals = children.stat.next_sequence();
-        (self.listing, self.listed) = (Some(stale(Some(hint))), Moment::now());
+        self.listing = Some(stale(Some(hint)));
+        self.listed = Moment::now();
         Ok(true)
     }
 
-    fn set_names(&mut self, dirs: &Dirs, names: Vec<String>) -> Result<(), Error> {
+    fn set_names(&mut self, dirs: &Dirs, names: Vec<String>) -> Result<()> {
         if dirs.is_curator() {
             dirs.check(&names)?;
         }
@@ -422,7 +427,7 @@ impl Lane {
         conn: &dyn Conn,
         dirs: &Dirs,
         items: &[ZkPath],
-    ) -> Result<HashSet<String>, Error> {
+    ) -> Result<HashSet<String>> {
         let lists_lane = self.names.len() <= items.len() * NAMES_PER_PROBE;
         let lane = [self.dir.clone()];
         let probed = if lists_lane { &lane } else { items };
@@ -453,7 +458,7 @@ async fn read_at_once(
     conn: &dyn Conn,
     path: &ZkPath,
     reads: Vec<Read>,
-) -> Result<Vec<Result<ReadReply, Error>>, Error> {
+) -> Result<Vec<Result<ReadReply>>> {
     let requests = reads.chunks(MAX_READS_PER_REQUEST).map(|reads| {
         let request = Request::new(Op::ReadMany(reads.to_vec()), path.clone());
         conn.call(Request { is_atomic: true, ..request })

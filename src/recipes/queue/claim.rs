@@ -19,8 +19,8 @@ use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Session,
-    Stat, Version, ZkPath, if_exists, wall_clock,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
+    Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
     Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, grant_methods,
@@ -123,7 +123,7 @@ impl Claim {
     ///
     /// If the future is dropped, the item is either removed or given back.
     #[doc(alias = "consume")]
-    pub async fn ack(mut self) -> Result<(), Error> {
+    pub async fn ack(mut self) -> Result<()> {
         self.ack_with(Multi::new()).await
     }
 
@@ -141,7 +141,7 @@ impl Claim {
     ///
     /// If the future is dropped, the transaction is applied or not. A later call finds out which, and fails with
     /// `BadArguments` if it was.
-    pub async fn ack_with(&mut self, ops: impl Into<Multi>) -> Result<(), Error> {
+    pub async fn ack_with(&mut self, ops: impl Into<Multi>) -> Result<()> {
         let ops = ops.into().into_ops().map_err(|err| err.with_op("ack"))?;
         remove(std::slice::from_mut(self), ops).await.map_err(|err| err.with_op("ack"))
     }
@@ -156,7 +156,7 @@ impl Claim {
     ///
     /// If the future is dropped, the item is either set aside or given back.
     #[doc(alias = "dead letter")]
-    pub async fn set_aside(self) -> Result<(), Error> {
+    pub async fn set_aside(self) -> Result<()> {
         let path = self.site.dirs.failed.child(&format!("{}-", self.name()));
         self.move_to(path, Mode::PersistentSequential).await.map_err(|err| err.with_op("set_aside"))
     }
@@ -174,7 +174,7 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped, the item is given back with or without the delay.
-    pub async fn retry_after(self, delay: Duration) -> Result<(), Error> {
+    pub async fn retry_after(self, delay: Duration) -> Result<()> {
         let attempts = self.attempt();
         self.give_back(delay, attempts).await.map_err(|err| err.with_op("retry_after"))
     }
@@ -195,12 +195,12 @@ impl Claim {
     /// ```
     ///
     /// Errors and cancel safety are the same. If the item is given back without the delay, the attempt counts.
-    pub async fn postpone(self, delay: Duration) -> Result<(), Error> {
+    pub async fn postpone(self, delay: Duration) -> Result<()> {
         let attempts = self.attempt().map(|attempt| attempt.saturating_sub(1));
         self.give_back(delay, attempts).await.map_err(|err| err.with_op("postpone"))
     }
 
-    async fn give_back(self, delay: Duration, attempts: Option<u32>) -> Result<(), Error> {
+    async fn give_back(self, delay: Duration, attempts: Option<u32>) -> Result<()> {
         let item = &self.ticket.item;
         let refuse = |why| Error::new("", item, ErrorKind::BadArguments).with_detail(why);
         let attempts =
@@ -212,7 +212,7 @@ impl Claim {
     }
 
     /// Removes the item and creates `path` with its data, in one transaction.
-    async fn move_to(mut self, path: ZkPath, mode: Mode) -> Result<(), Error> {
+    async fn move_to(mut self, path: ZkPath, mode: Mode) -> Result<()> {
         let site = self.site.clone();
         let dir = path.parent().unwrap_or_else(ZkPath::root);
         let options = CreateOptions::from(mode).with_acl(site.acl.clone());
@@ -238,7 +238,8 @@ impl Claim {
     /// Unpacks the node's data. Returns `false`, and keeps the data as it is, if it cannot be decoded.
     pub(super) fn decode(&mut self) -> bool {
         let Some((first, rest)) = self.site.dirs.decode(self.data.clone()) else { return false };
-        (self.data, self.rest) = (first, rest);
+        self.data = first;
+        self.rest = rest;
         true
     }
 
@@ -284,7 +285,7 @@ pub(super) async fn claim(
     session: Session,
     tickets: Vec<Ticket>,
     is_contended: bool,
-) -> Result<Vec<Claim>, Error> {
+) -> Result<Vec<Claim>> {
     let site = Site { conn: queue.primary.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
     let conn = BoundConn::new(queue.primary.clone(), &session);
     let attempt =
@@ -296,7 +297,7 @@ pub(super) async fn claim(
 }
 
 /// A future that continues in the background if it is dropped.
-struct MustFinish(Option<BoxFuture<'static, Result<Vec<Claim>, Error>>>);
+struct MustFinish(Option<BoxFuture<'static, Result<Vec<Claim>>>>);
 
 impl Drop for MustFinish {
     fn drop(&mut self) {
@@ -317,7 +318,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    async fn run(self, tickets: Vec<Ticket>, is_contended: bool) -> Result<Vec<Claim>, Error> {
+    async fn run(self, tickets: Vec<Ticket>, is_contended: bool) -> Result<Vec<Claim>> {
         let dirs = &self.site.dirs;
         let paths: Vec<ZkPath> =
             tickets.iter().map(|ticket| dirs.claims.child(ticket.item.name())).collect();
@@ -376,7 +377,8 @@ impl Attempt {
 
     fn ops(&self, tickets: &[Ticket], claims: &[ZkPath]) -> Multi {
         let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.site.acl.clone());
-        let (mut ops, mark_name) = (Multi::new(), format!("attempt-{:x}", fastrand::u32(..)));
+        let mut ops = Multi::new();
+        let mark_name = format!("attempt-{:x}", fastrand::u32(..));
         for (Ticket { item, .. }, claim) in tickets.iter().zip(claims) {
             ops = ops.create(claim, &self.owner, options(Mode::Ephemeral));
             ops = if self.site.dirs.is_native() {
@@ -394,7 +396,7 @@ impl Attempt {
     /// # Errors
     ///
     /// Only errors that a retry cannot fix, because a claim that is not found blocks its item.
-    async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>, Error> {
+    async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>> {
         loop {
             let synced = self.conn.sync(&self.site.dirs.claims);
             let claims = paths.iter().map(|path| self.conn.get(path)).collect::<Vec<_>>();
@@ -424,7 +426,7 @@ impl Attempt {
 }
 
 /// Returns the nodes of a `read_many`, or its first error.
-fn nodes(replies: Result<Vec<Result<ReadReply, Error>>, Error>) -> Result<Vec<Node>, Error> {
+fn nodes(replies: Result<Vec<Result<ReadReply>>>) -> Result<Vec<Node>> {
     let node = |reply| match reply {
         Ok(ReadReply::Node(node)) => Ok(node),
         Ok(_) => Err(Error::from(ErrorKind::Unexpected)),

@@ -23,7 +23,7 @@ use crate::runtime::backoff;
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
-use crate::model::{CreateOptions, Error, ErrorKind, Mode, Session, ZkPath};
+use crate::model::{CreateOptions, Error, ErrorKind, Mode, Result, Session, ZkPath};
 use crate::recipes::common::{
     Json as _, Owner, PrimaryAckConn, directory, random_id, watched_read,
 };
@@ -54,7 +54,7 @@ pub(super) struct IdlePlace {
 
 impl IdlePlace {
     /// Joins the line in `dir`.
-    pub(super) async fn join(queue: &Queue, dir: &ZkPath) -> Result<Self, Error> {
+    pub(super) async fn join(queue: &Queue, dir: &ZkPath) -> Result<Self> {
         let session = queue.primary.session(dir).await?;
         let conn = BoundConn::new(queue.primary.clone(), &session);
         let id = random_id();
@@ -88,7 +88,7 @@ impl IdlePlace {
     /// # Errors
     ///
     /// After any error the place is of no use.
-    pub(super) async fn wait(&mut self, changed: impl Future) -> Result<(), Error> {
+    pub(super) async fn wait(&mut self, changed: impl Future) -> Result<()> {
         if self.session.state().is_over() {
             return Err(Error::new("take", &self.dir, ErrorKind::SessionExpired));
         }
@@ -111,7 +111,7 @@ impl IdlePlace {
     }
 
     /// Makes this worker a watcher, or sets `ahead_left`.
-    async fn read_line(&mut self) -> Result<(), Error> {
+    async fn read_line(&mut self) -> Result<()> {
         while self.ahead_left.is_none() {
             let mut names = self.conn.children(&self.dir).await?.names;
             // Any order will do if all workers agree on it, so a full sequence counter does no harm.

@@ -10,7 +10,9 @@ use std::time::{Duration, SystemTime};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Result, Version, ZkPath, if_exists,
+};
 use crate::recipes::common::ContenderName;
 use crate::tree;
 
@@ -98,7 +100,8 @@ impl Dirs {
             QueueLayout::Kazoo => (root.child("entries"), root.child("taken"), root),
             QueueLayout::Curator { lock_path } => (root.clone(), lock_path.clone(), lock_path),
         };
-        let (failed, receipts) = (ours.child("failed"), ours.child("receipts"));
+        let failed = ours.child("failed");
+        let receipts = ours.child("receipts");
         Dirs {
             layout: layout.clone(),
             root: root.clone(),
@@ -119,7 +122,7 @@ impl Dirs {
     }
 
     /// Refuses a path whose children, `names`, belong to another layout.
-    pub(super) fn check(&self, names: &[String]) -> Result<(), Error> {
+    pub(super) fn check(&self, names: &[String]) -> Result<()> {
         let found = names.iter().find_map(|name| {
             let what = match name.as_str() {
                 "items" if !self.is_native() => "a queue in the native layout; choose that layout",
@@ -149,7 +152,7 @@ impl Dirs {
     }
 
     /// Checks the layout, and creates the directories that are missing.
-    pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<(), Error> {
+    pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<()> {
         if self.is_curator()
             && conn.session(&self.root).await?.cell() != conn.session(&self.claims).await?.cell()
         {
@@ -157,7 +160,8 @@ impl Dirs {
             return Err(Error::new("queue", &self.claims, ErrorKind::CrossCell).with_detail(why));
         }
         let dirs = [&self.items, &self.claims, &self.failed, &self.receipts];
-        let (children, stats) = (conn.children(&self.root), dirs.map(|dir| conn.exists(dir)));
+        let children = conn.children(&self.root);
+        let stats = dirs.map(|dir| conn.exists(dir));
         self.check(&if_exists(children.await)?.unwrap_or_default().names)?;
         for (dir, stat) in dirs.into_iter().zip(stats) {
             if stat.await?.is_none() {
@@ -311,7 +315,7 @@ impl Dirs {
 }
 
 /// Creates `dir` and its ancestors, unless they exist. After a lost reply, the caller's next write finds out.
-pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<(), Error> {
+pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<()> {
     let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
     match tree::create_all(conn, dir, "", options).await {
         Err(err)

@@ -6,7 +6,9 @@ use std::time::SystemTime;
 use super::claim::attempts;
 use super::layout::Dirs;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Read, ReadReply, Stat, ZkPath, if_exists, wall_clock};
+use crate::model::{
+    Error, ErrorKind, Read, ReadReply, Result, Stat, ZkPath, if_exists, wall_clock,
+};
 
 /// An item as [`Queue::list`](super::Queue::list) shows it. Its data is at `path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +44,7 @@ pub enum ItemState {
     SetAside,
 }
 
-pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>, Error> {
+pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>> {
     let names = async |dir: &ZkPath| {
         Ok::<_, Error>(if_exists(conn.children(dir).await)?.unwrap_or_default().names)
     };
@@ -61,7 +63,8 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>,
     paths.extend(names(&dirs.failed).await?.iter().map(|name| dirs.failed.child(name)));
     let claims: HashSet<String> = names(&dirs.claims).await?.into_iter().collect();
     let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
-    let (mut items, now) = (Vec::with_capacity(paths.len()), SystemTime::UNIX_EPOCH + wall_clock());
+    let mut items = Vec::with_capacity(paths.len());
+    let now = SystemTime::UNIX_EPOCH + wall_clock();
     for (index, (path, stat)) in paths.into_iter().zip(stats).enumerate() {
         let stat = match stat {
             Ok(ReadReply::Exists(Some(stat))) => stat,

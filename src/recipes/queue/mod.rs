@@ -46,7 +46,7 @@ pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::{PrimaryAckConn, Wait, WaitLimit, pause_or_reopen, wait_for_session};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Session, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Result, Session, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -110,7 +110,7 @@ pub struct Queue {
     /// For puts, which wait for replicas as configured.
     conn: Arc<dyn Conn>,
     primary: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     layout: QueueLayout,
     max_len: Option<usize>,
     max_attempts: Option<u32>,
@@ -150,7 +150,8 @@ impl Queue {
     /// Uses the nodes of another library's queue.
     #[must_use]
     pub fn with_layout(mut self, layout: QueueLayout) -> Self {
-        (self.layout, self.shared) = (layout, Arc::default());
+        self.layout = layout;
+        self.shared = Arc::default();
         self
     }
 
@@ -258,7 +259,7 @@ impl Queue {
     /// Returns the claim of the next item; `None` if no item can be taken now.
     ///
     /// Errors and cancel safety are the same as for [`take`](Self::take).
-    pub async fn try_take(&self) -> Result<Option<Claim>, Error> {
+    pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }
 
@@ -305,7 +306,7 @@ impl Queue {
     /// Removes the items of `claims` in one transaction: all, or none.
     ///
     /// Errors and cancel safety are the same as for [`Claim::ack`]. If one claim is lost, all items are given back.
-    pub async fn ack_all(&self, mut claims: Vec<Claim>) -> Result<(), Error> {
+    pub async fn ack_all(&self, mut claims: Vec<Claim>) -> Result<()> {
         removal::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
     }
 
@@ -314,7 +315,7 @@ impl Queue {
     /// # Errors
     ///
     /// `BadArguments` if the path has another layout, and the errors of reads. A missing queue is empty.
-    pub async fn list(&self) -> Result<Vec<QueueItem>, Error> {
+    pub async fn list(&self) -> Result<Vec<QueueItem>> {
         let items = async { list::list(&self.primary, &self.dirs()?).await };
         items.await.map_err(|err| err.with_op("list"))
     }
@@ -355,7 +356,7 @@ impl Queue {
     }
 
     /// Returns the directories, if the settings are valid.
-    fn dirs(&self) -> Result<Dirs, Error> {
+    fn dirs(&self) -> Result<Dirs> {
         let dirs = Dirs::new(&self.path.clone()?, &self.layout);
         let why = match (self.max_len, self.max_attempts) {
             (Some(0), _) | (_, Some(0)) => "a limit must be at least 1",
@@ -372,7 +373,7 @@ impl Queue {
     }
 
     /// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
-    async fn set_aside(&self, claim: Claim, reason: &str) -> Result<(), Error> {
+    async fn set_aside(&self, claim: Claim, reason: &str) -> Result<()> {
         use ErrorKind::{NoAuth, NotEmpty, NotReplicated, QuotaExceeded, TooLarge};
         let item = claim.ticket.item.clone();
         let warning = match claim.set_aside().await {
@@ -388,12 +389,12 @@ impl Queue {
         Ok(())
     }
 
-    async fn take_one(&self, limit: &WaitLimit) -> Result<Claim, Error> {
+    async fn take_one(&self, limit: &WaitLimit) -> Result<Claim> {
         self.take_some(1, limit).await?.pop().ok_or_else(|| limit.error(ErrorKind::Unexpected))
     }
 
     /// Waits until it has claimed between 1 and `max` items.
-    async fn take_some(&self, max: usize, limit: &WaitLimit) -> Result<Vec<Claim>, Error> {
+    async fn take_some(&self, max: usize, limit: &WaitLimit) -> Result<Vec<Claim>> {
         let dirs = self.dirs()?;
         if !(1..=MAX_BATCH).contains(&max) {
             return Err(limit
@@ -467,7 +468,7 @@ impl Standing {
 
 impl Take<'_> {
     /// Claims items, or waits for a reason to try again and returns none.
-    async fn step(&mut self) -> Result<Vec<Claim>, Error> {
+    async fn step(&mut self) -> Result<Vec<Claim>> {
         let Take { queue, limit, .. } = *self;
         let pause = backoff::after_conflicts(self.misses, Duration::MAX);
         self.misses = self.misses.saturating_add(1);
@@ -557,7 +558,7 @@ impl Take<'_> {
     }
 
     /// Returns the claims that the caller may have, and sets the other items aside.
-    async fn usable(&mut self, claims: Vec<Claim>) -> Result<Vec<Claim>, Error> {
+    async fn usable(&mut self, claims: Vec<Claim>) -> Result<Vec<Claim>> {
         self.misses = 0;
         let mut usable = Vec::with_capacity(claims.len());
         for mut claim in claims {

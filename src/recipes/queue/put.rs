@@ -11,8 +11,8 @@ use super::layout::{Dirs, create_dir};
 use super::{MAX_BATCH, Queue};
 use crate::conn::ConnExt;
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Version, ZkPath,
-    wall_clock,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Version,
+    ZkPath, wall_clock,
 };
 use crate::recipes::common::receipt::{Receipt, sweep, write_once};
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
@@ -64,7 +64,7 @@ impl NewItem {
     /// # Errors
     ///
     /// `BadData` if `value` has no JSON form.
-    pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
+    pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self> {
         json::encode("put", "", value).map(NewItem::new)
     }
 
@@ -86,7 +86,7 @@ impl NewItem {
     }
 
     /// Returns the operation that stores the item.
-    fn to_op(&self, queue: &Queue, dirs: &Dirs) -> Result<MultiOp, Error> {
+    fn to_op(&self, queue: &Queue, dirs: &Dirs) -> Result<MultiOp> {
         let refuse = |kind, why: &str| Error::new("put", &dirs.root, kind).with_detail(why);
         if self.data.len() > MAX_ITEM_BYTES {
             let why = "an item has at most 1,000,000 bytes; store the data elsewhere, and queue its address";
@@ -121,7 +121,7 @@ pub(super) async fn put(
     items: Vec<NewItem>,
     limit: WaitLimit,
     end: BoxFuture<'_, Error>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let dirs = queue.dirs()?;
     // All attempts share one receipt, so that only one of them is applied.
     let mut receipt = Receipt::new(queue.conn.clone(), &dirs.receipts);
@@ -136,14 +136,15 @@ async fn store(
     receipt: &mut Receipt,
     limit: WaitLimit,
     mut end: BoxFuture<'_, Error>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let most = queue.max_len.unwrap_or(MAX_BATCH).min(MAX_BATCH);
     if items.len() > most {
         let why =
             format!("the batch exceeds the limit of {most} for one put to this queue; split it");
         return Err(limit.error(ErrorKind::TooLarge).with_detail(why));
     }
-    let (mut conflicts, mut creations) = (0, 0);
+    let mut conflicts = 0;
+    let mut creations = 0;
     // Bad items are refused before any wait.
     while !to_ops(queue, &dirs, &items)?.is_empty() {
         let room = tokio::select! {
@@ -186,7 +187,7 @@ async fn store(
 }
 
 /// Makes sure that the next items of `lane` get ascending sequence numbers.
-async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<(), Error> {
+async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
     let checked_lanes = &queue.shared.checked_lanes;
     if checked_lanes.lock().get(lane).is_some_and(|at| at.elapsed() < RECHECK_NUMBERS_AFTER) {
         return Ok(());
@@ -209,7 +210,7 @@ _ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail("they
     Err(used_up(lane, "other clients keep adding items"))
 }
 
-fn to_ops(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<Vec<MultiOp>, Error> {
+fn to_ops(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<Vec<MultiOp>> {
     items.iter().map(|item| item.to_op(queue, dirs)).collect()
 }
 
@@ -220,7 +221,7 @@ async fn wait_for_room(
     count: usize,
     conflicts: u32,
     limit: &WaitLimit,
-) -> Result<Option<MultiOp>, Error> {
+) -> Result<Option<MultiOp>> {
     backoff::after_conflicts(conflicts, DEFAULT_TIMEOUT).await;
     let prepare = async || {
         dirs.prepare(&queue.primary, &queue.acl).await?;
@@ -253,7 +254,8 @@ async fn wait_for_room(
         };
         match wait.await {
             Ok(Some(version)) => {
-                let (path, version) = (dirs.items.clone(), Version::Exact(version));
+                let path = dirs.items.clone();
+                let version = Version::Exact(version);
                 return Ok(Some(MultiOp::Set { path, data: Bytes::new(), version }));
             }
             Ok(None) => {}
@@ -269,7 +271,7 @@ async fn wait_for_room(
 }
 
 /// Counts the items. The version is read first, and each put with a length limit increases it.
-async fn len_and_version(queue: &Queue, dirs: &Dirs) -> Result<(usize, i32), Error> {
+async fn len_and_version(queue: &Queue, dirs: &Dirs) -> Result<(usize, i32)> {
     let lanes = queue.primary.children(&dirs.items).await?;
     let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.primary.exists(lane));
     let stats = try_join_all(stats).await?.into_iter().flatten();

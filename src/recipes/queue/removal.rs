@@ -6,7 +6,7 @@
 use super::claim::Claim;
 use super::layout::create_dir;
 use crate::conn::ConnExt as _;
-use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Stat, Version};
+use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Result, Stat, Version};
 use crate::recipes::common::receipt::Receipt;
 use crate::recipes::common::{loss_error, pause_after, random_id};
 
@@ -19,7 +19,7 @@ pub(super) enum Removal {
 }
 
 /// Removes the items of `claims` and applies `extra`, in one transaction.
-pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<(), Error> {
+pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<()> {
     for claim in claims.iter_mut() {
         settle(std::slice::from_mut(claim)).await?;
         if matches!(claim.guard.removal, Removal::Done) {
@@ -31,12 +31,14 @@ pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<
     loop {
         check_held(claims).await?;
         let Some(first) = claims.first() else { return Ok(()) };
-        let (site, grant) = (first.site.clone(), first.guard.grant.clone());
+        let site = first.site.clone();
+        let grant = first.guard.grant.clone();
         let mut receipt =
             (!extra.is_empty()).then(|| Receipt::new(site.conn.clone(), &site.dirs.receipts));
         let mut ops = receipt.as_mut().map(|it| it.creation(&site.acl)).unwrap_or_default();
         ops.extend(claims.iter().flat_map(operations));
-        let (has_receipt, own) = (receipt.is_some(), ops.len());
+        let has_receipt = receipt.is_some();
+        let own = ops.len();
         ops.extend(extra.iter().cloned());
         for claim in claims.iter_mut() {
             claim.guard.removal = Removal::InDoubt(receipt.take());
@@ -65,7 +67,7 @@ pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<
 }
 
 /// Fails unless all `claims` are held, in one session.
-async fn check_held(claims: &[Claim]) -> Result<(), Error> {
+async fn check_held(claims: &[Claim]) -> Result<()> {
     let Some(first) = claims.first() else { return Ok(()) };
     for claim in claims {
         if let Some(loss) = claim.loss() {
@@ -95,7 +97,8 @@ fn changed_by_others(path: &str) -> Error {
 
 /// Returns the operations that delete `claim` and remove its message.
 fn operations(claim: &Claim) -> Vec<MultiOp> {
-    let (item, version) = (&claim.ticket.item, Version::Exact(claim.stat.version));
+    let item = &claim.ticket.item;
+    let version = Version::Exact(claim.stat.version);
     let dirs = &claim.site.dirs;
     let ops = if claim.rest.is_empty() {
         Multi::new().delete(item, version)
@@ -117,7 +120,7 @@ fn mark_removed(claim: &mut Claim) {
 }
 
 /// Finds out whether the transaction in doubt for `claims`, if there is one, was applied, and records that.
-async fn settle(claims: &mut [Claim]) -> Result<bool, Error> {
+async fn settle(claims: &mut [Claim]) -> Result<bool> {
     let Some(first) = claims.first() else { return Ok(false) };
     let Removal::InDoubt(receipt) = &first.guard.removal else { return Ok(false) };
     let give_up = Moment::after(first.session().timeout() * 2);
@@ -141,12 +144,15 @@ async fn settle(claims: &mut [Claim]) -> Result<bool, Error> {
 }
 
 /// Whether the removal was applied. If so, waits for replicas as the removal itself would have.
-async fn was_applied(claim: &Claim, receipt: Option<&Receipt>) -> Result<bool, Error> {
+async fn was_applied(claim: &Claim, receipt: Option<&Receipt>) -> Result<bool> {
     if let Some(receipt) = receipt {
         return receipt.is_committed().await;
     }
-    let (conn, item) = (&claim.site.conn, &claim.ticket.item);
-    let (synced, item, own) = (conn.sync(item), conn.exists(item), conn.exists(claim.path()));
+    let conn = &claim.site.conn;
+    let item = &claim.ticket.item;
+    let synced = conn.sync(item);
+    let item = conn.exists(item);
+    let own = conn.exists(claim.path());
     synced.await?;
     let is_unremoved = |item: Stat| {
         item.czxid == claim.stat.czxid && (claim.rest.is_empty() || item.mzxid == claim.stat.mzxid)

@@ -134,7 +134,8 @@ async fn an_item_is_set_aside_after_its_attempts_even_if_its_workers_died() {
 #[tokio::test]
 async fn a_delayed_item_is_taken_when_it_is_due_and_not_before() {
     let (_, queue, _) = pair(&QueueLayout::Native);
-    let (delay, start) = (Duration::from_millis(30), std::time::Instant::now());
+    let delay = Duration::from_millis(30);
+    let start = std::time::Instant::now();
     let later = NewItem::new("later").with_delay(Duration::from_secs(3600));
     queue.put_all([later, NewItem::new("soon").with_delay(delay)]).await.unwrap();
     let claim = queue.take().await.unwrap();

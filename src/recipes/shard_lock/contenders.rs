@@ -3,7 +3,7 @@
 use super::groups::{GroupsView, ShardGroup};
 use super::shard::Range;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, IntoPath, Session, Stat, ZkPath};
+use crate::model::{Error, IntoPath, Result, Session, Stat, ZkPath};
 use crate::recipes::common::{LockMode, Owner, Token, read_nodes};
 
 /// A worker that holds a range or waits for one.
@@ -66,10 +66,7 @@ impl ShardContender {
 ///
 /// The errors of `children`, except `NoNode`: a missing path has no contenders. `BadData` if a group's data
 /// is not a list. A worker whose data may not be read has no owner.
-pub async fn shard_contenders(
-    conn: &dyn Conn,
-    path: impl IntoPath,
-) -> Result<Vec<ShardContender>, Error> {
+pub async fn shard_contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<ShardContender>> {
     const OP: &str = "contenders";
     let base = path.into_path().map_err(|err| err.with_op(OP))?;
     let listing = async {
@@ -92,7 +89,7 @@ async fn group_contenders(
     conn: &dyn Conn,
     group: &ShardGroup,
     session: &Session,
-) -> Result<Vec<ShardContender>, Error> {
+) -> Result<Vec<ShardContender>> {
     let members = &group.nodes.members;
     let paths: Vec<ZkPath> = members.iter().map(|(name, _)| group.path.child(name)).collect();
     let found = read_nodes(conn, &paths).await?;

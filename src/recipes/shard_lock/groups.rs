@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Children, CreateOptions, Error, ErrorKind, Multi, Node, Read, ReadReply, Stat, Version, ZkPath,
-    if_exists,
+    Children, CreateOptions, ErrorKind, Multi, Node, Read, ReadReply, Result, Stat, Version,
+    ZkPath, if_exists,
 };
 use crate::recipes::common::sequence_reset::expect_creations;
 use crate::recipes::common::{PrimaryAckConn, retry_pause};
@@ -63,7 +63,7 @@ impl GroupNodes {
     /// # Errors
     ///
     /// `SequenceExhausted` if the sequence counter has overflowed.
-    pub(super) fn of(path: &ZkPath, names: &[String]) -> Result<Self, Error> {
+    pub(super) fn of(path: &ZkPath, names: &[String]) -> Result<Self> {
         let mut nodes = GroupNodes::default();
         for name in names {
             if let Some(number) = number_in(name, NODE) {
@@ -89,7 +89,7 @@ impl GroupNodes {
 }
 
 impl ShardGroup {
-    fn of(path: ZkPath, node: &Node, names: &[String]) -> Result<Self, Error> {
+    fn of(path: ZkPath, node: &Node, names: &[String]) -> Result<Self> {
         let nodes = GroupNodes::of(&path, names)?;
         let members = decode(&path, node)?;
         let has_foreign_children = names.len() > nodes.members.len() + nodes.acks.len();
@@ -129,7 +129,7 @@ impl GroupsView {
         conn: &dyn Conn,
         base: &ZkPath,
         own: Option<&ZkPath>,
-    ) -> Result<Option<GroupsView>, Error> {
+    ) -> Result<Option<GroupsView>> {
         let Some(listed) = if_exists(conn.children(base).await)? else { return Ok(None) };
         GroupsView::listed(conn, base, listed, own).await.map(Some)
     }
@@ -144,7 +144,7 @@ impl GroupsView {
         base: &ZkPath,
         listed: Children,
         own: Option<&ZkPath>,
-    ) -> Result<GroupsView, Error> {
+    ) -> Result<GroupsView> {
         let mut paths = Vec::new();
         for name in &listed.names {
             let path = base.child(name);
@@ -266,7 +266,7 @@ pub(super) struct GroupCleanup {
 }
 
 impl GroupCleanup {
-    async fn run(conn: &dyn Conn, group: &ZkPath) -> Result<(), Error> {
+    async fn run(conn: &dyn Conn, group: &ZkPath) -> Result<()> {
         let Children { names, stat } = conn.children(group).await?;
         let nodes = GroupNodes::of(group, &names)?;
         if nodes.is_empty() { delete(conn, group, stat.version, &nodes.acks).await } else { Ok(()) }
@@ -275,7 +275,9 @@ impl GroupCleanup {
 
 impl Drop for GroupCleanup {
     fn drop(&mut self) {
-        let (conn, group, mut pauses) = (self.conn.clone(), self.group.clone(), CLEANUP_BACKOFF);
+        let conn = self.conn.clone();
+        let group = self.group.clone();
+        let mut pauses = CLEANUP_BACKOFF;
         // Without a background thread, the next worker does it, too.
         let _ = BACKGROUND.spawn(async move {
             while let Err(err) = GroupCleanup::run(&conn, &group).await
@@ -288,12 +290,7 @@ impl Drop for GroupCleanup {
 }
 
 /// Deletes a group and its acks, if it has not changed and has no member.
-async fn delete(
-    conn: &dyn Conn,
-    group: &ZkPath,
-    version: i32,
-    acks: &[String],
-) -> Result<(), Error> {
+async fn delete(conn: &dyn Conn, group: &ZkPath, version: i32, acks: &[String]) -> Result<()> {
     let delete_acks =
         acks.iter().fold(Multi::new(), |ops, name| ops.delete(group.child(name), Version::Any));
     conn.multi(delete_acks.delete(group, Version::Exact(version))).await.map(drop)

@@ -2,7 +2,7 @@
 
 use super::sequence_numbers::ACK;
 use super::shard::{Assignment, Shard};
-use crate::model::{Acl, CreateOptions, Error, Mode, Multi, ZkPath};
+use crate::model::{Acl, CreateOptions, Mode, Multi, Result, ZkPath};
 use crate::recipes::common::{Grant, Guard, Json, Owner, Released, grant_methods, node_names};
 
 /// The guard of a range. The range is held until it is released, acknowledged, dropped or lost.
@@ -74,7 +74,8 @@ impl ShardGuard {
             let options = CreateOptions::from(Mode::PersistentSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
-            let (path, by) = (self.shard.group().child(ACK), self.guard.valid_until());
+            let path = self.shard.group().child(ACK);
+            let by = self.guard.valid_until();
             let ack = Multi::new().create(path, Owner::here(&id).to_json(), options);
             self.guard.own_node_mut().on_release_write(ack, Some(by));
         }
@@ -119,12 +120,12 @@ impl ShardGuard {
     }
 
     /// Whether a reshard is requested. The same as [`Shard::check`].
-    pub async fn check(&self) -> Result<bool, Error> {
+    pub async fn check(&self) -> Result<bool> {
         self.shard.check().await
     }
 
     /// Waits until a reshard is requested or the range is lost. The same as [`Shard::requested`].
-    pub async fn requested(&self) -> Result<(), Error> {
+    pub async fn requested(&self) -> Result<()> {
         self.shard.requested().await
     }
 

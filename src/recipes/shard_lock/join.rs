@@ -23,7 +23,8 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, Session, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, Result, Session,
+    Version, ZkPath,
 };
 use crate::recipes::common::{
     Json, Owner, PrimaryAckConn, WaitLimit, Waiter, node_names, wait_for_session,
@@ -55,7 +56,7 @@ struct PendingJoin {
 
 impl PendingJoin {
     /// Waits until this worker's node exists. To be called once.
-    async fn created(&mut self) -> Result<Created, Error> {
+    async fn created(&mut self) -> Result<Created> {
         let created = or_pending(self.requested.as_mut()).await;
         self.requested = None;
         created
@@ -85,7 +86,7 @@ impl Drop for PendingJoin {
 
 impl ShardLock {
     /// Creates this worker's node in a group that awaits members.
-    pub(super) async fn join(&self, limit: &WaitLimit) -> Result<GroupMember<'_>, Error> {
+    pub(super) async fn join(&self, limit: &WaitLimit) -> Result<GroupMember<'_>> {
         let base = &limit.path;
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
         let mut tried_count = None;
@@ -141,7 +142,7 @@ impl ShardLock {
         conn: &BoundConn<PrimaryAckConn>,
         base: &ZkPath,
         tried_count: &mut Option<i32>,
-    ) -> Result<JoinPlan, Error> {
+    ) -> Result<JoinPlan> {
         let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.acl.clone());
         let Some(mut view) = GroupsView::of(conn, base, None).await? else {
             let group = groups::first(base);
@@ -182,17 +183,20 @@ impl ShardLock {
             .with_id(id.as_str());
         let data = Owner::here(&id).to_json();
         let steps = plan.steps.clone().create(plan.group.child(NODE), data, &options);
-        let (owner, group) = (conn.clone(), plan.group.clone());
+        let owner = conn.clone();
+        let group = plan.group.clone();
         let requested = OwnedNode::create_last(conn, session, steps).and_then(|mut created| {
             created.0.set_cleanup(GroupCleanup { conn: owner, group });
             Ok(created)
         });
-        let (conn, session, group) = (conn.clone(), session.clone(), plan.group.clone());
+        let conn = conn.clone();
+        let session = session.clone();
+        let group = plan.group.clone();
         PendingJoin { conn, session, group, requested: Some(requested) }
     }
 
     /// Returns an error if the path cannot be created.
-    async fn check_parent(&self, conn: &dyn Conn, base: &ZkPath) -> Result<(), Error> {
+    async fn check_parent(&self, conn: &dyn Conn, base: &ZkPath) -> Result<()> {
         let Some(parent) = base.parent() else { return Ok(()) };
         if conn.exists(&parent).await?.is_some() {
             return Ok(());
@@ -204,7 +208,7 @@ impl ShardLock {
 
 /// Whether the leader of the group is a Node.js worker: its node has no data, while workers of this crate write
 /// an `Owner`.
-async fn is_led_by_nodejs_worker(conn: &dyn Conn, group: &ShardGroup) -> Result<bool, Error> {
+async fn is_led_by_nodejs_worker(conn: &dyn Conn, group: &ShardGroup) -> Result<bool> {
     let Some((first, _)) = group.nodes.members.first() else { return Ok(false) };
     let leader = conn.exists(group.path.child(first)).await?;
     Ok(leader.is_some_and(|stat| stat.data_length == 0))

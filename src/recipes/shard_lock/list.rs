@@ -4,7 +4,7 @@
 
 use super::OP;
 use super::sequence_numbers::overflow_error;
-use crate::model::{Error, ErrorKind, Node, ZkPath};
+use crate::model::{Error, ErrorKind, Node, Result, ZkPath};
 
 /// The members in a group's data; `None` before the publication.
 ///
@@ -14,7 +14,7 @@ use crate::model::{Error, ErrorKind, Node, ZkPath};
 /// # Errors
 ///
 /// `BadData` if the data is not a member list, and `SequenceExhausted` if it has a negative number.
-pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>, Error> {
+pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>> {
     let data = &node.data;
     if data.is_empty() {
         return Ok(None);
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
     use crate::model::Stat;
 
-    fn read(data: &[u8]) -> Result<Option<Vec<i32>>, Error> {
+    fn read(data: &[u8]) -> Result<Option<Vec<i32>>> {
         let group = ZkPath::new("/sys/group-0000000002").unwrap();
         decode(&group, &Node { data: data.to_vec().into(), stat: Stat::default() })
     }

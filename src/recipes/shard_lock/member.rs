@@ -43,7 +43,8 @@ use super::shard::{Assignment, Range};
 use super::{OP, ShardLock};
 use crate::conn::ConnExt;
 use crate::model::{
-    Children, Error, ErrorKind, Lease, Multi, MultiReply, Read, ReadReply, Stat, Version, ZkPath,
+    Children, Error, ErrorKind, Lease, Multi, MultiReply, Read, ReadReply, Result, Stat, Version,
+    ZkPath,
 };
 use crate::recipes::common::sequence_reset::expect_creations;
 use crate::recipes::common::{LockMode, Token, Waiter};
@@ -98,7 +99,7 @@ impl<'a> GroupMember<'a> {
         lock: &'a ShardLock,
         mut waiter: Waiter,
         older_range_held: bool,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let path = &waiter.path;
         let (Some(group), Some(number)) =
             (path.parent(), sequence_numbers::member_number(path.name()))
@@ -125,7 +126,7 @@ impl<'a> GroupMember<'a> {
 
     /// Waits for this worker's range. `None` if this member has to join another group: the list does not
     /// contain it, another generation was published at the same time, or members wait in an earlier group.
-    pub(super) async fn wait(mut self) -> Result<Option<ShardGuard>, Error> {
+    pub(super) async fn wait(mut self) -> Result<Option<ShardGuard>> {
         // The member with the first number leads without reading the group first.
         let mut is_first = self.number == 0;
         loop {
@@ -159,7 +160,7 @@ impl<'a> GroupMember<'a> {
     }
 
     /// Reads the group, and then leads it or waits behind the preceding member.
-    async fn read_and_wait(&mut self) -> Result<MemberStep, Error> {
+    async fn read_and_wait(&mut self) -> Result<MemberStep> {
         let listed = self.waiter.conn.children(&self.group).await?;
         if listed.stat.data_length > 0 {
             return self.read_published().await;
@@ -177,7 +178,7 @@ impl<'a> GroupMember<'a> {
         }
     }
 
-    async fn read_published(&self) -> Result<MemberStep, Error> {
+    async fn read_published(&self) -> Result<MemberStep> {
         let node = self.waiter.conn.get(&self.group).await?;
         Ok(match list::decode(&self.group, &node)? {
             Some(members) => {
@@ -189,7 +190,7 @@ impl<'a> GroupMember<'a> {
 
     /// Waits until the list is published or `predecessor` is deleted. So a deleted member wakes one waiter, and
     /// the publication wakes all of them.
-    async fn follow(&self, predecessor: &ZkPath, ahead: usize) -> Result<MemberStep, Error> {
+    async fn follow(&self, predecessor: &ZkPath, ahead: usize) -> Result<MemberStep> {
         let group_read = self.waiter.conn.get_watch(&self.group);
         let predecessor_read = self.waiter.conn.exists_watch(predecessor);
         let (node, published) = group_read.await?;
@@ -220,7 +221,7 @@ impl<'a> GroupMember<'a> {
 
     /// Acquires a lease on this worker's node, then reads the other groups. Returns `None` if another group
     /// holds a range: a Node.js worker published concurrently, so this worker backs off.
-    async fn acquire_lease(&mut self, published_here: bool) -> Result<Option<Lease>, Error> {
+    async fn acquire_lease(&mut self, published_here: bool) -> Result<Option<Lease>> {
         loop {
             let held = async {
                 let lease = if published_here {
@@ -253,7 +254,7 @@ impl<'a> GroupMember<'a> {
 // The leader's part.
 impl GroupMember<'_> {
     /// Waits until no older range is held, waits for more members, and publishes the list.
-    async fn lead(&mut self) -> Result<MemberStep, Error> {
+    async fn lead(&mut self) -> Result<MemberStep> {
         loop {
             if self.older_ranges_ended && !self.has_waited {
                 let wait = self.lock.wait_time;
@@ -273,7 +274,8 @@ impl GroupMember<'_> {
             let (view, member_list) = tokio::try_join!(view, member_list)?;
             let Some(view) = view else { return Err(self.waiter.why_missing().await) };
             if let Some(held) = view.held_group() {
-                (self.older_ranges_ended, self.has_waited) = (false, false);
+                self.older_ranges_ended = false;
+                self.has_waited = false;
                 self.wait_for_release(held).await?;
                 return Ok(MemberStep::ReadAgain);
             }
@@ -291,7 +293,7 @@ impl GroupMember<'_> {
     }
 
     /// Reads the live members of this worker's group. Returns `None` if the group is already published.
-    async fn member_list(&self) -> Result<Option<MemberList>, Error> {
+    async fn member_list(&self) -> Result<Option<MemberList>> {
         let Children { names, stat } = self.waiter.conn.children(&self.group).await?;
         // Another leader has published it: that list counts.
         if stat.data_length > 0 {
@@ -319,11 +321,12 @@ impl GroupMember<'_> {
     }
 
     /// Waits until one holder of a range in `held` has released it.
-    async fn wait_for_release(&self, held: &ShardGroup) -> Result<(), Error> {
+    async fn wait_for_release(&self, held: &ShardGroup) -> Result<()> {
         let holders = held.holders();
         let Some(any) = holders.last() else { return Ok(()) };
         let holder = held.path.child(any);
-        let (count, group) = (holders.len(), held.path.name());
+        let count = holders.len();
+        let group = held.path.name();
         let what = format!("{count} in {group} hold older ranges, one of them {any}");
         self.waiter.until_deleted(&holder, &what).await.map(drop)
     }
@@ -333,7 +336,7 @@ impl GroupMember<'_> {
         &mut self,
         view: &GroupsView,
         MemberList { stat, members }: MemberList,
-    ) -> Result<MemberStep, Error> {
+    ) -> Result<MemberStep> {
         // Rewriting the path's data unchanged raises its version, so a publication based on an older read
         // fails.
         let kept = match view.base.data_length {

@@ -85,7 +85,7 @@ pub(crate) fn is_shard_group(name: &str) -> bool {
 }
 
 use crate::conn::Conn;
-use crate::model::{Acl, Error, IntoPath, ZkPath};
+use crate::model::{Acl, IntoPath, Result, ZkPath};
 use crate::recipes::common::{PrimaryAckConn, Wait, retry_after_expiry};
 
 /// The operation name in error messages.
@@ -102,7 +102,8 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// use zkcells::recipes::ShardLock;
 /// let ensemble = MemoryEnsemble::new();
 /// let worker = || ShardLock::new(ensemble.connect(), "/table").with_wait_time(Duration::from_millis(500));
-/// let (one, two) = (worker(), worker());
+/// let one = worker();
+/// let two = worker();
 /// let (a, b) = tokio::try_join!(one.acquire(), two.acquire())?;
 /// let first = if a.index() == 0 { &a } else { &b };
 /// assert_eq!((first.from(), first.to(), first.count()), (0.0, 0.5, 2));
@@ -126,7 +127,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct ShardLock {
     conn: PrimaryAckConn,
-    path: Result<ZkPath, Error>,
+    path: Result<ZkPath>,
     wait_time: Duration,
     acl: Vec<Acl>,
 }
@@ -134,7 +135,8 @@ pub struct ShardLock {
 impl ShardLock {
     /// A shard lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let (conn, path) = (PrimaryAckConn::new(conn), path.into_path());
+        let conn = PrimaryAckConn::new(conn);
+        let path = path.into_path();
         ShardLock { conn, path, wait_time: DEFAULT_WAIT_TIME, acl: Vec::new() }
     }
 
@@ -207,7 +209,7 @@ impl ShardLock {
     /// # Errors
     ///
     /// Same as [`shard_contenders`].
-    pub async fn contenders(&self) -> Result<Vec<ShardContender>, Error> {
+    pub async fn contenders(&self) -> Result<Vec<ShardContender>> {
         let path = self.path.clone().map_err(|err| err.with_op("contenders"))?;
         shard_contenders(&self.conn, path).await
     }

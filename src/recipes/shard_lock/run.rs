@@ -10,7 +10,7 @@ use futures::future::{Fuse, FusedFuture as _};
 use super::guard::ShardGuard;
 use super::shard::{Shard, StopSignal};
 use super::{OP, ShardLock};
-use crate::model::Error;
+use crate::model::Result;
 use crate::recipes::common::{RETRY_PAUSE, acquire_with_retries};
 use crate::runtime::background::sleep;
 
@@ -81,7 +81,7 @@ impl ShardLock {
         &self,
         stop: impl Future<Output = ()>,
         mut work: impl FnMut(Shard) -> F,
-    ) -> Result<Option<T>, Error>
+    ) -> Result<Option<T>>
     where
         F: Future<Output = ControlFlow<T>>,
     {
@@ -106,7 +106,7 @@ impl ShardLock {
         guard: ShardGuard,
         work: &mut impl FnMut(Shard) -> F,
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
-    ) -> Result<Option<T>, Error> {
+    ) -> Result<Option<T>> {
         loop {
             let Some((ended, was_asked_to_stop)) = run_work_once(&guard, work, stop.as_mut()).await
             else {
@@ -169,7 +169,7 @@ async fn run_work_once<T, F: Future<Output = ControlFlow<T>>>(
 }
 
 /// Whether a reshard is requested. Transient errors do not end a range that is held.
-async fn is_reshard_requested(guard: &ShardGuard) -> Result<bool, Error> {
+async fn is_reshard_requested(guard: &ShardGuard) -> Result<bool> {
     loop {
         match guard.check().await {
             Err(err) if guard.is_valid() && err.is_transient() => sleep(RETRY_PAUSE).await,

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::groups::{GroupNodes, GroupsView};
 use crate::conn::ConnExt;
-use crate::model::{Error, ErrorKind, ZkPath};
+use crate::model::{ErrorKind, Result, ZkPath};
 use crate::recipes::common::{Grant, grant_methods, is_session_over, pause_after, watched_read};
 use crate::runtime::background::or_pending;
 
@@ -124,7 +124,7 @@ impl Shard {
     /// # Errors
     ///
     /// The errors of `children`, while the range is held.
-    pub async fn check(&self) -> Result<bool, Error> {
+    pub async fn check(&self) -> Result<bool> {
         let is_requested = self.or_lost(self.read_reshard_request().await)?;
         if is_requested {
             self.mark_stop_noticed();
@@ -144,7 +144,7 @@ impl Shard {
     /// # Cancel safety
     ///
     /// Dropping the future has no effect; a later call waits again.
-    pub async fn requested(&self) -> Result<(), Error> {
+    pub async fn requested(&self) -> Result<()> {
         loop {
             let waited = tokio::select! {
                 biased;
@@ -191,12 +191,13 @@ impl Shard {
     }
 
     /// Returns `true` if a reshard is requested. Otherwise waits until something may have changed.
-    async fn wait_for_change(&self) -> Result<bool, Error> {
+    async fn wait_for_change(&self) -> Result<bool> {
         let Assignment { base, group, .. } = &*self.assignment;
         let conn = &self.held.conn;
         let members = watched_read::children(conn, group.clone());
         let groups = watched_read::children(conn, base.clone());
-        let ((listed, member), (names, other)) = (members.await?, groups.await?);
+        let (listed, member) = members.await?;
+        let (names, other) = groups.await?;
         if self.has_unacked_departure(&listed.names)? {
             return Ok(true);
         }
@@ -221,7 +222,7 @@ impl Shard {
     }
 
     /// Whether a reshard is requested now.
-    async fn read_reshard_request(&self) -> Result<bool, Error> {
+    async fn read_reshard_request(&self) -> Result<bool> {
         let Assignment { base, group, .. } = &*self.assignment;
         let conn = &self.held.conn;
         let listed = conn.children(group).await?;
@@ -233,7 +234,7 @@ impl Shard {
     }
 
     /// Whether a member is gone without an ack. Nodes of members that joined too late do not count.
-    fn has_unacked_departure(&self, names: &[String]) -> Result<bool, Error> {
+    fn has_unacked_departure(&self, names: &[String]) -> Result<bool> {
         let Assignment { group, members, .. } = &*self.assignment;
         let nodes = GroupNodes::of(group, names)?;
         let present = members.iter().filter(|number| nodes.has(**number)).count();
@@ -241,7 +242,7 @@ impl Shard {
     }
 
     /// A lost range always needs a reshard.
-    fn or_lost(&self, result: Result<bool, Error>) -> Result<bool, Error> {
+    fn or_lost(&self, result: Result<bool>) -> Result<bool> {
         match result {
             _ if !self.is_valid() => Ok(true),
             Err(err) if err.kind() == ErrorKind::NoNode || is_session_over(err.kind()) => Ok(true),

@@ -15,7 +15,9 @@ use super::openness::{is_more_open, is_open, may_replace, reveals};
 use super::origin::Reserved;
 use super::scan::Entry;
 use crate::conn::ConnExt as _;
-use crate::model::{Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Version, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Version, ZkPath,
+};
 
 /// How many deletes one pass remembers. If there are more, another pass follows.
 const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
@@ -96,11 +98,13 @@ pub enum Step {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::{self, Subtree, SyncOptions};
 /// use zkcells::{ConnExt, MemoryConn, Mode, Version};
-/// let (old, new) = (MemoryConn::new(), MemoryConn::new());
+/// let old = MemoryConn::new();
+/// let new = MemoryConn::new();
 /// tree::create_all(&old, "/jobs/job-", "", Mode::PersistentSequential).await?;
 /// old.delete("/jobs/job-0000000000", Version::Any).await?;
 ///
-/// let (source, target) = (Subtree::at(&old, "/jobs")?, Subtree::at(&new, "/jobs")?);
+/// let source = Subtree::at(&old, "/jobs")?;
+/// let target = Subtree::at(&new, "/jobs")?;
 /// tree::sync(&source, &target, &SyncOptions::default(), |step| println!("{step:?}")).await?;
 /// let (next, _) = new.create("/jobs/job-", "", Mode::PersistentSequential).await?;
 /// assert_eq!(next, "/jobs/job-0000000001");
@@ -125,7 +129,7 @@ pub async fn sync(
     target: &Subtree<'_>,
     options: &SyncOptions,
     mut report: impl FnMut(Step) + Send,
-) -> Result<(), Error> {
+) -> Result<()> {
     let mut scope = compared_scope(source, &target.scope);
     let reserved = Reserved::find(Some(target.conn), &scope).await;
     scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
@@ -185,7 +189,7 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     /// Runs the pass, and returns the number of deleted nodes.
-    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize, Error> {
+    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize> {
         let mut identities = Vec::new();
         for root in source.scope().roots.iter().filter(|_| !self.options.keep_extra) {
             identities.push((root, root_identity(source, root).await?));
@@ -219,7 +223,7 @@ impl Pass<'_> {
     }
 
     /// Fails if the whole source is an ephemeral node, because the target would only be deleted.
-    fn check_source_top(&self, source: &dyn Source, pair: &Pair) -> Result<(), Error> {
+    fn check_source_top(&self, source: &dyn Source, pair: &Pair) -> Result<()> {
         match (&pair.source, &source.scope().roots[..]) {
             (Some(entry), [root])
                 if entry.stat.is_ephemeral() && entry.path == *root && !self.options.keep_extra =>
@@ -231,7 +235,7 @@ impl Pass<'_> {
         }
     }
 
-    async fn delete_extra(&mut self) -> Result<(), Error> {
+    async fn delete_extra(&mut self) -> Result<()> {
         for (path, version) in std::mem::take(&mut self.extra) {
             let step = Step::Deleted(path.clone());
             self.writer
@@ -254,7 +258,7 @@ impl Pass<'_> {
     /// Drops the ACL of the source of `pair`, unless the copy needs it for protection.
     ///
     /// Fails if the copy needs that ACL, but it must not replace the existing ACL.
-    fn forget_unneeded_acl(&self, pair: &mut Pair) -> Result<(), Error> {
+    fn forget_unneeded_acl(&self, pair: &mut Pair) -> Result<()> {
         let Some(source) = &mut pair.source else { return Ok(()) };
         let is_needed = match &pair.target {
             None => self.options.acl.is_empty() && is_more_open(&Acl::open(), &source.acl),
@@ -270,7 +274,7 @@ impl Pass<'_> {
     }
 
     /// Creates or updates the node of `pair`, and defers the work that must follow its children.
-    async fn enter(&mut self, mut pair: Pair) -> Result<(), Error> {
+    async fn enter(&mut self, mut pair: Pair) -> Result<()> {
         let path = pair.path.clone();
         self.writer.report(Step::Compared);
         if self.skipped.as_ref().is_some_and(|skipped| path.is_in(skipped)) {
@@ -298,7 +302,8 @@ impl Pass<'_> {
             return Ok(());
         }
         let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
-        let (data_differs, acl_differs) = (pair.data_differs(), pair.acl_differs());
+        let data_differs = pair.data_differs();
+        let acl_differs = pair.acl_differs();
         let mut open = OpenNode { path: path.clone(), counter_lag, acl: None, delete: None };
         let mut raise = self.version_raise(&pair);
         match (pair.source, pair.target) {
@@ -321,8 +326,8 @@ impl Pass<'_> {
                     self.writer.add_permissions(&target, &acl).await?;
                 }
                 if data_differs {
-                    let (step, version) =
-                        (Step::Set(path.clone()), Version::Exact(target.stat.version));
+                    let step = Step::Set(path.clone());
+                    let version = Version::Exact(target.stat.version);
                     let set = MultiOp::Set { path, data, version };
                     if let Some(why) = self.writer.write_data(set, step).await? {
                         self.skip(why);
@@ -377,7 +382,7 @@ impl Pass<'_> {
         source: Entry,
         needs: Needs,
         may_open: bool,
-    ) -> Result<Option<Error>, Error> {
+    ) -> Result<Option<Error>> {
         let path = node.path.clone();
         match self.open.last_mut() {
             Some(parent) => parent.counter_lag = parent.counter_lag.saturating_sub(1),
@@ -399,7 +404,7 @@ impl Pass<'_> {
     }
 
     /// Finishes the open nodes that are not ancestors of `next`.
-    async fn leave_until(&mut self, next: Option<&ZkPath>) -> Result<(), Error> {
+    async fn leave_until(&mut self, next: Option<&ZkPath>) -> Result<()> {
         while let Some(open) =
             self.open.pop_if(|open| next.is_none_or(|next| !next.is_in(&open.path)))
         {
@@ -467,7 +472,7 @@ pub fn hidden_acl(entry: &Entry) -> Option<Error> {
 }
 
 /// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
-pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64), Error> {
+pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
     let Some(conn) = source.conn() else { return Ok((0, 0)) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
     match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
@@ -485,7 +490,7 @@ pub async fn check_root_identity(
     source: &dyn Source,
     root: &ZkPath,
     before: (i64, i64),
-) -> Result<(), Error> {
+) -> Result<()> {
     if root_identity(source, root).await? == before {
         return Ok(());
     }
@@ -507,7 +512,8 @@ mod tests {
         create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let [source, target] = ["/a", "/b"].map(|path| Subtree::at(&conn, path).unwrap());
         for dry_run in [true, false] {
-            let (options, mut deleted) = (SyncOptions { dry_run, ..SyncOptions::default() }, 0);
+            let options = SyncOptions { dry_run, ..SyncOptions::default() };
+            let mut deleted = 0;
             let count = |step| deleted += usize::from(matches!(step, Step::Deleted(_)));
             sync(&source, &target, &options, count).await.unwrap();
             assert_eq!(deleted, 3 * MAX_DELETES_PER_PASS + 2);

@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use super::{OPERATION, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Children, Error, ErrorKind, Rebase, Stat, Version, ZkPath, if_exists};
+use crate::model::{Children, Error, ErrorKind, Rebase, Result, Stat, Version, ZkPath, if_exists};
 use crate::tree::diff::common_scope;
 use crate::tree::origin::{is_mount, is_one_cell};
 use crate::tree::{Scope, Source, Subtree};
@@ -34,11 +34,12 @@ pub(crate) async fn check(
     source: &dyn Source,
     target: &Subtree<'_>,
     options: &SyncOptions,
-) -> Result<(), Error> {
+) -> Result<()> {
     let conn = target.conn;
     let Some(other) = source.conn() else { return Ok(()) };
     let is_same_conn = std::ptr::addr_eq(conn, other);
-    let (from, to) = (source.scope().top(), target.scope.top());
+    let from = source.scope().top();
+    let to = target.scope.top();
     if let Some((ancestor, inside)) = locate(other, &from, conn, &to).await?
         && source.scope().excluded.iter().any(|excluded| inside.is_in(excluded))
     {
@@ -48,7 +49,8 @@ pub(crate) async fn check(
             return Ok(());
         }
     }
-    let (mut is_same_cell, mut may_be_alias) = (false, !is_same_conn);
+    let mut is_same_cell = false;
+    let mut may_be_alias = !is_same_conn;
     if let (true, Ok(one), Ok(another)) = (is_same_conn, Cells::cell_of(&from), Cells::cell_of(&to))
         && one != another
     {
@@ -92,11 +94,9 @@ pub(crate) async fn check(
 /// Returns the subtree to exclude from `source`, if that is a whole ensemble or cell with `target` inside.
 ///
 /// It includes the ancestors of `target` that hold nothing else.
-pub async fn target_inside(
-    source: &Subtree<'_>,
-    target: &Subtree<'_>,
-) -> Result<Option<ZkPath>, Error> {
-    let (from, to) = (source.scope.top(), target.scope.top());
+pub async fn target_inside(source: &Subtree<'_>, target: &Subtree<'_>) -> Result<Option<ZkPath>> {
+    let from = source.scope.top();
+    let to = target.scope.top();
     let Some((_, mut inside)) = locate(source.conn, &from, target.conn, &to).await? else {
         return Ok(None);
     };
@@ -117,7 +117,7 @@ async fn locate(
     from: &ZkPath,
     target: &dyn Conn,
     to: &ZkPath,
-) -> Result<Option<(ZkPath, ZkPath)>, Error> {
+) -> Result<Option<(ZkPath, ZkPath)>> {
     if !is_mount(from) {
         return Ok(None);
     }
@@ -142,10 +142,7 @@ async fn locate(
 ///
 /// A chroot or a mount hides the ancestors of its top from `inner`, so that top is searched in `outer`.
 /// No node is older than its parent, so the search skips all subtrees that are newer.
-async fn find_inside(
-    outer: &Subtree<'_>,
-    inner: &Subtree<'_>,
-) -> Result<Vec<(ZkPath, ZkPath)>, Error> {
+async fn find_inside(outer: &Subtree<'_>, inner: &Subtree<'_>) -> Result<Vec<(ZkPath, ZkPath)>> {
     let wanted = roots_and_ancestors(inner).await?;
     let mut mount_czxid = 0;
     for top in &wanted {
@@ -154,7 +151,8 @@ async fn find_inside(
             mount_czxid = mount_czxid.max(top.stat.map_or(0, |stat| stat.czxid));
         }
     }
-    let (mut unread, mut found) = (outer.scope.roots.clone(), Vec::new());
+    let mut unread = outer.scope.roots.clone();
+    let mut found = Vec::new();
     while !unread.is_empty() {
         let paths = unread.split_off(unread.len().saturating_sub(MAX_CONCURRENT_READS));
         let stats: Vec<_> = paths.iter().map(|path| outer.conn.exists(path)).collect();
@@ -178,7 +176,7 @@ async fn find_inside(
 }
 
 /// Returns the roots of `tree` and their ancestors, as far as they exist. The cells count as roots of `/zk`.
-async fn roots_and_ancestors<'a>(tree: &Subtree<'a>) -> Result<Vec<Top<'a>>, Error> {
+async fn roots_and_ancestors<'a>(tree: &Subtree<'a>) -> Result<Vec<Top<'a>>> {
     let mut paths = Vec::new();
     for root in &tree.scope.roots {
         paths.extend(std::iter::successors(Some(root.clone()), ZkPath::parent));
@@ -195,14 +193,14 @@ async fn roots_and_ancestors<'a>(tree: &Subtree<'a>) -> Result<Vec<Top<'a>>, Err
 }
 
 /// Returns the children of `path` that are in `scope`.
-async fn children(conn: &dyn Conn, scope: &Scope, path: ZkPath) -> Result<Vec<ZkPath>, Error> {
+async fn children(conn: &dyn Conn, scope: &Scope, path: ZkPath) -> Result<Vec<ZkPath>> {
     let names = if_readable(conn.children(&path).await)?.map(|it| it.names).unwrap_or_default();
     let paths = names.iter().map(|name| path.child(name));
     Ok(paths.filter(|path| !scope.excluded.contains(path)).collect())
 }
 
 /// Ignores the error of a single node, which the copy cannot enter either.
-fn if_readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(err) if err.is_unavailable() => Err(err.with_op(OPERATION)),
         read => Ok(read.ok()),
@@ -210,7 +208,7 @@ fn if_readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
 }
 
 /// Whether `source` and `target` are one node. It may write, so it is not for dry runs.
-async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool, Error> {
+async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     if !has_same_history(source, target).await? {
         return Ok(false);
     }
@@ -231,7 +229,7 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool, E
 }
 
 impl<'a> Top<'a> {
-    async fn read(conn: &'a dyn Conn, path: ZkPath) -> Result<Self, Error> {
+    async fn read(conn: &'a dyn Conn, path: ZkPath) -> Result<Self> {
         let stat = NodeRef { conn, path: &path }.stat().await?;
         Ok(Top { conn, path, stat })
     }
@@ -251,7 +249,7 @@ impl<'a> Top<'a> {
     }
 
     /// Whether an ancestor of this node is `outer`.
-    async fn is_below(&self, outer: &Top<'_>) -> Result<bool, Error> {
+    async fn is_below(&self, outer: &Top<'_>) -> Result<bool> {
         let ancestors = std::iter::successors(self.path.parent(), ZkPath::parent);
         let ancestors: Vec<_> =
             ancestors.filter(|path| outer.stat.is_some() && outer.may_be_named(path)).collect();
@@ -265,7 +263,7 @@ impl<'a> Top<'a> {
 
 impl NodeRef<'_> {
     /// Returns the current stat, or `None` if the node is missing, unreadable or virtual.
-    async fn stat(self) -> Result<Option<Stat>, Error> {
+    async fn stat(self) -> Result<Option<Stat>> {
         match tokio::join!(self.conn.sync(self.path), self.conn.exists(self.path)) {
             (Err(err), _) | (_, Err(err)) if err.is_unavailable() => Err(err.with_op(OPERATION)),
             (_, stat) => Ok(stat.ok().flatten().filter(|stat| stat.pzxid != 0)),
@@ -276,7 +274,7 @@ impl NodeRef<'_> {
 /// Whether the stats of two nodes are what one node would show, even while other clients change it.
 ///
 /// `other` is read between two reads of `one`, so each of its counters must lie between theirs.
-async fn has_same_history(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool, Error> {
+async fn has_same_history(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
     let Some(before) = one.stat().await? else { return Ok(false) };
     let between = other.stat().await?.filter(|stat| creation(stat) == creation(&before));
     let Some(between) = between else { return Ok(false) };

@@ -9,7 +9,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, Op, Perms, Reply,
-    Request, Version, ZkPath,
+    Request, Result, Version, ZkPath,
 };
 use crate::tree::batch::{Batch, counter_step, send_batch, to_request};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
@@ -94,7 +94,7 @@ impl<'a> SyncWriter<'a> {
         (self.report)(step);
     }
 
-    pub(super) async fn write(&mut self, op: MultiOp, step: Step) -> Result<(), Error> {
+    pub(super) async fn write(&mut self, op: MultiOp, step: Step) -> Result<()> {
         if !self.dry_run {
             self.push([op]).await?;
         }
@@ -107,7 +107,7 @@ impl<'a> SyncWriter<'a> {
         &mut self,
         mut op: MultiOp,
         step: Step,
-    ) -> Result<Option<Error>, Error> {
+    ) -> Result<Option<Error>> {
         if let (MultiOp::Create { path, data, options }, false) = (&mut op, self.dry_run)
             && options.mode.ttl().is_some()
             && !self.has_ttl_nodes
@@ -147,7 +147,7 @@ impl<'a> SyncWriter<'a> {
         Ok(None)
     }
 
-    pub(super) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<(), Error> {
+    pub(super) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<()> {
         // `/zk` may be the virtual list of cells, which has no counter.
         if by == 0 || (*path == "/zk" && self.conn.session(path).await.is_err()) {
             return Ok(());
@@ -166,11 +166,7 @@ impl<'a> SyncWriter<'a> {
         Ok(())
     }
 
-    pub(super) async fn raise_version(
-        &mut self,
-        path: &ZkPath,
-        raise: VersionRaise,
-    ) -> Result<(), Error> {
+    pub(super) async fn raise_version(&mut self, path: &ZkPath, raise: VersionRaise) -> Result<()> {
         let VersionRaise { from, to, data } = raise;
         let set = |version: u32, data| MultiOp::Set {
             path: path.clone(),
@@ -201,7 +197,7 @@ impl<'a> SyncWriter<'a> {
         Ok(())
     }
 
-    pub(super) async fn set_acl(&mut self, path: ZkPath, acl: Vec<Acl>) -> Result<(), Error> {
+    pub(super) async fn set_acl(&mut self, path: ZkPath, acl: Vec<Acl>) -> Result<()> {
         if self.dry_run {
             self.report(Step::AclSet(path));
         } else {
@@ -211,7 +207,7 @@ impl<'a> SyncWriter<'a> {
     }
 
     /// Adds the entries of `acl` to the ACL of `node`, because the next writes may need them.
-    pub(super) async fn add_permissions(&mut self, node: &Entry, acl: &[Acl]) -> Result<(), Error> {
+    pub(super) async fn add_permissions(&mut self, node: &Entry, acl: &[Acl]) -> Result<()> {
         if self.dry_run || node.acl.contains(&Acl::world(Perms::ALL)) {
             return Ok(());
         }
@@ -222,7 +218,7 @@ impl<'a> SyncWriter<'a> {
     /// Replaces the ACL of `node` by `acl` and an entry for this session.
     ///
     /// Returns `false` and changes nothing if the session has no credentials.
-    pub(super) async fn restrict(&mut self, node: &Entry, acl: &[Acl]) -> Result<bool, Error> {
+    pub(super) async fn restrict(&mut self, node: &Entry, acl: &[Acl]) -> Result<bool> {
         if self.dry_run {
             return Ok(true);
         }
@@ -234,7 +230,7 @@ impl<'a> SyncWriter<'a> {
         }
     }
 
-    pub(super) async fn create_ancestors(&mut self, path: &ZkPath) -> Result<(), Error> {
+    pub(super) async fn create_ancestors(&mut self, path: &ZkPath) -> Result<()> {
         match path.parent() {
             Some(parent) if !self.dry_run && self.conn.exists(&parent).await?.is_none() => {
                 ensure_path(self.conn, parent).await
@@ -249,7 +245,7 @@ impl<'a> SyncWriter<'a> {
         path: &ZkPath,
         acl: &[Acl],
         needs: Needs,
-    ) -> Result<Option<Acl>, Error> {
+    ) -> Result<Option<Acl>> {
         let is_open = acl.is_empty() || acl.contains(&Acl::world(Perms::ALL));
         if self.dry_run || is_open || !(needs.children || needs.write) {
             return Ok(None);
@@ -293,7 +289,7 @@ impl<'a> SyncWriter<'a> {
     }
 
     /// Sends everything, and waits for the replies.
-    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+    pub(super) async fn flush(&mut self) -> Result<()> {
         self.send();
         self.await_replies(0).await?;
         self.has_written |= !self.acls.is_empty();
@@ -315,7 +311,7 @@ impl<'a> SyncWriter<'a> {
     }
 
     /// Adds `ops` to one batch. Returns whether the previous batch was sent to make room.
-    async fn push(&mut self, ops: impl Into<Vec<MultiOp>>) -> Result<bool, Error> {
+    async fn push(&mut self, ops: impl Into<Vec<MultiOp>>) -> Result<bool> {
         let ops = ops.into();
         let cell = |ops: &[MultiOp]| Cells::cell_of(ops.first()?.path()).ok();
         let is_full = !self.batch.can_add(&ops) || cell(&self.batch.ops) != cell(&ops);
@@ -338,7 +334,7 @@ impl<'a> SyncWriter<'a> {
     /// Waits until at most `max_pending` batches are unanswered.
     ///
     /// After an error, waits for all batches and drops the unsent writes.
-    async fn await_replies(&mut self, max_pending: usize) -> Result<(), Error> {
+    async fn await_replies(&mut self, max_pending: usize) -> Result<()> {
         let mut done = Ok(());
         while (self.sent.len() > max_pending || done.is_err())
             && let Some((reply, steps)) = self.sent.pop_front()
@@ -359,7 +355,7 @@ pub async fn create_large(
     path: &ZkPath,
     data: &[u8],
     options: &CreateOptions,
-) -> Result<(), Error> {
+) -> Result<()> {
     match conn.create(path, data, options).await {
         Err(err) if err.kind() == ErrorKind::TooLarge => conn.create(path, "", options).await?,
         created => return created.map(drop),

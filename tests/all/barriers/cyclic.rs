@@ -58,7 +58,8 @@ async fn nothing_is_left(conn: &dyn Conn, path: &str) {
 }
 
 async fn one_party_passes_alone(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("a/phase"));
+    let conn = b.conn().await;
+    let path = b.at("a/phase");
     let alone = barrier(&conn, &path, 1);
     for _ in 0..3 {
         assert_eq!(alone.wait().await.unwrap(), 0);
@@ -69,7 +70,8 @@ async fn one_party_passes_alone(b: Backend) {
 }
 
 async fn the_first_to_arrive_has_the_highest_index(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let first = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     let second = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 2).await;
     let third = barrier(&conn, &path, 3);
@@ -94,7 +96,8 @@ async fn one_barrier_object_serves_concurrent_waits(b: Backend) {
 }
 
 async fn a_surplus_party_waits_for_the_next_generation(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let mut tasks: Vec<Waiting> = Vec::new();
     for _ in 0..10 {
         let party = barrier(&b.conn().await, &path, 9);
@@ -117,7 +120,8 @@ async fn a_surplus_party_waits_for_the_next_generation(b: Backend) {
 }
 
 async fn a_timeout_breaks_the_barrier_until_a_reset(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let theirs = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     let ours = barrier(&conn, &path, 3);
     // The party must arrive in this time, also on a busy machine.
@@ -149,7 +153,8 @@ async fn a_timeout_breaks_the_barrier_until_a_reset(b: Backend) {
 }
 
 async fn a_reset_breaks_only_current_waiters(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let ours = barrier(&conn, &path, 2);
     // Without a node, a reset does nothing.
     ours.reset().await.unwrap();
@@ -193,7 +198,8 @@ async fn an_expired_party_breaks_the_barrier(b: Backend) {
 
 /// In menagerie, parties waited forever for one that had arrived and expired before them.
 async fn a_party_that_expired_before_others_came_breaks_the_barrier(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     // The next party is the last one, or not.
     for parties in [3, 2] {
         let expired = b.conn().await;
@@ -210,7 +216,8 @@ async fn a_party_that_expired_before_others_came_breaks_the_barrier(b: Backend) 
 }
 
 async fn an_expired_party_counts_if_failures_are_tolerated(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let tolerant = |conn: &Arc<dyn Conn>| barrier(conn, &path, 3).with_tolerated_failures();
     let expired = b.conn().await;
     let waiting = arrived(&tolerant(&expired), &conn, &path, 1).await;
@@ -232,7 +239,8 @@ async fn an_expired_party_counts_if_failures_are_tolerated(b: Backend) {
 }
 
 async fn a_deleted_node_breaks_the_barrier(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let theirs = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     let before = conn.children(&path).await.unwrap().names;
     let second = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 2).await;
@@ -255,7 +263,8 @@ async fn a_deleted_node_breaks_the_barrier(b: Backend) {
 }
 
 async fn a_different_number_of_parties_is_an_error(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("phase"));
+    let conn = b.conn().await;
+    let path = b.at("phase");
     let three = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     for other in [barrier(&conn, &path, 2), barrier(&conn, &path, 3).with_tolerated_failures()] {
         let err = soon("the disagreement", other.wait()).await.unwrap_err();
@@ -279,7 +288,8 @@ async fn generations(b: &Backend, path: &str, parties: usize, generations: usize
     let mut tasks = Vec::new();
     for _ in 0..parties {
         let party = barrier(&b.conn().await, path, parties);
-        let (calls, indexes) = (calls.clone(), indexes.clone());
+        let calls = calls.clone();
+        let indexes = indexes.clone();
         tasks.push(tokio::spawn(async move {
             for generation in 0..generations {
                 calls.fetch_add(1, Ordering::SeqCst);
@@ -321,11 +331,10 @@ async fn a_lost_reply_counts_a_party_once() {
     for part in [Part::Reply, Part::Request] {
         for (op, last) in [(OpKind::Multi, false), (OpKind::Multi, true), (OpKind::Read, false)] {
             let ensemble = MemoryEnsemble::new();
-            let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
-            let (ours, theirs) = (
-                CyclicBarrier::new(conn.clone(), "/phase", 2),
-                CyclicBarrier::new(other.clone(), "/phase", 2),
-            );
+            let conn = connect(&ensemble, MINUTE);
+            let other = connect(&ensemble, MINUTE);
+            let ours = CyclicBarrier::new(conn.clone(), "/phase", 2);
+            let theirs = CyclicBarrier::new(other.clone(), "/phase", 2);
             let case = format!("{op:?}, {part:?} lost, last {last}");
             for _ in 0..2 {
                 let before = match last {
@@ -378,7 +387,8 @@ async fn missing_parents_are_created_despite_lost_messages() {
 async fn an_arrival_of_unknown_outcome_counts_once() {
     for (applied, last) in [(true, true), (true, false), (false, true), (false, false)] {
         let ensemble = MemoryEnsemble::new();
-        let (inner, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+        let inner = connect(&ensemble, MINUTE);
+        let other = connect(&ensemble, MINUTE);
         let (conn, left) = forget_outcomes(inner, 1, applied);
         let ours = CyclicBarrier::new(conn, "/phase", 2);
         let theirs = CyclicBarrier::new(other.clone(), "/phase", 2);
@@ -407,7 +417,8 @@ async fn an_arrival_of_unknown_outcome_counts_once() {
 #[tokio::test]
 async fn a_lost_reply_does_not_hide_the_opening() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let party = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     conn.create("/phase", "", Mode::Persistent).await.unwrap();
     conn.refuse();
@@ -425,11 +436,13 @@ async fn a_lost_reply_does_not_hide_the_opening() {
 #[tokio::test]
 async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
     for tolerant in [false, true] {
-        let (mut opened, mut failed, mut most) = (0, 0, 0);
+        let mut opened = 0;
+        let mut failed = 0;
+        let mut most = 0;
         for polls in 0..20 {
             let ensemble = MemoryEnsemble::new();
-            let (conn, other) =
-                (connect(&ensemble, 100 * MINUTE), connect(&ensemble, 100 * MINUTE));
+            let conn = connect(&ensemble, 100 * MINUTE);
+            let other = connect(&ensemble, 100 * MINUTE);
             let party = |conn: &Arc<zkcells::MemoryConn>| {
                 let barrier = CyclicBarrier::new(conn.clone(), "/phase", 2);
                 if tolerant { barrier.with_tolerated_failures() } else { barrier }
@@ -482,7 +495,8 @@ async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
 #[tokio::test]
 async fn a_tolerant_party_counts_after_its_session() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let strict = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     let first = arrived(&strict(&conn), &*other, "/phase", 1).await;
     conn.expire();
@@ -500,8 +514,8 @@ async fn a_tolerant_party_counts_after_its_session() {
 #[tokio::test]
 async fn a_lost_event_costs_at_most_a_session_timeout() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) =
-        (connect(&ensemble, Duration::from_millis(300)), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, Duration::from_millis(300));
+    let other = connect(&ensemble, MINUTE);
     let party = |conn: &Arc<zkcells::MemoryConn>| CyclicBarrier::new(conn.clone(), "/phase", 2);
     let first = arrived(&party(&conn), &*other, "/phase", 1).await;
     settled(&*other, "/").await;

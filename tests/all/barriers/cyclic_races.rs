@@ -49,7 +49,8 @@ fn deafen(conn: &MemoryConn) {
 async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
     for is_unavailable in [false, true] {
         let ensemble = MemoryEnsemble::new();
-        let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+        let conn = connect(&ensemble, MINUTE);
+        let other = connect(&ensemble, MINUTE);
         let (waiting, stop) = arrived(&conn, 3).await;
         if is_unavailable {
             conn.lose_connection()
@@ -74,7 +75,8 @@ async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
 async fn an_overwritten_arrival_is_revoked() {
     for is_older in [false, true] {
         let ensemble = MemoryEnsemble::new();
-        let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+        let conn = connect(&ensemble, MINUTE);
+        let other = connect(&ensemble, MINUTE);
         generation(&other, 2).await;
         let before = other.get("/phase").await.unwrap().data;
         let (waiting, _stop) = arrived(&conn, 2).await;
@@ -95,7 +97,8 @@ async fn an_overwritten_arrival_counts_in_no_later_generation() {
             let case = format!("{generations} generations, gives up {gives_up}");
             let ensemble = MemoryEnsemble::new();
             let timeout = if gives_up { MINUTE } else { Duration::from_millis(200) };
-            let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
+            let conn = connect(&ensemble, timeout);
+            let other = connect(&ensemble, MINUTE);
             let (waiting, stop) = arrived(&conn, 2).await;
             deafen(&conn);
             other.set("/phase", "", Version::Any).await.unwrap();
@@ -119,7 +122,8 @@ async fn an_overwritten_arrival_counts_in_no_later_generation() {
 #[tokio::test]
 async fn expired_parties_cause_no_disagreement() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let (waiting, _stop) = arrived(&conn, 3).await;
     let two = CyclicBarrier::new(other.clone(), "/phase", 2);
     assert_eq!(two.wait().await.unwrap_err().kind(), ErrorKind::Disagreement);
@@ -148,10 +152,12 @@ async fn expired_parties_cause_no_disagreement() {
 ///
 /// The last party to arrive reads that list, and so does a party that breaks or resets the barrier.
 fn deleted_meanwhile(ensemble: &MemoryEnsemble) -> Arc<dyn Conn> {
-    let (conn, mut other) = (connect(ensemble, MINUTE), Some(connect(ensemble, MINUTE)));
+    let conn = connect(ensemble, MINUTE);
+    let mut other = Some(connect(ensemble, MINUTE));
     Intercept::new(conn.clone()).on(move |request| {
         let other = other.take_if(|_| matches!(request.op, Op::Children(_)))?;
-        let (conn, request) = (conn.clone(), request.clone());
+        let conn = conn.clone();
+        let request = request.clone();
         Some(Pending::new(async move {
             tree::remove_all(&*other, "/phase").await.unwrap();
             conn.call(request).await
@@ -178,7 +184,8 @@ async fn a_node_that_is_deleted_meanwhile_counts_as_missing() {
 #[tokio::test]
 async fn breaking_a_deleted_barrier_is_revoked() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let (before, _stop) = arrived(&conn, 3).await;
     let ours = CyclicBarrier::new(deleted_meanwhile(&ensemble), "/phase", 3);
     let waiting = spawned(async move { ours.wait().await });

@@ -56,7 +56,8 @@ async fn all_exit(inside: Vec<Inside>) {
 }
 
 async fn all_parties_enter_and_leave_together(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("a/step"));
+    let conn = b.conn().await;
+    let path = b.at("a/step");
     let early = entering(&b, &path, &["a", "b", "c", "d"], 5).await;
     until_children(&conn, &path, |names| names.len() == 4).await;
     settled(&conn, &path).await;
@@ -79,7 +80,8 @@ async fn all_parties_enter_and_leave_together(b: Backend) {
 }
 
 async fn a_single_party_leaves_no_nodes(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let inside = party(&conn, &path, "only", 1).enter().await.unwrap();
     assert_eq!(conn.children(&path).await.unwrap().names, ["only", "ready"]);
     inside.exit().await.unwrap();
@@ -87,8 +89,10 @@ async fn a_single_party_leaves_no_nodes(b: Backend) {
 }
 
 async fn a_cancelled_enter_has_not_entered(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
-    let (one, two) = (party(&conn, &path, "a", 3), party(&conn, &path, "b", 3));
+    let conn = b.conn().await;
+    let path = b.at("step");
+    let one = party(&conn, &path, "a", 3);
+    let two = party(&conn, &path, "b", 3);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let one = spawned(async move { one.enter().until(async { drop(stopped.await) }).await });
     // The party must count the others in this time, also on a busy machine.
@@ -126,7 +130,8 @@ async fn an_expired_party_does_not_block_the_exit(b: Backend) {
 }
 
 async fn a_different_number_of_parties_is_an_error(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let three = entering(&b, &path, &["a"], 3).await;
     until_children(&conn, &path, |names| names.len() == 1).await;
     for parties in [1, 2, 4] {
@@ -149,7 +154,9 @@ async fn a_different_number_of_parties_is_an_error(b: Backend) {
 }
 
 async fn an_id_belongs_to_one_party(b: Backend) {
-    let (conn, other, path) = (b.conn().await, b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let other = b.conn().await;
+    let path = b.at("step");
     let first = spawned({
         let first = party(&conn, &path, "a", 2);
         async move { first.enter().await }
@@ -171,7 +178,8 @@ async fn a_surplus_party_gets_an_error(b: Backend) {
         let all = entering(&b, &path, &["a", "b", "c"], 2).await;
         let ends = soon("the ends", async {
             // The third party waits only if it arrived when the others were already inside.
-            let (mut inside, mut failed) = (Vec::new(), 0);
+            let mut inside = Vec::new();
+            let mut failed = 0;
             let mut rest = all;
             while !rest.is_empty() {
                 let (end, _, others) = futures::future::select_all(rest).await;
@@ -196,7 +204,8 @@ async fn a_surplus_party_gets_an_error(b: Backend) {
 }
 
 async fn a_stale_ready_node_opens_nothing(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let mut crashed = Vec::new();
     let mut tasks = Vec::new();
     for id in ["a", "b"] {
@@ -222,7 +231,8 @@ async fn a_stale_ready_node_opens_nothing(b: Backend) {
 }
 
 async fn a_new_party_waits_for_the_end_of_the_round(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let mut round = inside(entering(&b, &path, &["a", "b"], 2).await).await;
     let leaving = spawned(round.remove(0).exit());
     let newcomers = entering(&b, &path, &["0", "c"], 2).await;
@@ -237,7 +247,8 @@ async fn a_new_party_waits_for_the_end_of_the_round(b: Backend) {
 
 /// All three nodes existed, but the last party expired before it created `ready`.
 async fn waiters_count_again_if_the_last_party_expired(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let waiting = entering(&b, &path, &["a"], 3).await;
     until_children(&conn, &path, |names| names.len() == 1).await;
     for id in ["b", "c"] {
@@ -249,7 +260,8 @@ async fn waiters_count_again_if_the_last_party_expired(b: Backend) {
 }
 
 async fn a_party_whose_node_is_deleted_gets_an_error(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let mut inside = inside(entering(&b, &path, &["a", "b"], 2).await).await;
     conn.delete(format!("{path}/a"), Version::Any).await.unwrap();
     assert_eq!(soon("the loss", inside[0].lost()).await, Loss::Deleted);
@@ -259,7 +271,8 @@ async fn a_party_whose_node_is_deleted_gets_an_error(b: Backend) {
 }
 
 async fn the_nodes_of_an_expired_first_party_are_removed(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let expired = b.conn().await;
     let first = spawned({
         let first = party(&expired, &path, "a", 3);
@@ -284,7 +297,8 @@ async fn one_barrier_object_serves_many_rounds(b: Backend) {
     let mut tasks = Vec::new();
     let inside = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     for id in ["a", "b", "c"] {
-        let (party, inside) = (party(&b.conn().await, &path, id, 3), inside.clone());
+        let party = party(&b.conn().await, &path, id, 3);
+        let inside = inside.clone();
         tasks.push(tokio::spawn(async move {
             use std::sync::atomic::Ordering::SeqCst;
             for round in 0..20 {
@@ -303,7 +317,8 @@ async fn one_barrier_object_serves_many_rounds(b: Backend) {
 
 /// The `ready` nodes of Go, Curator and Kazoo have no data.
 async fn a_ready_node_of_another_library_counts_if_the_numbers_match(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     tree::create_all(&conn, &path, "", Mode::Persistent).await.unwrap();
     conn.create(format!("{path}/go"), "", Mode::Ephemeral).await.unwrap();
     let waiting = entering(&b, &path, &["a"], 2).await;
@@ -332,7 +347,8 @@ async fn a_ready_node_of_another_library_counts_if_the_numbers_match(b: Backend)
 async fn a_ready_node_that_is_deleted_at_once_is_noticed() {
     // Only in memory is it known when the waiter has set its watch.
     let b = Backend::memory();
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let waiting = entering(&b, &path, &["b"], 2).await;
     until_children(&conn, &path, |names| names.len() == 1).await;
     settled(&conn, &path).await;
@@ -351,7 +367,8 @@ async fn a_ready_node_that_is_deleted_at_once_is_noticed() {
 }
 
 async fn an_exit_can_be_limited(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("step"));
+    let conn = b.conn().await;
+    let path = b.at("step");
     let mut inside = inside(entering(&b, &path, &["a", "b", "c"], 3).await).await;
     let short = Duration::from_millis(50);
     let err = inside.pop().unwrap().exit().within(short).await.unwrap_err();

@@ -23,7 +23,8 @@ async fn enter_and_exit_survive_lost_messages() {
         for op in [OpKind::Create, OpKind::Multi, OpKind::Check, OpKind::Delete, OpKind::Read] {
             for n in 0..3 {
                 let ensemble = MemoryEnsemble::new();
-                let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+                let conn = connect(&ensemble, MINUTE);
+                let other = connect(&ensemble, MINUTE);
                 conn.create("/step", "", Mode::Persistent).await.unwrap();
                 let theirs = DoubleBarrier::new(other, "/step", "a", 2);
                 let theirs = spawned(async move { theirs.enter().await?.exit().await });
@@ -97,14 +98,17 @@ async fn one_enter_counts_for_one_round_at_most() {
     {
         let ensemble = MemoryEnsemble::new();
         let timeout = if expires { MINUTE } else { Duration::from_millis(200) };
-        let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
+        let conn = connect(&ensemble, timeout);
+        let other = connect(&ensemble, MINUTE);
         other.create("/step", "", Mode::Persistent).await.unwrap();
-        let (inner, reply) = (conn.clone(), Held::default());
+        let inner = conn.clone();
+        let reply = Held::default();
         let mut first = Some(reply.clone());
         let forgetful = Intercept::new(conn.clone()).on(move |request| {
             let reply = first.take_if(|_| matches!(request.op, Op::Create { .. }))?;
             let unknown = request.error(ErrorKind::OutcomeUnknown);
-            let (created, deadline) = (inner.call(request.clone()), request.deadline());
+            let created = inner.call(request.clone());
+            let deadline = request.deadline();
             Some(Pending::new(async move {
                 reply.wait().await;
                 if !expires {
@@ -152,7 +156,8 @@ async fn a_lost_event_costs_at_most_a_session_timeout() {
 #[tokio::test]
 async fn an_expired_party_gets_an_error_while_entering_and_inside() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let waiting = DoubleBarrier::new(conn.clone(), "/step", "a", 2);
     let again = waiting.clone();
     let waiting = spawned(async move { waiting.enter().await });
@@ -176,8 +181,8 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
         let mut most = 0;
         for polls in 0..15 {
             let ensemble = MemoryEnsemble::new();
-            let (conn, other) =
-                (connect(&ensemble, 100 * MINUTE), connect(&ensemble, 100 * MINUTE));
+            let conn = connect(&ensemble, 100 * MINUTE);
+            let other = connect(&ensemble, 100 * MINUTE);
             other.create("/step", "", Mode::Persistent).await.unwrap();
             let theirs = DoubleBarrier::new(other.clone(), "/step", "b", 2);
             let theirs = tokio::spawn(async move { theirs.enter().await });

@@ -45,7 +45,8 @@ async fn all_parties_with_a_wrong_number_get_an_error() {
     list.release();
     assert_eq!(end("the second", second).await.unwrap_err(), ErrorKind::Disagreement);
     // The first party is right, so others can join it.
-    let (d, e) = (entering(conn(), "d", 3), entering(conn(), "e", 3));
+    let d = entering(conn(), "d", 3);
+    let e = entering(conn(), "e", 3);
     let mut inside = Vec::new();
     for one in [first, d, e] {
         inside.push(end("the parties that agree", one).await.unwrap());
@@ -62,8 +63,10 @@ async fn a_withdrawal_of_unknown_outcome_waits_for_the_next_round() {
         let ensemble = MemoryEnsemble::new();
         let conn = || connect(&ensemble, MINUTE);
         let other = conn();
-        let (a, b) = (entering(conn(), "a", 2), entering(conn(), "b", 2));
-        let (a, b) = (end("a", a).await.unwrap(), end("b", b).await.unwrap());
+        let a = entering(conn(), "a", 2);
+        let b = entering(conn(), "b", 2);
+        let a = end("a", a).await.unwrap();
+        let b = end("b", b).await.unwrap();
         let (forgetful, left) = forget_outcomes(conn(), 1, applied);
         let (late, reply) = hold(forgetful, Part::Reply, |request| deletes(request, "/step/c"));
         let c = entering(late, "c", 2);
@@ -141,7 +144,8 @@ async fn a_ready_node_that_another_library_deleted_opens_the_barrier() {
     made.release();
     ensemble.advance(Duration::from_secs(1));
     assert_eq!(waits.fault_counts().late, 1);
-    let (b, c) = (end("b", b).await.unwrap(), end("c", c).await.unwrap());
+    let b = end("b", b).await.unwrap();
+    let c = end("c", c).await.unwrap();
     theirs.delete("/step/a", Version::Any).await.unwrap();
     all_exit([b, c]).await;
 }
@@ -150,9 +154,12 @@ async fn a_ready_node_that_another_library_deleted_opens_the_barrier() {
 #[tokio::test]
 async fn an_exit_without_permission_is_an_error() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
-    let (a, b) = (entering(other.clone(), "a", 2), entering(conn.clone(), "b", 2));
-    let (a, b) = (end("a", a).await.unwrap(), end("b", b).await.unwrap());
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
+    let a = entering(other.clone(), "a", 2);
+    let b = entering(conn.clone(), "b", 2);
+    let a = end("a", a).await.unwrap();
+    let b = end("b", b).await.unwrap();
     let all_but = |perms| vec![Acl { perms, ..Acl::open().remove(0) }];
     let perms = Perms::READ | Perms::WRITE | Perms::CREATE | Perms::ADMIN;
     conn.set_acl("/step", all_but(perms), Version::Any).await.unwrap();

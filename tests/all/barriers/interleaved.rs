@@ -39,8 +39,10 @@ async fn a_late_delete_does_not_affect_the_next_round() {
     removal.reached("the removal").await;
     // Another party deleted it, and a round began.
     healthy.delete("/step/ready", Version::Any).await.unwrap();
-    let (y, z) = (enter(connect(&ensemble, MINUTE), "y"), enter(connect(&ensemble, MINUTE), "z"));
-    let (y, z) = (end("y", y).await.unwrap(), end("z", z).await.unwrap());
+    let y = enter(connect(&ensemble, MINUTE), "y");
+    let z = enter(connect(&ensemble, MINUTE), "z");
+    let y = end("y", y).await.unwrap();
+    let z = end("z", z).await.unwrap();
     removal.release();
     let x = end("x", x).await.unwrap();
     assert!(x.token() == y.token() && y.token() == z.token(), "one round");
@@ -83,11 +85,13 @@ async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
 async fn an_exit_of_unknown_outcome_ends_with_the_session() {
     for applied in [true, false] {
         let ensemble = MemoryEnsemble::new();
-        let (inner, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+        let inner = connect(&ensemble, MINUTE);
+        let other = connect(&ensemble, MINUTE);
         inner.create("/step", "", Mode::Persistent).await.unwrap();
         let lost = Arc::new(Notify::new());
         let conn = Intercept::new(inner.clone()).on({
-            let (inner, mut lost) = (inner.clone(), Some(lost.clone()));
+            let inner = inner.clone();
+            let mut lost = Some(lost.clone());
             move |request| {
                 let lost = lost.take_if(|_| deletes(request, "/step"))?;
                 let unknown = request.error(ErrorKind::OutcomeUnknown);
@@ -115,7 +119,8 @@ async fn an_exit_of_unknown_outcome_ends_with_the_session() {
 #[tokio::test]
 async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let barrier =
         |conn: Arc<dyn Conn>| CyclicBarrier::new(conn, "/phase", 2).with_tolerated_failures();
     let tries = Arc::new(AtomicUsize::new(0));

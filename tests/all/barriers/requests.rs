@@ -27,7 +27,8 @@ async fn counted(b: &Backend) -> (Vec<Arc<dyn Conn>>, Arc<AtomicUsize>) {
 #[tokio::test]
 async fn a_double_barrier_costs_each_party_the_same() {
     let b = Backend::ensemble();
-    let (path, (conns, count)) = (b.at("step"), counted(&b).await);
+    let path = b.at("step");
+    let (conns, count) = counted(&b).await;
     let barriers: Vec<_> = (0..PARTIES)
         .map(|n| {
             DoubleBarrier::new(conns[n % conns.len()].clone(), &path, format!("{n:03}"), PARTIES)
@@ -47,12 +48,14 @@ async fn a_double_barrier_costs_each_party_the_same() {
 #[tokio::test]
 async fn a_cyclic_barrier_costs_each_party_the_same() {
     let b = Backend::ensemble();
-    let (path, (conns, count)) = (b.at("phase"), counted(&b).await);
+    let path = b.at("phase");
+    let (conns, count) = counted(&b).await;
     let barriers: Vec<_> = (0..PARTIES)
         .map(|n| CyclicBarrier::new(conns[n % conns.len()].clone(), &path, PARTIES))
         .collect();
     // One after the other.
-    let (mut waits, observer) = (Vec::new(), b.conn().await);
+    let mut waits = Vec::new();
+    let observer = b.conn().await;
     for (n, barrier) in barriers.iter().enumerate() {
         let barrier = barrier.clone();
         waits.push(tokio::spawn(async move { barrier.wait().await.unwrap() }));

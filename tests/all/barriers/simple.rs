@@ -27,8 +27,11 @@ on_each_backend![
 ];
 
 async fn any_client_can_unset_a_barrier(b: Backend) {
-    let (conn, other, path) = (b.conn().await, b.conn().await, b.at("a/b/barrier"));
-    let (ours, theirs) = (Barrier::new(conn.clone(), &path), Barrier::new(other, &path));
+    let conn = b.conn().await;
+    let other = b.conn().await;
+    let path = b.at("a/b/barrier");
+    let ours = Barrier::new(conn.clone(), &path);
+    let theirs = Barrier::new(other, &path);
     assert_eq!(ours.unset().await.unwrap_err().kind(), ErrorKind::NoNode);
     theirs.wait().await.unwrap();
     ours.set().await.unwrap();
@@ -47,7 +50,8 @@ async fn any_client_can_unset_a_barrier(b: Backend) {
 }
 
 async fn a_barrier_blocks_all_waiters_until_it_is_unset(b: Backend) {
-    let (conn, path) = (b.conn().await, b.at("barrier"));
+    let conn = b.conn().await;
+    let path = b.at("barrier");
     let barrier = Barrier::new(conn.clone(), &path);
     barrier.set().await.unwrap();
     let mut waiting = Vec::new();
@@ -64,7 +68,8 @@ async fn a_barrier_blocks_all_waiters_until_it_is_unset(b: Backend) {
 }
 
 async fn an_ephemeral_barrier_opens_when_its_session_ends(b: Backend) {
-    let (owner, path) = (b.conn().await, b.at("barrier"));
+    let owner = b.conn().await;
+    let path = b.at("barrier");
     let bound = Barrier::new(owner.clone(), &path).with_mode(Mode::Ephemeral);
     bound.set().await.unwrap();
     assert_eq!(bound.set().await.unwrap_err().kind(), ErrorKind::NodeExists);
@@ -75,7 +80,9 @@ async fn an_ephemeral_barrier_opens_when_its_session_ends(b: Backend) {
 }
 
 async fn a_persistent_barrier_survives_its_session(b: Backend) {
-    let (owner, other, path) = (b.conn().await, b.conn().await, b.at("barrier"));
+    let owner = b.conn().await;
+    let other = b.conn().await;
+    let path = b.at("barrier");
     Barrier::new(owner.clone(), &path).set().await.unwrap();
     owner.close().await.unwrap();
     assert!(other.exists(&path).await.unwrap().is_some());
@@ -100,7 +107,8 @@ async fn a_wait_can_be_limited(b: Backend) {
 #[tokio::test]
 async fn a_set_with_a_lost_reply_is_recognized() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     // The outcome is resolved within the call.
     let barrier = Barrier::new(conn.clone(), "/barrier");
     conn.swallow_reply(OpKind::Create);
@@ -183,7 +191,8 @@ async fn an_unset_does_not_undo_a_later_set() {
     let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let theirs = Barrier::new(conn.clone(), "/barrier");
     theirs.set().await.unwrap();
-    let (inner, mut again) = (conn.clone(), Some(theirs.clone()));
+    let inner = conn.clone();
+    let mut again = Some(theirs.clone());
     let lossy = Intercept::new(conn.clone()).on(move |request| {
         let again = again.take_if(|_| matches!(request.op, Op::Delete { .. }))?;
         let unknown = request.error(ErrorKind::OutcomeUnknown);
@@ -220,7 +229,8 @@ async fn a_wait_of_zero_reads_once() {
     let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let inner = conn.clone();
     let slow = Intercept::new(conn.clone()).on(move |request| {
-        let (inner, request) = (inner.clone(), request.clone());
+        let inner = inner.clone();
+        let request = request.clone();
         Some(Pending::new(async move {
             tokio::time::sleep(Duration::from_millis(10)).await;
             inner.call(request).await
@@ -253,7 +263,8 @@ async fn an_unset_may_have_an_unknown_outcome() {
 #[tokio::test]
 async fn an_opening_is_noticed_even_if_the_barrier_is_set_again() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -270,8 +281,8 @@ async fn an_opening_is_noticed_even_if_the_barrier_is_set_again() {
 #[tokio::test]
 async fn a_lost_event_costs_at_most_a_session_timeout() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) =
-        (connect(&ensemble, Duration::from_millis(300)), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, Duration::from_millis(300));
+    let other = connect(&ensemble, MINUTE);
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -286,7 +297,8 @@ async fn a_lost_event_costs_at_most_a_session_timeout() {
 #[tokio::test]
 async fn a_wait_survives_outages_and_session_expiry() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     let theirs = Barrier::new(other.clone(), "/barrier");
     theirs.set().await.unwrap();
     let ours = Barrier::new(conn.clone(), "/barrier");
@@ -336,7 +348,8 @@ async fn a_wait_fails_if_no_server_was_ever_reached() {
 #[tokio::test]
 async fn a_wait_survives_an_unreachable_cell() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, other) = (connect(&ensemble, MINUTE), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
     Barrier::new(other.clone(), "/barrier").set().await.unwrap();
     let session = conn.session("/").await.unwrap();
     let (watching, watch) = hold(conn.clone(), Part::Reply, |request| {
@@ -368,9 +381,11 @@ async fn a_wait_survives_an_unreachable_cell() {
 async fn a_timeout_reports_the_last_known_state() {
     let ensemble = MemoryEnsemble::new();
     let timeout = Duration::from_millis(200);
-    let (conn, other) = (connect(&ensemble, timeout), connect(&ensemble, MINUTE));
+    let conn = connect(&ensemble, timeout);
+    let other = connect(&ensemble, MINUTE);
     Barrier::new(other, "/barrier").set().await.unwrap();
-    let (mut was_read, faulty) = (false, conn.clone());
+    let mut was_read = false;
+    let faulty = conn.clone();
     // The connection breaks after the first read.
     let seeing = Intercept::new(conn).on(move |request| {
         if matches!(request.op, Op::Session) && std::mem::replace(&mut was_read, true) {

@@ -34,8 +34,10 @@ fn any(op: &Op) -> bool {
 #[tokio::test]
 async fn a_barrier_opens() {
     let ensemble = MemoryEnsemble::new();
-    let ((conn, _), other) = (limited(&ensemble, any), connect(&ensemble, LONG));
-    let (ours, theirs) = (Barrier::new(conn, "/gate"), Barrier::new(other.clone(), "/gate"));
+    let (conn, _) = limited(&ensemble, any);
+    let other = connect(&ensemble, LONG);
+    let ours = Barrier::new(conn, "/gate");
+    let theirs = Barrier::new(other.clone(), "/gate");
     soon("a barrier that is not set", ours.wait()).await.unwrap();
     theirs.set().await.unwrap();
     let waiting = spawned(async move { ours.wait().await });
@@ -51,13 +53,15 @@ async fn a_double_barrier_can_be_entered_and_left() {
     let other = connect(&ensemble, LONG);
     let theirs = |id: &str| DoubleBarrier::new(other.clone(), "/step", id, 2);
     let ours = |id: &str| DoubleBarrier::new(limited(&ensemble, any).0, "/step", id, 2);
-    let (z, a) = (ours("z"), theirs("a"));
+    let z = ours("z");
+    let a = theirs("a");
     let entering = spawned(async move { z.enter().await });
     until_children(&*other, "/step", |names| names.len() == 1).await;
     let a = soon("the other", a.enter()).await.unwrap();
     let z = end("ours", entering).await.unwrap();
     // During this round, the next parties arrive.
-    let (b, c) = (ours("b"), theirs("c"));
+    let b = ours("b");
+    let c = theirs("c");
     let b = spawned(async move { b.enter().await });
     let c = spawned(async move { c.enter().await });
     settled(&*other, "/").await;
@@ -67,7 +71,8 @@ async fn a_double_barrier_can_be_entered_and_left() {
     assert!(!b.is_finished() && !c.is_finished() && !out.is_finished());
     soon("the other", a.exit()).await.unwrap();
     assert_eq!(end("ours", out).await, Ok(()));
-    let (b, c) = (end("the next", b).await.unwrap(), end("the next", c).await.unwrap());
+    let b = end("the next", b).await.unwrap();
+    let c = end("the next", c).await.unwrap();
     let (b, c) = futures::join!(b.exit(), c.exit());
     assert!(b.is_ok() && c.is_ok());
 }

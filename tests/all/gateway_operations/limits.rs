@@ -46,8 +46,8 @@ async fn requests_wait_while_a_client_does_not_read_its_replies() {
     let (_server, proxy, direct) = cell().await;
     direct.create("/large", vec![0; 4 * LARGE - 1000], Mode::Persistent).await.unwrap();
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let (mut slow, mut other) =
-        (RawClient::connect(&running.main).await, RawClient::connect(&running.main).await);
+    let mut slow = RawClient::connect(&running.main).await;
+    let mut other = RawClient::connect(&running.main).await;
     // More than the kernel buffers.
     let reads = std::iter::repeat_n(get("/large"), 100);
     let requests: Vec<_> = [sync("/")].into_iter().chain(reads).chain([set("/a", "2")]).collect();
@@ -150,7 +150,8 @@ async fn fill(running: &Running, direct: &MemoryConn) -> Vec<RawClient> {
 async fn a_full_server_fails_new_writers_and_is_named_by_the_check() {
     let server = small_server(4).await;
     let options = gateway_to(whole(&server.address().to_string()));
-    let (running, direct) = (Running::start(options.clone()).await, server.ensemble().connect());
+    let running = Running::start(options.clone()).await;
+    let direct = server.ensemble().connect();
     let _writers = soon("three writers", fill(&running, &direct)).await;
     let [write, read] =
         RawClient::connect(&running.main).await.pipeline([set("/", ""), get("/")]).await;
@@ -178,8 +179,8 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     let server = small_server(4).await;
     let address = server.address().to_string();
     let proxy = FaultProxy::start(&address).await.unwrap();
-    let (running, direct) =
-        (Running::start(gateway_to(whole(&proxy.addr()))).await, server.ensemble().connect());
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let direct = server.ensemble().connect();
     let shared = *proxy.sessions().last().unwrap();
     let _writers = soon("three writers", fill(&running, &direct)).await;
     // Another process takes the place of the shared link.

@@ -57,7 +57,8 @@ async fn a_session_whose_record_is_refused_resumes_only_at_its_gateway() {
     direct.set_acl("/", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
     let options = gateway_to(whole(&proxy.addr()));
     assert_eq!(options.check().await[0].kind(), ErrorKind::Config);
-    let (own, other) = (Running::start(options.clone()).await, Running::start(options).await);
+    let own = Running::start(options.clone()).await;
+    let other = Running::start(options).await;
     let mut client = RawClient::connect(&own.main).await;
     client.call(ephemeral("/a/e")).await.unwrap();
     assert_eq!(own.metric("zkcells_gateway_unmovable_sessions").await, 1);
@@ -114,7 +115,8 @@ async fn sessions_move_in_a_cell_that_enforces_authentication() {
     let settings = "enforce.auth.enabled=true\nenforce.auth.schemes=digest\n";
     let ensemble = Ensemble::start_with(1, "", settings).await.unwrap();
     let options = gateway_with_credentials(ensemble.addr(1));
-    let (old, new) = (Running::start(options.clone()).await, Running::start(options).await);
+    let old = Running::start(options.clone()).await;
+    let new = Running::start(options).await;
     let refused = RawClient::connect(&old.main).await.call(get("/")).await;
     assert_eq!(refused, Err(ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH));
     let mut client = RawClient::connect(&old.main).await;
@@ -134,7 +136,8 @@ async fn sasl_passes_a_cell_port_and_is_refused_on_the_main_port() {
     let sasl = SessionOptions::default()
         .with_auth(Auth::new("sasl", Secret::new(format!("alice:{PASSWORD}"))));
     let conn = ZkConn::connect(&running.cell_port, sasl.clone()).await.unwrap();
-    let (path, own) = (format!("/{}", fresh_root()), vec![Acl::creator(Perms::ALL)]);
+    let path = format!("/{}", fresh_root());
+    let own = vec![Acl::creator(Perms::ALL)];
     conn.create(&path, "", CreateOptions::from(Mode::Ephemeral).with_acl(own)).await.unwrap();
     assert_eq!(conn.acl(&path).await.unwrap().0[0].to_string(), "sasl:alice rwdca");
     assert_eq!(

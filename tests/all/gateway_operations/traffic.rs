@@ -100,7 +100,8 @@ async fn the_audit_log_has_writes_without_a_reply_and_writes_over_http() {
 #[tokio::test]
 async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
     let dir = TempDir::new().unwrap();
-    let (file, rotated) = (dir.path().join("audit"), dir.path().join("audit.1"));
+    let file = dir.path().join("audit");
+    let rotated = dir.path().join("audit.1");
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
     let running = Running::start(Gateway::builder(cells).with_audit_log(&file)).await;
     std::fs::rename(&file, &rotated).unwrap();
@@ -254,7 +255,8 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
     };
     let named = until("the flooder on top", || async {
         let report: Value = serde_json::from_str(&top("--json").await).unwrap();
-        let (first, text) = (&report["connections"][0], top("--connections").await);
+        let first = &report["connections"][0];
+        let text = top("--connections").await;
         let row = text.lines().nth(2).unwrap_or_default();
         (first["session"] == ids[0] && first["busiest"] == "/zk/nyc/hot")
             && report["paths"][0]["name"] == "/zk/nyc/hot"

@@ -79,7 +79,8 @@ async fn a_persistent_watch_continues_at_another_gateway() {
     rig.replace_gateway().await;
     let mut client = RawClient::resume(&rig.addr(), &client.session).await.unwrap();
     let [data, exist, child, recursive] = Default::default();
-    let (relative_zxid, persistent) = (client.session.last_zxid_seen, vec!["/zk/nyc/a".into()]);
+    let relative_zxid = client.session.last_zxid_seen;
+    let persistent = vec!["/zk/nyc/a".into()];
     let watches = Request::SetWatches2 { relative_zxid, data, exist, child, persistent, recursive };
     client.call(watches).await.unwrap();
     for data in ["1", "2"] {
@@ -118,7 +119,8 @@ async fn a_client_that_reconnects_during_an_outage_learns_what_changed() {
 #[tokio::test]
 async fn events_have_the_zxid_of_their_change() {
     let rig = Rig::new().await;
-    let (mut reader, mut writer) = (rig.client().await, rig.client().await);
+    let mut reader = rig.client().await;
+    let mut writer = rig.client().await;
     writer.call(set("/zk/nyc/b", "new")).await.unwrap();
     for client in [&mut reader, &mut writer] {
         client.call(watch_data("/zk/nyc/a")).await.unwrap();
@@ -148,7 +150,8 @@ async fn a_write_to_a_node_that_no_client_reads_sends_the_gateway_nothing() {
 #[tokio::test]
 async fn ephemeral_nodes_in_two_cells_survive_their_gateway() {
     let mut rig = Rig::new().await;
-    let (mut client, paths) = (rig.client().await, ["/zk/nyc/lock", "/zk/sjc/lock"]);
+    let mut client = rig.client().await;
+    let paths = ["/zk/nyc/lock", "/zk/sjc/lock"];
     client.call_all(paths.map(create_ephemeral)).await;
     rig.replace_gateway().await;
     let mut client = RawClient::resume(&rig.addr(), &client.session).await.unwrap();
@@ -217,7 +220,8 @@ async fn null_data_stays_null() {
 #[tokio::test]
 async fn a_sync_outside_the_cells_covers_all_of_them() {
     let rig = Rig::new().await;
-    let (mut client, paths) = (rig.client().await, ["/zk/nyc/a", "/zk/sjc/a"]);
+    let mut client = rig.client().await;
+    let paths = ["/zk/nyc/a", "/zk/sjc/a"];
     client.call_all(paths.map(get)).await;
     for cell in [&rig.nyc, &rig.sjc] {
         cell.proxy.late_event(FOREVER);
@@ -258,7 +262,8 @@ async fn get_ephemerals_lists_the_nodes_of_all_cells_and_no_records() {
 #[tokio::test]
 async fn a_sequential_name_may_start_with_a_dot() {
     let rig = Rig::new().await;
-    let (path, acl) = ("/zk/nyc/a/.".into(), acl("world", "anyone"));
+    let path = "/zk/nyc/a/.".into();
+    let acl = acl("world", "anyone");
     let reply = rig.client().await.call(Request::Create { path, data: None, acl, flags: 2 }).await;
     assert_eq!(reply, Ok(Response::Create { path: "/zk/nyc/a/.0000000000".into() }));
 }
@@ -266,7 +271,8 @@ async fn a_sequential_name_may_start_with_a_dot() {
 #[tokio::test]
 async fn a_client_sees_its_own_ephemeral_node_go_when_it_closes() {
     let rig = Rig::new().await;
-    let (mut client, path) = (rig.client().await, "/zk/nyc/lock");
+    let mut client = rig.client().await;
+    let path = "/zk/nyc/lock";
     client.call_all([create_ephemeral(path), watch_data(path), Request::CloseSession {}]).await;
     assert_eq!(next_event(&mut client).await, (DELETED, path.into()));
 }

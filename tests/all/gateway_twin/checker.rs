@@ -95,7 +95,8 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
     let mut session =
         Session { timeline, positions: vec![0], watches: BTreeMap::new(), is_recursive: false };
     let mut is_shared = history.starts_on_shared_link;
-    let (mut events, mut has_credentials) = (Vec::new(), false);
+    let mut events = Vec::new();
+    let mut has_credentials = false;
     for (place, seen) in history.seen.iter().enumerate() {
         let call = match seen {
             Seen::Event(event, at) => {
@@ -113,7 +114,8 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
         let moves = is_shared && (has_credentials || needs_session);
         is_shared &= !moves;
         let resumes = matches!(request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
-        let (start, watches) = (session.positions[0], session.watches.clone());
+        let start = session.positions[0];
+        let watches = session.watches.clone();
         let verdict = if moves {
             session.pass_gap(&events, call)
         } else if resumes {
@@ -126,7 +128,8 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
         if let Err(violation) = verdict {
             let frames = history.seen[place.saturating_sub(events.len() + 5)..=place].iter();
             let frames: Vec<_> = frames.map(|seen| format!("{seen:?}")).collect();
-            let (frames, changes) = (frames.join("\n"), timeline.describe(start));
+            let frames = frames.join("\n");
+            let changes = timeline.describe(start);
             return Err(format!("{violation}\n{frames}\nwatches: {watches:?}\n{changes}"));
         }
         events.clear();
@@ -190,7 +193,8 @@ impl Session<'_> {
         events: &[(&WatchEvent, Instant)],
         time: Instant,
     ) -> Result<(), String> {
-        let (start, end) = (self.positions[0], self.timeline.end_at(time));
+        let start = self.positions[0];
+        let end = self.timeline.end_at(time);
         let mut earliest = start;
         for (event, _) in events {
             let stamp = self.watches.remove(&event.path);
@@ -282,10 +286,12 @@ fn events_before_a_reconnect_do_not_close_the_gap_of_a_recursive_watch() {
 
     use crate::support::raw::{ALICE, acl, add_auth, set};
 
-    let (start, path) = (Instant::now(), node_path(0));
+    let start = Instant::now();
+    let path = node_path(0);
     let at = |second| start + std::time::Duration::from_secs(second);
     let call = |second, request, response| {
-        let (sent, received) = (at(second), at(second));
+        let sent = at(second);
+        let received = at(second);
         Seen::Reply(Box::new(Call { request, reply: Ok(response), zxid: 0, sent, received }))
     };
     let created = Stat { czxid: 1, mzxid: 1, ..Stat::default() };

@@ -32,7 +32,8 @@ impl Workload {
     }
 
     fn read(&mut self) -> Request {
-        let (path, watch) = (self.node(), self.rng.bool());
+        let path = self.node();
+        let watch = self.rng.bool();
         match self.rng.u8(..40) {
             0 => sync(DIR),
             1 => get(SECRET),
@@ -110,7 +111,8 @@ impl Workload {
 
 /// Opens one session after the other at the port, until no requests are left.
 async fn at_the_port(site: &Site, rng: Rng, left: &Cell<usize>) -> Vec<History> {
-    let (mut workload, mut histories) = (Workload { rng }, Vec::new());
+    let mut workload = Workload { rng };
+    let mut histories = Vec::new();
     while left.get() > 0 {
         let client = site.client(workload.rng.usize(..2)).await;
         let seen = workload.session(client, left).await;
@@ -121,7 +123,8 @@ async fn at_the_port(site: &Site, rng: Rng, left: &Cell<usize>) -> Vec<History> 
 
 /// Writes past the gateway, until no requests are left.
 async fn past_the_port(site: &Site, rng: Rng, left: &Cell<usize>) -> Vec<History> {
-    let (mut workload, mut seen) = (Workload { rng }, Vec::new());
+    let mut workload = Workload { rng };
+    let mut seen = Vec::new();
     let mut client = site.direct_client("nyc").await;
     while left.get() > 0 {
         seen.extend(client.ask(&[workload.write(), workload.write()]).await);
@@ -145,7 +148,9 @@ async fn record(port: Port, servers: &str, requests: usize, rng: &mut Rng) -> Ve
 
 async fn run(test: &str, port: Port, servers: &str, requests: usize) {
     let test = format!("{test}, {port:?} port");
-    let (mut rng, mut sessions, mut events) = (random(&test), 0, 0);
+    let mut rng = random(&test);
+    let mut sessions = 0;
+    let mut events = 0;
     for requests in stages(requests) {
         let histories = record(port, servers, requests, &mut rng).await;
         if let Err(violation) = check(&histories) {

@@ -108,7 +108,8 @@ impl Side {
         }
         let cell = cell_of(call.request.path().unwrap_or_default());
         for stat in call.reply.iter_mut().flat_map(sort_and_find_stats) {
-            (stat.ctime, stat.mtime) = (0, 0);
+            stat.ctime = 0;
+            stat.mtime = 0;
             if stat.ephemeral_owner != 0 {
                 stat.ephemeral_owner = if stat.ephemeral_owner == session { 1 } else { 2 };
             }
@@ -316,7 +317,8 @@ impl Twins<'_> {
             self.explain(frame);
         }
         let [expected, found] = [expected, found].map(|all| &all[same..all.len().min(same + 3)]);
-        let (role, counts) = (self.roles[client], &self.counts);
+        let role = self.roles[client];
+        let counts = &self.counts;
         panic!("client {client}, {role:?}, after {counts:?}\nreal: {expected:?}\nours: {found:?}");
     }
 
@@ -336,7 +338,8 @@ impl Twins<'_> {
 /// Sends `requests` requests to `port` and to a real server, and panics at the first difference.
 async fn run(port: Port, names: &[&'static str], requests: usize) {
     let test = format!("twins, {port:?} port to {names:?}");
-    let (mut rng, mut counts) = (random(&test), Counts::default());
+    let mut rng = random(&test);
+    let mut counts = Counts::default();
     let cells: Vec<Cell> = names.iter().map(|name| (*name, addrs(name))).collect();
     for requests in stages(requests) {
         stage(port, &cells, requests, &mut rng, &mut counts).await;

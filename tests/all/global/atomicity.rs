@@ -43,7 +43,8 @@ async fn create_ledger(conn: &dyn Conn, ledger: &str) {
 
 /// Moves amounts and tokens until a write fails. Sets `done` to the number of each successful step.
 async fn write(conn: &dyn Conn, ledger: &str, done: &Cell<i64>, mut random: fastrand::Rng) {
-    let (mut amounts, mut sides) = ([0_i64; ACCOUNTS], [0; TOKENS]);
+    let mut amounts = [0_i64; ACCOUNTS];
+    let mut sides = [0; TOKENS];
     for step in 1.. {
         let mut multi = Multi::new().set(format!("{ledger}/step"), step.to_string(), Version::Any);
         let amount = random.i64(1..100);
@@ -79,7 +80,8 @@ async fn broken_invariant(conn: &dyn Conn, ledger: &str, confirmed: i64) -> Opti
         let data = conn.get(format!("{ledger}/{name}")).await.unwrap().data;
         str::from_utf8(&data).unwrap().parse().unwrap()
     };
-    let (mut sum, mut tokens) = (0, Vec::new());
+    let mut sum = 0;
+    let mut tokens = Vec::new();
     for n in 0..ACCOUNTS {
         sum += number(&format!("accounts/{n}")).await;
     }
@@ -103,7 +105,8 @@ async fn fail_over(
     let [home, top] = [format!("/zkcells/{name}"), format!("/{name}")];
     let mut options =
         base.with_home(ZkPath::new(&home).unwrap()).with_top(ZkPath::new(&top).unwrap());
-    (options.max_request, options.wait) = (Some(MAX_REQUEST), Duration::from_secs(60));
+    options.max_request = Some(MAX_REQUEST);
+    options.wait = Duration::from_secs(60);
     let direct = [0, 1, 2].map(connect);
     let ledgers: Vec<_> = (0..LEDGERS).map(|n| (format!("{top}/{n}"), Cell::new(0))).collect();
     join_all(ledgers.iter().map(|(ledger, _)| create_ledger(&direct[0], ledger))).await;
@@ -112,10 +115,12 @@ async fn fail_over(
     old.init().await.unwrap();
 
     // The primary is cut off, or its whole site freezes, with the replicator.
-    let (left, is_frozen) = (Arc::new(AtomicI32::new(random.i32(1..120))), random.u8(..4) > 0);
+    let left = Arc::new(AtomicI32::new(random.i32(1..120)));
+    let is_frozen = random.u8(..4) > 0;
     let lost = Arc::new(tokio::sync::Notify::new());
     for line in &lines[..if is_frozen { 3 } else { 1 }] {
-        let (left, lost) = (left.clone(), lost.clone());
+        let left = left.clone();
+        let lost = lost.clone();
         line.on(move |request| {
             let is_multi = matches!(request.op, Op::Multi(_));
             if left.fetch_sub(is_multi.into(), Ordering::SeqCst) > 0 {
@@ -139,7 +144,8 @@ async fn fail_over(
     unreachable.on(|request| Some(Pending::ready(Err(request.error(ErrorKind::NotSent)))));
     let has_undone = Arc::new(AtomicBool::new(false));
     let [second, third] = [1, 2].map(|index| {
-        let (has_undone, top) = (has_undone.clone(), options.top.clone());
+        let has_undone = has_undone.clone();
+        let top = options.top.clone();
         Intercept::new(connect(index)).on(move |request| {
             if matches!(&request.op, Op::Multi(ops) if ops.iter().any(|op| op.path().is_in(&top))) {
                 has_undone.store(true, Ordering::SeqCst);
@@ -177,7 +183,8 @@ async fn fail_over(
 
 /// Runs `count` failovers, and returns how many were refused.
 async fn keeps_invariants(connect: Connect<'_>, count: usize) -> usize {
-    let (mut random, mut outcomes) = (random("failovers"), BTreeMap::new());
+    let mut random = random("failovers");
+    let mut outcomes = BTreeMap::new();
     for _ in 0..count {
         *outcomes.entry(fail_over(connect, requiring(1), &mut random).await).or_insert(0) += 1;
     }
@@ -258,7 +265,8 @@ fn operator(client: &Client) -> Client {
 async fn half_a_multi_is_undone_even_if_a_promotion_stops_at_any_write() {
     for writes in 0.. {
         let (client, before) = with_half_a_multi(other_acl()).await;
-        let (first, left) = (operator(&client), Arc::new(AtomicI32::new(writes)));
+        let first = operator(&client);
+        let left = Arc::new(AtomicI32::new(writes));
         for line in &first.lines {
             let left = left.clone();
             line.on(move |request| {
@@ -292,7 +300,8 @@ async fn an_operator_who_may_not_read_a_saved_node_gets_the_paths_in_doubt() {
 #[tokio::test]
 async fn a_tree_that_is_too_busy_for_a_cut_confirms_writes_and_is_in_doubt() {
     let client = Client::new(requiring(2)).await;
-    let (tool, mut next) = (client.direct(0), (0..500).cycle());
+    let tool = client.direct(0);
+    let mut next = (0..500).cycle();
     let nodes = (0..500).map(|n| (format!("/busy/{n}"), ""));
     tree::create_many(&tool, nodes, Mode::Persistent).await.unwrap();
     client.conn.settled().await.unwrap();

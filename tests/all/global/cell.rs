@@ -25,9 +25,11 @@ async fn replicas_in_the_configuration_make_a_replicated_cell() {
 async fn connections_by_one_configuration_find_the_same_ensembles_in_memory() {
     let text = r#"{"global": {"replicas": ["memory:", "memory:"]}, "nyc": "memory:"}"#;
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
-    let (one, other) = (MetaConn::new(cells.clone()), MetaConn::new(cells.reload().unwrap()));
+    let one = MetaConn::new(cells.clone());
+    let other = MetaConn::new(cells.reload().unwrap());
     for path in ["/zk/nyc/a", "/zk/global/a"] {
-        let (made, seen) = (one.create(path, "x", Mode::Ephemeral), other.exists_watch(path));
+        let made = one.create(path, "x", Mode::Ephemeral);
+        let seen = other.exists_watch(path);
         made.await.unwrap();
         let (_, gone) = seen.await.unwrap();
         assert_eq!(other.get(path).await.unwrap().data, "x");
@@ -67,8 +69,8 @@ async fn a_cells_session_timeout_applies_to_its_ensembles() {
 
 #[test]
 fn commands_in_messages_are_valid() {
-    let (zk, mut commands) =
-        (crate::support::command::Workdir::new("{}"), std::collections::BTreeSet::new());
+    let zk = crate::support::command::Workdir::new("{}");
+    let mut commands = std::collections::BTreeSet::new();
     for file in std::fs::read_dir(concat!(env!("ZKCELLS_REPOSITORY"), "/src/conn/global")).unwrap()
     {
         let text = std::fs::read_to_string(file.unwrap().path()).unwrap().replace("{}", "2");

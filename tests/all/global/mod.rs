@@ -122,7 +122,8 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, t
 /// Makes a random change in a small tree below `top`. Many of them fail.
 async fn random_write(conn: &dyn Conn, top: &str, random: &mut fastrand::Rng) {
     let names = (0..random.usize(1..4)).map(|_| ["/x", "/x-y", "/z"][random.usize(..3)]);
-    let (path, data) = (top.to_string() + &names.collect::<String>(), random.u32(..).to_string());
+    let path = top.to_string() + &names.collect::<String>();
+    let data = random.u32(..).to_string();
     let _ = match random.u8(..10) {
         0..3 => conn.create(path, data, Mode::Persistent).await.map(drop),
         3 => conn.create(path, data, Mode::Ephemeral).await.map(drop),

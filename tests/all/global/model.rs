@@ -166,7 +166,8 @@ impl State {
                 step(
                     is_open && is_enough && is_best && quorum.sealed == term && quorum.term < term,
                     &|next| {
-                        let (value, position) = (quorum.value, (term, 0));
+                        let value = quorum.value;
+                        let position = (term, 0);
                         next.quorums[q] =
                             Quorum { is_primary: true, term, value, position, ..Quorum::default() };
                         next.promotions[promotion] = FINISHED;
@@ -196,7 +197,8 @@ const FINISHED: [Option<(u8, u8)>; 3] = [Some((u8::MAX, 0)); 3];
 fn check(left: Budget, without: Option<Rule>) -> Result<usize, Box<State>> {
     let mut first = State { left, ..State::default() };
     first.quorums[0].is_primary = true;
-    let (mut seen, mut open) = (FxHashSet::from_iter([first]), vec![first]);
+    let mut seen = FxHashSet::from_iter([first]);
+    let mut open = vec![first];
     while let Some(state) = open.pop() {
         if !state.is_safe() {
             return Err(state.into());

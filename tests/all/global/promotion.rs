@@ -13,8 +13,8 @@ use super::*;
 async fn clients_follow_a_planned_promotion_in_new_sessions() {
     let client = Client::new(requiring(2)).await;
     let lock = Lock::new(client.conn.clone(), "/lock");
-    let (guard, (_, watch)) =
-        (lock.acquire().await.unwrap(), client.conn.get_watch("/a").await.unwrap());
+    let guard = lock.acquire().await.unwrap();
+    let (_, watch) = client.conn.get_watch("/a").await.unwrap();
     let (first, _) = client.conn.create("/a/", "", Mode::PersistentSequential).await.unwrap();
     client.conn.delete(first, Version::Any).await.unwrap();
 
@@ -80,7 +80,8 @@ async fn the_replica_with_the_newest_writes_of_other_tools_is_chosen() {
 #[tokio::test]
 async fn an_old_primary_gets_no_write_confirmed_and_waits_for_the_operator() {
     let old = Client::new(requiring(1)).await;
-    let (mut batches, _held) = (hold_batches(&old, 1), hold_batches(&old, 2));
+    let mut batches = hold_batches(&old, 1);
+    let _held = hold_batches(&old, 2);
     let write = old.conn.set("/a", "late", Version::Any);
     let late = soon("the batch", batches.recv()).await.unwrap();
     let operator = old.another(requiring(1).with_replicate(Replicate::Never));
@@ -108,10 +109,8 @@ async fn a_version_of_the_old_primary_is_not_used_on_the_new_one() {
     let operator = client.another(requiring(1));
     client.line(0).lose_connection();
     operator.line(0).lose_connection();
-    let (conditional, plain) = (
-        client.conn.set("/a", "1", Version::Exact(0)),
-        client.conn.create("/b", "", Mode::Persistent),
-    );
+    let conditional = client.conn.set("/a", "1", Version::Exact(0));
+    let plain = client.conn.create("/b", "", Mode::Persistent);
     operator.conn.promote(failover()).await.unwrap();
     assert_fails(conditional.await, ErrorKind::BadVersion, "read again");
     plain.await.unwrap();
@@ -121,10 +120,8 @@ async fn a_version_of_the_old_primary_is_not_used_on_the_new_one() {
 async fn a_promotion_that_stops_at_any_write_is_finished_by_the_next() {
     for writes in 0..9 {
         let client = Client::new(requiring(2)).await;
-        let (operator, left) = (
-            client.another(requiring(2).with_replicate(Replicate::Never)),
-            Arc::new(AtomicI32::new(writes)),
-        );
+        let operator = client.another(requiring(2).with_replicate(Replicate::Never));
+        let left = Arc::new(AtomicI32::new(writes));
         for line in &operator.lines {
             let left = left.clone();
             line.on(move |request| {
@@ -189,7 +186,8 @@ fn create_private(tool: &MemoryConn) -> Pending<(ZkPath, Stat)> {
 
 /// Runs `change` as another tool whenever `operator` is about to seal or unseal the first ensemble.
 fn at_the_seal(operator: &Client, change: impl Fn(&MemoryConn) + Send + Sync + 'static) {
-    let (tool, home) = (operator.direct(0), GlobalOptions::default().home);
+    let tool = operator.direct(0);
+    let home = GlobalOptions::default().home;
     operator.lines[0].on(move |request| {
         let sets_identity = |op: &MultiOp| matches!(op, MultiOp::Set { path, .. } if *path == home);
         if matches!(&request.op, Op::Multi(ops) if ops.iter().any(sets_identity)) {
@@ -236,7 +234,8 @@ async fn an_unreadable_node_is_reported_and_stops_a_promotion_before_the_seal() 
             client.conn.close().await.unwrap();
         }
         create_private(&client.direct(0)).await.unwrap();
-        let (operator, home) = (client.another(requiring(2)), GlobalOptions::default().home);
+        let operator = client.another(requiring(2));
+        let home = GlobalOptions::default().home;
         let problem = operator.conn.status().await.remove(1).problem.unwrap();
         assert!(problem.to_string().contains("/p"), "{problem}");
         let identity = client.direct(0).exists(&home).await.unwrap().unwrap();

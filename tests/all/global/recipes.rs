@@ -112,8 +112,10 @@ async fn puts_adds_and_acks_wait_for_replicas_also_after_a_lost_reply() {
     let client = Client::new(requiring(2)).await;
     Queue::new(client.conn.clone(), "/q").put_all(["a", "b"]).await.unwrap();
     Counter::new(client.conn.clone(), "/n").add(1).await.unwrap();
-    let (queue, counter) = (Queue::new(client.brief(), "/q"), Counter::new(client.brief(), "/n"));
-    let (plain, mut with_writes) = (queue.take().await.unwrap(), queue.take().await.unwrap());
+    let queue = Queue::new(client.brief(), "/q");
+    let counter = Counter::new(client.brief(), "/n");
+    let plain = queue.take().await.unwrap();
+    let mut with_writes = queue.take().await.unwrap();
     client.line(2).lose_connection();
     let lose_reply = |path: &str| client.line(0).swallow_reply(OpKind::Multi.below(path));
     lose_reply("/q/items");

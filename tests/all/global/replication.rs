@@ -8,7 +8,8 @@ use crate::support::random::{random, rounds};
 
 #[tokio::test]
 async fn a_confirmed_write_includes_all_earlier_writes_of_other_tools() {
-    let (client, mut random) = (Client::new(requiring(2)).await, random("other tools"));
+    let client = Client::new(requiring(2)).await;
+    let mut random = random("other tools");
     let tool = client.direct(0);
     for _ in 0..rounds(60, 2000) {
         for _ in 0..random.usize(..60) {
@@ -23,7 +24,8 @@ async fn a_confirmed_write_includes_all_earlier_writes_of_other_tools() {
 
 #[tokio::test]
 async fn a_new_replicator_copies_what_changed_while_none_was_running() {
-    let (mut client, mut random) = (Client::new(requiring(2)).await, random("catch up"));
+    let mut client = Client::new(requiring(2)).await;
+    let mut random = random("catch up");
     let tool = client.direct(0);
     for round in 0..rounds(20, 500) {
         client.conn.close().await.unwrap();
@@ -101,7 +103,8 @@ async fn a_high_sequence_counter_is_copied_before_replicas_count_as_complete() {
 async fn a_node_that_is_deleted_during_a_scan_is_copied_in_the_same_round() {
     let first = Client::new(requiring(2)).await;
     first.conn.close().await.unwrap();
-    let (client, tool) = (first.another(requiring(2)), first.direct(0));
+    let client = first.another(requiring(2));
+    let tool = first.direct(0);
     client.line(2).lose_connection();
     tool.set("/a", "1", Version::Any).await.unwrap();
     client.lines[0].on(move |request| {
@@ -114,7 +117,8 @@ async fn a_node_that_is_deleted_during_a_scan_is_copied_in_the_same_round() {
         let applied = first.direct(1).get("/zkcells/global/applied").await.unwrap().data;
         serde_json::from_slice::<serde_json::Value>(&applied).unwrap()["beat"].clone()
     };
-    let (before, mut batches) = (position().await, hold_batches(&client, 1));
+    let before = position().await;
+    let mut batches = hold_batches(&client, 1);
     client.conn.session("/").await.unwrap();
     soon("the delete", batches.recv()).await;
     assert_eq!(position().await, before);
@@ -279,7 +283,8 @@ async fn compared_reads_and_diff_show_a_changed_replica_and_repair_corrects_it()
     until("all three", || async {
         client.conn.settled().await.unwrap();
         client.direct(2).set("/a", "wrong", Version::Any).await.unwrap();
-        let (read, mut found) = (client.conn.get("/a").await, Vec::new());
+        let read = client.conn.get("/a").await;
+        let mut found = Vec::new();
         client.conn.diff(3, "/", |pair| found.push(pair.path)).await.unwrap();
         client.conn.repair(3, "/", |pair| found.push(pair.path)).await.unwrap();
         assert_eq!(client.data(2).await, "3");
@@ -292,7 +297,8 @@ async fn compared_reads_and_diff_show_a_changed_replica_and_repair_corrects_it()
 #[tokio::test]
 async fn an_acl_is_confirmed_while_the_identity_of_the_primary_changes() {
     let client = Client::new(requiring(2)).await;
-    let (operator, home) = (client.direct(0), GlobalOptions::default().home);
+    let operator = client.direct(0);
+    let home = GlobalOptions::default().home;
     let identity = operator.get(&home).await.unwrap().data;
     client.lines[0].on(move |request| {
         if matches!(request.op, zkcells::conn::plumbing::Op::SetAcl { .. }) {

@@ -34,7 +34,8 @@ impl Sites {
         static SHARED: Pool<Vec<Ensemble>, 2> = Pool::new();
         let start =
             async || join_all((0..3).map(|_| async { Ensemble::start(1).await.unwrap() })).await;
-        let (servers, name) = (SHARED.take(start).await, fresh_root());
+        let servers = SHARED.take(start).await;
+        let name = fresh_root();
         join_all(servers.iter().map(Ensemble::mend)).await;
         let proxies = join_all(
             servers.iter().map(|it| async { FaultProxy::start(it.addr(1)).await.unwrap() }),
@@ -143,7 +144,8 @@ async fn keeps_confirmed_writes(
     conn: &GlobalConn,
     fault: impl AsyncFnOnce() -> usize,
 ) -> usize {
-    let (confirmed, is_over) = (RefCell::new(Vec::new()), Cell::new(false));
+    let confirmed = RefCell::new(Vec::new());
+    let is_over = Cell::new(false);
     let writer = async |kind| {
         while !is_over.get() {
             sleep(5 * pace()).await;
@@ -169,7 +171,8 @@ async fn keeps_confirmed_writes(
         primary
     };
     let (primary, _) = tokio::join!(operator, join_all(KINDS.map(&writer)));
-    let (direct, confirmed) = (sites.direct(primary), confirmed.take());
+    let direct = sites.direct(primary);
+    let confirmed = confirmed.take();
     for (kind, path) in &confirmed {
         assert!(is_written(&direct, kind, path).await, "{kind} {path}");
     }
@@ -182,7 +185,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_confirmed_write_is_lost_with_the_data_of_any_ensemble() {
-        let (sites, mut primary) = (Sites::new().await, 0);
+        let sites = Sites::new().await;
+        let mut primary = 0;
         let conn = sites.client(Replicate::IfNeeded);
         for lost in [2, 1, 0].into_iter().cycle().take(rounds(3, 30)) {
             let fault = async || {
@@ -204,7 +208,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_confirmed_write_is_lost_by_a_promotion_while_old_clients_write() {
-        let (sites, mut primary) = (Sites::new().await, 0);
+        let sites = Sites::new().await;
+        let mut primary = 0;
         let conn = sites.client(Replicate::IfNeeded);
         for round in 0..rounds(2, 30) {
             let fault = async || {
@@ -231,7 +236,8 @@ mod real_time {
     async fn a_restored_ensemble_rejects_writes() {
         for restored in [0, 2] {
             let sites = Sites::new().await;
-            let (conn, server) = (sites.client(Replicate::IfNeeded), &sites.servers[restored]);
+            let conn = sites.client(Replicate::IfNeeded);
+            let server = &sites.servers[restored];
             conn.settled().await.unwrap();
             server.back_up(1);
             for data in ["1", "2", "3"] {
@@ -272,7 +278,8 @@ mod real_time {
     #[tokio::test]
     async fn a_stopped_or_killed_replicator_is_replaced() {
         let sites = Sites::new().await;
-        let (conn, mut first) = (sites.client(Replicate::Never), sites.follower());
+        let conn = sites.client(Replicate::Never);
+        let mut first = sites.follower();
         for name in ["-STOP", "-KILL"] {
             let mut second = None;
             let fault = async || {
@@ -296,11 +303,13 @@ mod real_time {
 
     #[tokio::test]
     async fn random_faults_and_other_tools_leave_equal_trees_and_a_valid_history() {
-        let (sites, mut random) = (Sites::new().await, random("replicated cell"));
+        let sites = Sites::new().await;
+        let mut random = random("replicated cell");
         let seconds = std::env::var("ZKCELLS_SECONDS").map_or(4, |it| it.parse().unwrap());
-        let (workload, mut choices) =
-            (Workload::new(random.u64(..)).with_clients(4).with_pause(pace()), random.fork());
-        let (tool, is_over) = (sites.direct(0), Cell::new(false));
+        let workload = Workload::new(random.u64(..)).with_clients(4).with_pause(pace());
+        let mut choices = random.fork();
+        let tool = sites.direct(0);
+        let is_over = Cell::new(false);
         let foreign = async {
             while !is_over.get() {
                 random_write(&tool, &sites.top, &mut choices).await;
@@ -309,7 +318,9 @@ mod real_time {
         };
         let probe = sites.client(Replicate::IfNeeded);
         let faults = async {
-            let (start, mut count, mut follower) = (Instant::now(), 0, sites.follower());
+            let start = Instant::now();
+            let mut count = 0;
+            let mut follower = sites.follower();
             while start.elapsed().as_secs() < seconds || count < 8 {
                 sleep(Duration::from_millis(random.u64(..400))).await;
                 let index = random.usize(..3);

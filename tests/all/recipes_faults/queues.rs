@@ -25,7 +25,8 @@ impl Rig {
         let clients = Clients::new("queue", &server, &healthy, timeout).await;
         let path = &clients.path;
         let queue = |conn: &Arc<ZkConn>| Queue::new(conn.clone(), path).with_layout(layout(path));
-        let (faulty, healthy) = (queue(&clients.faulty), queue(&clients.healthy));
+        let faulty = queue(&clients.faulty);
+        let healthy = queue(&clients.healthy);
         // Later writes create no directories.
         faulty.put_all(["earlier", "first"]).await.unwrap();
         faulty.take().await.unwrap().ack().await.unwrap();
@@ -79,8 +80,8 @@ async fn take(rig: Rig, fault: RequestFault) {
 }
 
 async fn ack(rig: Rig, fault: RequestFault) {
-    let (mut claim, results) =
-        (rig.faulty.take().await.unwrap(), format!("{}-out", rig.clients.path));
+    let mut claim = rig.faulty.take().await.unwrap();
+    let results = format!("{}-out", rig.clients.path);
     rig.clients.faulty.create(&results, "", Mode::Persistent).await.unwrap();
     fault.inject(&rig.clients.proxy, OpKind::Multi.below(&*results));
     let result = Multi::new().create(format!("{results}/n-"), "", Mode::PersistentSequential);
@@ -127,7 +128,8 @@ async fn cut_while_waiting(rig: Rig) {
 /// Another client adds the same number before the first one can find out what happened.
 async fn add(clients: Clients, fault: RequestFault, rivals: i64) {
     let counter = |conn: &Arc<ZkConn>| Counter::new(conn.clone(), &clients.path);
-    let (faulty, healthy) = (counter(&clients.faulty), counter(&clients.healthy));
+    let faulty = counter(&clients.faulty);
+    let healthy = counter(&clients.healthy);
     assert_eq!(faulty.add(1).await.unwrap(), 1);
     clients.proxy.refuse();
     fault.inject(&clients.proxy, OpKind::Write.into());

@@ -72,7 +72,8 @@ mod real_time {
 
     #[tokio::test]
     async fn guards_through_a_gateway_and_direct_ones_exclude_each_other() {
-        let (ensemble, mut rng) = (ensemble().await, random("gateway"));
+        let ensemble = ensemble().await;
+        let mut rng = random("gateway");
         let config = json!({ "all": { "addrs": ensemble.addrs(), "root": "/" } });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
         let gateway = Gateway::builder(cells).with_root(CellName::new("all").unwrap());
@@ -91,7 +92,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_two_guards_are_valid_while_the_gateway_is_killed() {
-        let (ensemble, mut rng) = (ensemble().await, random("killed gateway"));
+        let ensemble = ensemble().await;
+        let mut rng = random("killed gateway");
         let (mut program, address) = Program::to(&ensemble.addrs());
         for _ in 0..rounds(1, 20) {
             let mut arenas = Vec::new();
@@ -116,9 +118,11 @@ mod real_time {
 
     #[tokio::test]
     async fn no_acknowledged_write_is_lost_while_the_gateway_and_servers_are_killed() {
-        let (ensemble, mut rng) = (ensemble().await, random("writes through a killed gateway"));
+        let ensemble = ensemble().await;
+        let mut rng = random("writes through a killed gateway");
         let (program, address) = Program::to(&ensemble.addrs());
-        let (mut program, servers) = (Some(program), [&*address, ensemble.addr(1), &address]);
+        let mut program = Some(program);
+        let servers = [&*address, ensemble.addr(1), &address];
         for round in 0..rounds(1, 20) {
             let connect = async |number: usize| {
                 let options =

@@ -53,7 +53,8 @@ impl Arena {
         setup.create(&root, "", Mode::Persistent).await.unwrap();
         let path = format!("{root}/it");
         recipe.prepare(setup, &path).await;
-        let (mut proxies, mut conns) = (Vec::new(), Vec::new());
+        let mut proxies = Vec::new();
+        let mut conns = Vec::new();
         for server in servers {
             let proxy = FaultProxy::start(server).await.unwrap();
             conns.push(connect(&proxy.addr(), TIMEOUT).await);
@@ -253,7 +254,8 @@ async fn check_on_isolated_follower(recipes: Vec<Arc<dyn Recipe>>, rng: &mut Rng
     let ensemble = ensemble().await;
     let leader = ensemble.until_one_leads().await;
     let follower = leader % 3 + 1;
-    let (mut arenas, mut contests) = (Vec::new(), Vec::new());
+    let mut arenas = Vec::new();
+    let mut contests = Vec::new();
     for recipe in recipes {
         let arena = Arena::new(&ensemble, recipe).await;
         let style = |n| if n + 1 == follower { Style::Long } else { Style::Brief };
@@ -284,7 +286,8 @@ mod real_time {
 
     #[tokio::test]
     async fn no_two_guards_are_valid_under_random_faults() {
-        let (ensemble, mut rng) = (ensemble().await, random("contests"));
+        let ensemble = ensemble().await;
+        let mut rng = random("contests");
         for _ in 0..rounds(1, 20) {
             let mut arenas = Vec::new();
             // `shard_lock/history.rs` tests those that several clients hold at the same time.

@@ -81,7 +81,8 @@ impl Client {
     async fn under<T>(&self, fault: Fault, call: impl Future<Output = T>) -> T {
         // Calls in memory do not yield by themselves.
         yield_now().await;
-        let (mut call, before) = (pin!(call), self.counts().swallowed);
+        let mut call = pin!(call);
+        let before = self.counts().swallowed;
         match fault {
             Fault::None => {}
             Fault::RequestLost => on_link!(self, link => link.drop_request(OpKind::Write)),
@@ -135,7 +136,8 @@ impl Site {
             let proxy = FaultProxy::start(&server).await.unwrap();
             clients.push(Client::Real(connect(&proxy.addr(), PATIENT).await, proxy));
         }
-        let (healthy, root) = (connect(&server, PATIENT).await, format!("/{}", fresh_root()));
+        let healthy = connect(&server, PATIENT).await;
+        let root = format!("/{}", fresh_root());
         let rng = RefCell::new(random("queues on a server"));
         Site { clients, healthy, root, odds: 12, batch: 40, rng }
     }
@@ -253,7 +255,8 @@ impl Run<'_> {
             };
             self.busy.set(self.busy.get() + 1);
             let fate = self.site.below(3 * self.site.odds);
-            let (is_killed, has_expired) = (fate == 0, fate == 1);
+            let is_killed = fate == 0;
+            let has_expired = fate == 1;
             if has_expired {
                 // The worker does not notice, and acknowledges items that others can take.
                 client.expire().await;
@@ -302,14 +305,16 @@ impl Run<'_> {
     /// Waits until the producers have ended and the queue is empty.
     async fn drained(&self, has_produced: &Cell<bool>) {
         let queue = self.queue(self.site.healthy.clone());
-        let (mut progress, mut since) = ((0, 0), Instant::now());
+        let mut progress = (0, 0);
+        let mut since = Instant::now();
         loop {
             sleep(Duration::from_millis(50)).await;
             let now = (self.stored.get(), self.acks.borrow().len());
             if std::mem::replace(&mut progress, now) != now {
                 since = Instant::now();
             } else if self.busy.get() == 0 || since.elapsed() > LIMIT {
-                let (is_complete, left) = (has_produced.get(), queue.list().await.unwrap());
+                let is_complete = has_produced.get();
+                let left = queue.list().await.unwrap();
                 if is_complete && left.is_empty() && self.busy.get() == 0 {
                     return;
                 }
@@ -320,7 +325,8 @@ impl Run<'_> {
 
     /// Compares the markers with what clients were told. Returns the violations.
     async fn check(&self) -> Vec<String> {
-        let (puts, mut markers) = (self.puts.take(), HashMap::<usize, usize>::new());
+        let puts = self.puts.take();
+        let mut markers = HashMap::<usize, usize>::new();
         for first in (0..puts.len()).step_by(MARKERS_PER_DIRECTORY) {
             for name in self.site.healthy.children(self.markers_of(first)).await.unwrap().names {
                 *markers.entry(name.split_once('-').unwrap().0.parse().unwrap()).or_default() += 1;
@@ -362,8 +368,9 @@ async fn pass_items(site: Site, count: usize, flaw: Flaw) -> Vec<String> {
         _ = join_all(workers.iter().map(|client| run.work(client))) => {}
     }
     let unknown = run.puts.borrow().iter().filter(|put| **put == Told::Unknown).count();
-    let (violations, stored, ended) =
-        (run.check().await, run.stored.get(), run.ended_sessions.get());
+    let violations = run.check().await;
+    let stored = run.stored.get();
+    let ended = run.ended_sessions.get();
     let (replies, requests) = site.end().await;
     println!(
         "{stored} items stored, {unknown} unknown; {replies} replies and {requests} requests lost, \
@@ -379,7 +386,8 @@ async fn count(site: Site, times: usize, flaw: Flaw) -> Option<String> {
     let path = format!("{}/counter", site.root);
     tree::create_all(&site.healthy, &path, "0", Mode::Persistent).await.unwrap();
     let adder = async |client: &Client| {
-        let (conn, mut results) = (client.conn(), Vec::new());
+        let conn = client.conn();
+        let mut results = Vec::new();
         let counter = Counter::new(conn.clone(), &path);
         let add = async || {
             if flaw != Flaw::Overwrites {

@@ -57,11 +57,13 @@ async fn workers_that_join_together_share_a_generation(backend: Backend) {
 async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let mut two = shards(&backend, 2).await;
-    let ((_b, lock_b, b), (_a, lock_a, a)) = (two.remove(0), two.remove(0));
+    let (_b, lock_b, b) = two.remove(0);
+    let (_a, lock_a, a) = two.remove(0);
     assert_eq!((a.from(), b.from()), (0.5, 0.0));
     let token = a.token().clone();
     // C leads, and waits until B has left and joined again.
-    let (conn_c, next) = (backend.conn().await, format!("{path}/group-0000000001"));
+    let conn_c = backend.conn().await;
+    let next = format!("{path}/group-0000000001");
     let lock_c =
         ShardLock::new(waiting_for_members(conn_c.clone(), &next, 3), &path).with_wait_time(WAIT);
     let third = tokio::spawn(async move { lock_c.acquire().await });
@@ -83,7 +85,8 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     // B has done its work, too, and joins last.
     assert_eq!(b.ack().await, Released::Released);
     let b = soon("the third range", lock_b.acquire()).await.unwrap();
-    let (c, a) = (third.await.unwrap().unwrap(), again.await.unwrap().unwrap());
+    let c = third.await.unwrap().unwrap();
+    let a = again.await.unwrap().unwrap();
     let edges = [(c.from(), c.to()), (a.from(), a.to()), (b.from(), b.to())];
     assert_eq!(edges, [(0.0, 1.0 / 3.0), (1.0 / 3.0, 2.0 / 3.0), (2.0 / 3.0, 1.0)]);
     assert!(*c.token() > token && c.token() == a.token() && a.token() == b.token());

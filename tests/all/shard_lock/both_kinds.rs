@@ -50,9 +50,13 @@ impl Churn {
                 };
                 let start = Moment::now();
                 sleep(Duration::from_millis(rng.u64(..30))).await;
-                let (index, of, zxid) = (shard.index, shard.of, shard.zxid);
-                let (from, to) = (index as f64 / of as f64, (index + 1) as f64 / of as f64);
-                let (end, stored) = (Moment::now(), None);
+                let index = shard.index;
+                let of = shard.of;
+                let zxid = shard.zxid;
+                let from = index as f64 / of as f64;
+                let to = (index + 1) as f64 / of as f64;
+                let end = Moment::now();
+                let stored = None;
                 self.ranges.held(Held { worker, zxid, index, of, from, to, start, end, stored });
                 match rng.u8(..20) {
                     0 => {
@@ -107,7 +111,8 @@ mod real_time {
         let churn = Arc::new(Churn { addrs, path, ..Churn::default() });
         let workers: Vec<_> = (0..2 * EACH)
             .map(|number| {
-                let (churn, rng) = (churn.clone(), rng.fork());
+                let churn = churn.clone();
+                let rng = rng.fork();
                 tokio::spawn(async move {
                     match number % 2 {
                         0 => churn.original(number, rng).await,

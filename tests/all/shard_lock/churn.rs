@@ -115,8 +115,11 @@ impl Churn {
 
     /// The longest time without a grant, and the longest time for which this machine ran no task here.
     async fn longest_stall(&self) -> (Duration, Duration) {
-        let (mut count, mut since, mut longest) = (0, Instant::now(), Duration::ZERO);
-        let (mut looked, mut asleep) = (Instant::now(), Duration::ZERO);
+        let mut count = 0;
+        let mut since = Instant::now();
+        let mut longest = Duration::ZERO;
+        let mut looked = Instant::now();
+        let mut asleep = Duration::ZERO;
         while !self.stop.load(Ordering::Relaxed) {
             sleep(POLL).await;
             asleep = asleep.max(looked.elapsed().saturating_sub(POLL));
@@ -124,7 +127,8 @@ impl Churn {
             let now = self.grants.load(Ordering::Relaxed);
             if now != count {
                 longest = longest.max(since.elapsed());
-                (count, since) = (now, Instant::now());
+                count = now;
+                since = Instant::now();
             }
         }
         (longest.max(since.elapsed()), asleep)
@@ -151,7 +155,8 @@ mod real_time {
         });
         let workers: Vec<_> = (0..10)
             .map(|number| {
-                let (churn, rng) = (churn.clone(), rng.fork());
+                let churn = churn.clone();
+                let rng = rng.fork();
                 tokio::spawn(async move { churn.worker(number, rng).await })
             })
             .collect();
@@ -171,8 +176,8 @@ mod real_time {
             soon("the end of a worker", worker).await.unwrap();
         }
         let verdict = churn.ranges.check();
-        let (crashes, silent) =
-            (churn.crashes.load(Ordering::Relaxed), churn.silent.load(Ordering::Relaxed));
+        let crashes = churn.crashes.load(Ordering::Relaxed);
+        let silent = churn.silent.load(Ordering::Relaxed);
         println!(
             "churn: {verdict}; {crashes} crashed, {silent} were disconnected; longest stall {stall:?}, the machine \
              ran no task for {asleep:?}"

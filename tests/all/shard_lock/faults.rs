@@ -20,7 +20,8 @@ mod real_time {
     async fn a_lost_event_costs_at_most_a_session_timeout() {
         let (addrs, path) = on_servers("nyc").await;
         let proxy = FaultProxy::start(&addrs).await.unwrap();
-        let (faulty, healthy) = (connect(&proxy.addr()).await, connect_healthy(&addrs).await);
+        let faulty = connect(&proxy.addr()).await;
+        let healthy = connect_healthy(&addrs).await;
         let shards = ShardLock::new(faulty.clone(), &path).with_wait_time(WAIT);
         let shard = shards.acquire().await.unwrap();
         proxy.clear_log();
@@ -62,8 +63,9 @@ mod real_time {
             [faulty, healthy.clone()].map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT));
         let (shard, stays) = tokio::try_join!(locks[0].acquire(), locks[1].acquire()).unwrap();
         assert_eq!(shard.count(), 2);
-        let (node, session, deadline) =
-            (shard.node().clone(), shard.session().clone(), shard.valid_until());
+        let node = shard.node().clone();
+        let session = shard.session().clone();
+        let deadline = shard.valid_until();
         proxy.down();
         proxy.until(|counts| counts.cut > 0 && counts.refused > 0).await;
         assert_eq!(soon("the end of the guard", shard.ack()).await, Released::Unconfirmed);

@@ -133,8 +133,11 @@ impl Simple {
         };
         let Some(index) = list.iter().position(|other| *other == mine) else { return Ok(false) };
         let lease = self.conn.lease(own).await?;
-        let (of, zxid, start) = (list.len(), stored.zxid, Moment::now());
-        let (from, to) = (index as f64 / of as f64, (index + 1) as f64 / of as f64);
+        let of = list.len();
+        let zxid = stored.zxid;
+        let start = Moment::now();
+        let from = index as f64 / of as f64;
+        let to = (index + 1) as f64 / of as f64;
         let stored = Some((mine, stored));
         let worker = self.number;
         let mut held = Held { worker, zxid, index, of, from, to, start, end: start, stored };
@@ -200,8 +203,10 @@ impl Simple {
 async fn check_flaw(flaw: Flaw, mut rng: Rng) -> (Verdict, usize) {
     let (addrs, path) = on_servers("nyc").await;
     let proxy = FaultProxy::start(&addrs).await.unwrap();
-    let (ranges, stop) = (Ranges::default(), Arc::new(AtomicBool::new(false)));
-    let (holds, failed) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
+    let ranges = Ranges::default();
+    let stop = Arc::new(AtomicBool::new(false));
+    let holds = Arc::new(Notify::new());
+    let failed = Arc::new(AtomicUsize::new(0));
     let witness = connect_healthy(&addrs).await;
     witness.create(&path, "", Mode::Persistent).await.unwrap();
     let mut workers = Vec::new();
@@ -210,10 +215,13 @@ async fn check_flaw(flaw: Flaw, mut rng: Rng) -> (Verdict, usize) {
             0 => connect(&proxy.addr()).await,
             _ => connect_healthy(&addrs).await,
         };
-        let (base, ranges, holds) = (path.clone(), ranges.clone(), holds.clone());
+        let base = path.clone();
+        let ranges = ranges.clone();
+        let holds = holds.clone();
         let failed = failed.clone();
         let simple = Simple { flaw, number, conn, base, ranges, failed, holds };
-        let (stop, mut rng) = (stop.clone(), rng.fork());
+        let stop = stop.clone();
+        let mut rng = rng.fork();
         workers.push(tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
                 simple.turn(&mut rng).await.ok();

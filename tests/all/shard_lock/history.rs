@@ -56,7 +56,8 @@ impl Crew {
                 failed: crew.failed.clone(),
                 long_holder: crew.long_holder.clone(),
             };
-            let (stop, rng) = (crew.stop.clone(), rng.fork());
+            let stop = crew.stop.clone();
+            let rng = rng.fork();
             crew.workers.push(tokio::spawn(worker.work(stop, rng)));
         }
         crew
@@ -87,7 +88,8 @@ impl Crew {
         for worker in self.workers {
             soon("the end of a worker", worker).await.unwrap();
         }
-        let (verdict, lost) = (self.ranges.check(), self.lost.load(Ordering::Relaxed));
+        let verdict = self.ranges.check();
+        let lost = self.lost.load(Ordering::Relaxed);
         let failed = self.failed.load(Ordering::Relaxed);
         println!("{what}: {verdict}; {lost} lost, {failed} got no range");
         assert_eq!(verdict.violations(), 0, "{verdict:#?}");
@@ -145,7 +147,8 @@ impl Worker {
                     self.lost.fetch_add(1, Ordering::Relaxed);
                     break;
                 }
-                (held.end, was_valid) = (now, true);
+                held.end = now;
+                was_valid = true;
                 if until.is_past() {
                     break;
                 }
@@ -175,7 +178,8 @@ async fn trouble(crew: &Crew, proxies: &[FaultProxy], rng: &mut Rng) {
     sleep(TIMEOUT * 3 / 4).await;
     holder.cut();
     holder.heal();
-    let (mut turn, mut heals) = (0_u8, Vec::new());
+    let mut turn = 0_u8;
+    let mut heals = Vec::new();
     let is_enough = || {
         let counts: Vec<_> = proxies.iter().map(FaultProxy::fault_counts).collect();
         crew.lost.load(Ordering::Relaxed) > 0
@@ -232,7 +236,8 @@ mod real_time {
         for _ in 0..rounds(1, 20) {
             let (addrs, path) = on_servers("global").await;
             let servers: Vec<&str> = addrs.split(',').collect();
-            let (mut proxies, mut conns) = (Vec::new(), Vec::new());
+            let mut proxies = Vec::new();
+            let mut conns = Vec::new();
             for number in 0..5 {
                 let proxy = FaultProxy::start(servers[number % servers.len()]).await.unwrap();
                 conns.push(connect(&proxy.addr()).await);
@@ -259,7 +264,8 @@ mod real_time {
             let mut conns = Vec::new();
             for number in 0..6 {
                 // Each starts with another server, and half of them know only that one.
-                let (own, all) = (ensemble.addr(number % 3 + 1), ensemble.addrs());
+                let own = ensemble.addr(number % 3 + 1);
+                let all = ensemble.addrs();
                 conns.push(connect(if number < 3 { own } else { &all }).await);
             }
             let root = format!("/{}", fresh_root());

@@ -26,7 +26,8 @@ async fn connect(addrs: &str) -> Arc<ZkConn> {
 async fn parallel_acquires_share_a_session() {
     let (addrs, path) = on_servers("nyc").await;
     let proxy = FaultProxy::start(&addrs).await.unwrap();
-    let (conn, group) = (connect(&proxy.addr()).await, format!("{path}/group-0000000000"));
+    let conn = connect(&proxy.addr()).await;
+    let group = format!("{path}/group-0000000000");
     let lock = ShardLock::new(waiting_for_members(conn, &group, 4), &path).with_wait_time(WAIT);
     let shards = try_join_all((0..4).map(|_| lock.acquire())).await.unwrap();
     assert_eq!(proxy.sessions().len(), 1);
@@ -54,7 +55,8 @@ async fn waiting(
     count: usize,
 ) -> (Vec<FaultProxy>, Vec<tokio::task::JoinHandle<zkcells::Result<ShardGuard>>>) {
     let healthy = connect(addrs).await;
-    let (mut proxies, mut tasks) = (Vec::new(), Vec::new());
+    let mut proxies = Vec::new();
+    let mut tasks = Vec::new();
     for number in 0..count {
         let proxy = FaultProxy::start(addrs).await.unwrap();
         let conn: Arc<ZkConn> = connect(&proxy.addr()).await;
@@ -148,7 +150,8 @@ mod real_time {
                 true => proxy.black_hole(Direction::Both),
                 false => proxy.down(),
             }
-            let (patience, start) = (Duration::from_millis(400), Instant::now());
+            let patience = Duration::from_millis(400);
+            let start = Instant::now();
             let err = soon("the end", lock.acquire().within(patience)).await.unwrap_err();
             println!("silent {silent}: after {:?}: {err}", start.elapsed());
             assert_eq!((err.kind(), err.op()), (ErrorKind::Timeout, "acquire"), "{err}");

@@ -28,7 +28,9 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
     let ranges = Ranges::default();
     let turns = 4;
     let originals = (0..2).map(|n| {
-        let (backend, ranges, path) = (&backend, ranges.clone(), path.clone());
+        let backend = &backend;
+        let ranges = ranges.clone();
+        let path = path.clone();
         async move {
             // A late original may acquire a range in the background, so its process is started again.
             let mut done = 0;
@@ -39,10 +41,14 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
                     let Ok(shard) = original.acquire().await else { break };
                     let start = Moment::now();
                     sleep(Duration::from_millis(5)).await;
-                    let (from, to) = (shard.index as f64, (shard.index + 1) as f64);
-                    let (of, index) = (shard.of, shard.index);
-                    let (from, to) = (from / of as f64, to / of as f64);
-                    let (zxid, end) = (shard.zxid, Moment::now());
+                    let from = shard.index as f64;
+                    let to = (shard.index + 1) as f64;
+                    let of = shard.of;
+                    let index = shard.index;
+                    let from = from / of as f64;
+                    let to = to / of as f64;
+                    let zxid = shard.zxid;
+                    let end = Moment::now();
                     let worker = n;
                     let stored = None;
                     ranges.held(Held { worker, zxid, index, of, from, to, start, end, stored });
@@ -57,7 +63,8 @@ async fn original_and_new_workers_share_one_lock(backend: Backend) {
         }
     });
     let ours = (0..2).map(|n| {
-        let (backend, ranges) = (&backend, ranges.clone());
+        let backend = &backend;
+        let ranges = ranges.clone();
         async move {
             let (conn, lock) = worker(backend).await;
             for turn in 0..turns {
@@ -91,12 +98,17 @@ async fn an_original_leader_reads_again_if_a_new_worker_joined_meanwhile() {
     for backend in [Backend::memory(), Backend::ensemble()] {
         let (_conn, path) = system(&backend).await;
         let mut original = Original::new(backend.conn().await, &path, WAIT);
-        let ((_ours, lock), joined) = (worker(&backend).await, Arc::new(AtomicBool::new(false)));
-        let (watcher, group) = (backend.conn().await, format!("{path}/group-0000000000"));
-        let (join, ours) = (joined.clone(), lock.clone());
+        let (_ours, lock) = worker(&backend).await;
+        let joined = Arc::new(AtomicBool::new(false));
+        let watcher = backend.conn().await;
+        let group = format!("{path}/group-0000000000");
+        let join = joined.clone();
+        let ours = lock.clone();
         let (keep, mut kept) = tokio::sync::mpsc::unbounded_channel();
         original.between = Some(Box::new(move || {
-            let (watcher, group, lock) = (watcher.clone(), group.clone(), ours.clone());
+            let watcher = watcher.clone();
+            let group = group.clone();
+            let lock = ours.clone();
             let first = !join.swap(true, Ordering::SeqCst);
             let keep = keep.clone();
             async move {
@@ -135,7 +147,9 @@ fn intercepted(
         if !is_met || met.fetch_add(1, Ordering::SeqCst) > 0 {
             return None;
         }
-        let (inner, request, intercepted) = (inner.clone(), request.clone(), meanwhile());
+        let inner = inner.clone();
+        let request = request.clone();
+        let intercepted = meanwhile();
         Some(Pending::new(async move {
             intercepted.await?;
             inner.call(request).await
@@ -146,9 +160,11 @@ fn intercepted(
 
 /// Returns a connection that delays its first publication until `group` has `count` members.
 pub(super) fn waiting_for_members(conn: Arc<dyn Conn>, group: &str, count: usize) -> Arc<dyn Conn> {
-    let (watcher, group) = (conn.clone(), group.to_owned());
+    let watcher = conn.clone();
+    let group = group.to_owned();
     let meanwhile: Meanwhile = Box::new(move || {
-        let (watcher, group) = (watcher.clone(), group.clone());
+        let watcher = watcher.clone();
+        let group = group.clone();
         async move {
             until_children(&watcher, &group, move |names| names.len() == count).await;
             Ok(())
@@ -183,7 +199,8 @@ async fn is_in_the_list(backend: Backend, leave: usize) {
     let (other, path) = system(&backend).await;
     let stem = format!("{path}/group-0000000000/node-");
     let meanwhile: Meanwhile = Box::new(move || {
-        let (other, stem) = (other.clone(), stem.clone());
+        let other = other.clone();
+        let stem = stem.clone();
         async move {
             let mut come = Vec::new();
             for _ in 0..=leave {
@@ -213,9 +230,11 @@ async fn originals_can_create_groups_in_a_new_path(backend: Backend) {
     let group = format!("{path}/group-");
     let (old, _) = other.create(&*group, "", Mode::PersistentSequential).await.unwrap();
     other.delete(old, Version::Any).await.unwrap();
-    let (remover, base) = (other.clone(), path.clone());
+    let remover = other.clone();
+    let base = path.clone();
     let meanwhile: Meanwhile = Box::new(move || {
-        let (other, path) = (remover.clone(), base.clone());
+        let other = remover.clone();
+        let path = base.clone();
         async move {
             other.delete(&path, Version::Any).await?;
             other.create(&path, "", Mode::Persistent).await.map(drop)

@@ -37,7 +37,8 @@ const WAIT: Duration = Duration::from_millis(1000);
 
 /// Returns a path that does not exist yet, in a new tree.
 async fn system(backend: &Backend) -> (Arc<dyn Conn>, String) {
-    let (conn, path) = (backend.conn().await, backend.at("sys"));
+    let conn = backend.conn().await;
+    let path = backend.at("sys");
     let root = path.rsplit_once('/').unwrap().0;
     tree::create_all(&conn, root, "", Mode::Persistent).await.unwrap();
     (conn, path)
@@ -53,7 +54,8 @@ async fn worker(backend: &Backend) -> (Arc<dyn Conn>, ShardLock) {
 async fn shards(backend: &Backend, count: usize) -> Vec<(Arc<dyn Conn>, ShardLock, ShardGuard)> {
     let workers = join_all((0..count).map(|_| worker(backend))).await;
     // On a busy machine, a worker may miss `WAIT`. So the leader waits for all nodes.
-    let (path, group) = (backend.at("sys"), backend.at("sys/group-0000000000"));
+    let path = backend.at("sys");
+    let group = backend.at("sys/group-0000000000");
     let conns = workers.iter().map(|(conn, _)| waiting_for_members(conn.clone(), &group, count));
     let locks: Vec<_> =
         conns.map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT)).collect();

@@ -48,9 +48,11 @@ impl Pair {
         // On a busy machine, the second worker may miss `WINDOW`. So both kinds of leader wait for its node.
         let leader = ShardLock::new(waiting_for_members(conn.clone(), &group, 2), path)
             .with_wait_time(WINDOW);
-        let (watcher, watched) = (conn.clone(), group.clone());
+        let watcher = conn.clone();
+        let watched = group.clone();
         original.between = Some(Box::new(move || {
-            let (watcher, group) = (watcher.clone(), watched.clone());
+            let watcher = watcher.clone();
+            let group = watched.clone();
             async move {
                 until_children(&watcher, &group, |names| names.len() == 2).await;
             }
@@ -74,7 +76,8 @@ impl Pair {
         })
         .await;
         original.between = None;
-        let (theirs, ours) = (theirs.unwrap(), ours.unwrap());
+        let theirs = theirs.unwrap();
+        let ours = ours.unwrap();
         assert_eq!((theirs.of, ours.count(), ours.token().zxid()), (2, 2, theirs.zxid));
         assert_eq!((theirs.index, ours.index()), (usize::from(ours_lead), 1 - theirs.index));
         Pair { original, theirs, conn, lock, ours }
@@ -215,7 +218,8 @@ async fn a_third_worker_starts_a_new_generation_for_both_kinds(backend: Backend)
     let at = path();
     let Pair { mut original, theirs: a, lock, ours: b, .. } = Pair::new(&backend, &at, false).await;
     let before = a.zxid;
-    let (conn, next) = (backend.conn().await, format!("{at}/group-0000000001"));
+    let conn = backend.conn().await;
+    let next = format!("{at}/group-0000000001");
     let third =
         ShardLock::new(waiting_for_members(conn.clone(), &next, 3), &at).with_wait_time(WINDOW);
     let third = tokio::spawn(async move { third.acquire().await });

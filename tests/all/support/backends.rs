@@ -40,7 +40,8 @@ impl Backend {
 
     pub fn meta() -> Backend {
         let local = LocalCells::up().unwrap();
-        let (nyc, sjc) = (local.addrs("nyc").unwrap(), local.addrs("sjc").unwrap());
+        let nyc = local.addrs("nyc").unwrap();
+        let sjc = local.addrs("sjc").unwrap();
         let config =
             format!(r#"{{"nyc": "{nyc}", "sjc": {{"addrs": "{sjc}", "root": "{AGED_ROOT}"}}}}"#);
         Backend { place: Place::Meta(config), root: format!("/zk/sjc/{}", fresh_root()) }

@@ -63,7 +63,8 @@ impl Contest {
         conns: &[(Arc<dyn Conn>, Style)],
         rng: &mut Rng,
     ) -> Contest {
-        let (grants, stop) = (Grants::default(), Arc::new(AtomicBool::new(false)));
+        let grants = Grants::default();
+        let stop = Arc::new(AtomicBool::new(false));
         let long_holder = Arc::<Mutex<_>>::default();
         let wants_long = Arc::new(AtomicBool::new(true));
         let client = |(number, (conn, style)): (usize, &(Arc<dyn Conn>, Style))| {
@@ -197,7 +198,8 @@ impl Client {
             if !held.is_valid() {
                 break;
             }
-            (end, was_valid) = (now, true);
+            end = now;
+            was_valid = true;
             if until <= now {
                 break;
             }

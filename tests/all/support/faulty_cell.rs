@@ -60,7 +60,8 @@ impl FaultyCells {
     /// Creates the nodes `root`, `a` and `b` in each cell.
     pub async fn new(fault: CellFault) -> FaultyCells {
         let local = LocalCells::up().unwrap();
-        let (nyc, sjc) = (local.addrs("nyc").unwrap(), local.addrs("sjc").unwrap());
+        let nyc = local.addrs("nyc").unwrap();
+        let sjc = local.addrs("sjc").unwrap();
         let (ensemble, server) = if fault == CellFault::Stopped {
             let ensemble = Ensemble::start(1).await.unwrap();
             let addr = ensemble.addr(1).to_string();

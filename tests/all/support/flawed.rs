@@ -110,7 +110,8 @@ impl AnyGuard for FlawedGuard {
     }
     fn downgrade(self: Box<Self>) -> Acquire {
         async move {
-            let (conn, writer) = (self.own.conn.clone(), self.path().clone());
+            let conn = self.own.conn.clone();
+            let writer = self.path().clone();
             let path = ZkPath::new(writer.as_str().replace("/write-", "/read-"))?;
             let options = CreateOptions::from(Mode::Ephemeral);
             if self.flaw == Flaw::DowngradeInTwo {
@@ -202,7 +203,8 @@ impl FlawedLock {
         let sent = Moment::now();
         own.conn.exists(&own.path).await?;
         let until = Arc::new(Mutex::new(sent.plus(half)));
-        let (latest, path) = (until.clone(), own.path.clone());
+        let latest = until.clone();
+        let path = own.path.clone();
         let conn = WithTimeout::new(own.conn.clone(), half);
         let reads = tokio::spawn(async move {
             loop {
@@ -231,11 +233,13 @@ impl Recipe for FlawedLock {
     }
 
     fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
-        let (flaw, path) = (self.flaw, path.to_owned());
+        let flaw = self.flaw;
+        let path = path.to_owned();
         let reads = self.readers.as_ref().is_some_and(|rng| rng.lock().unwrap().bool());
         let can_downgrade = self.readers.is_some() && !reads;
         async move {
-            let (dir, session) = (ZkPath::new(path.as_str())?, conn.session(&path).await?);
+            let dir = ZkPath::new(path.as_str())?;
+            let session = conn.session(&path).await?;
             let (kind, mode) = match reads {
                 true => ("read", LockMode::Shared),
                 false => ("write", LockMode::Exclusive),

@@ -62,7 +62,8 @@ impl Side {
         command.arg("-c").arg(format!("exec {line} {servers}"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap();
-        let (to, from) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let to = child.stdin.take().unwrap();
+        let from = child.stdout.take().unwrap();
         Side { _child: child, to, from: BufReader::new(from).lines() }
     }
 
@@ -238,7 +239,8 @@ pub async fn mixed(library: &str, names: LockNames, patterns: &str) {
     let args = format!("lock {patterns}");
     let Contest { conns, path, counter, mut sides, _gateway } = meet(library, [&args, &args]).await;
     let ours = conns.iter().zip(["first", "second"]).map(|(conn, client)| {
-        let (counter, lock) = (&counter, Lock::new(conn.clone(), &*path).with_names(names));
+        let counter = &counter;
+        let lock = Lock::new(conn.clone(), &*path).with_names(names);
         async move { counter.contend(client, &lock, TIMES).await }
     });
     let theirs = sides.iter_mut().map(Side::receive);
@@ -281,7 +283,8 @@ pub async fn mixed_sides(library: &str, names: LockNames) {
     let Contest { conns, path, counter, mut sides, _gateway } =
         meet(library, ["read", "write"]).await;
     let lock = |n: usize| RwLock::new(conns[n].clone(), &*path).with_names(names);
-    let (reads, writes) = (lock(0), lock(1));
+    let reads = lock(0);
+    let writes = lock(1);
     let theirs = join_all(sides.iter_mut().map(Side::receive));
     let (_, (), results) =
         tokio::join!(counter.read(&reads, TIMES), counter.write("ours", &writes, TIMES), theirs);

@@ -143,7 +143,8 @@ impl Grants {
         let mut grants: Vec<&Grant> = all.grants.iter().collect();
         grants.sort_by_key(|grant| grant.start);
         // Shared grants are compared with exclusive ones only.
-        let (mut all_before, mut alone_before) = (Before::default(), Before::default());
+        let mut all_before = Before::default();
+        let mut alone_before = Before::default();
         let mut shared_until: Option<Moment> = None;
         for grant in grants {
             let before = if shares(&grant.token) { &alone_before } else { &all_before };
@@ -167,7 +168,8 @@ impl Grants {
         }
         let mut writes: Vec<&Write> = all.writes.iter().collect();
         writes.sort_by_key(|write| write.version);
-        let (mut newest, mut alone): (Option<&Write>, Option<&Write>) = (None, None);
+        let mut newest: Option<&Write> = None;
+        let mut alone: Option<&Write> = None;
         for write in writes {
             let before = if shares(&write.token) { alone } else { newest };
             if let Some(before) = before.filter(|seen| is_stale(&write.token, &seen.token)) {

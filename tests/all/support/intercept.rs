@@ -67,10 +67,12 @@ pub fn hold_next<C: Conn + ?Sized>(
     is_meant: impl Fn(&Request) -> bool + Send + 'static,
 ) -> Held {
     let held = Held::default();
-    let (inner, mut next) = (conn.inner(), Some(held.clone()));
+    let inner = conn.inner();
+    let mut next = Some(held.clone());
     conn.on(move |request| {
         let held = next.take_if(|_| is_meant(request))?;
-        let (inner, request) = (inner.clone(), request.clone());
+        let inner = inner.clone();
+        let request = request.clone();
         Some(Pending::new(async move {
             if part == Part::Request {
                 held.wait().await;
@@ -98,7 +100,8 @@ pub fn forget_outcomes<C: Conn + ?Sized>(
     count: usize,
     applied: bool,
 ) -> (Arc<Intercept<C>>, Arc<AtomicUsize>) {
-    let (inner, left) = (conn.clone(), Arc::new(AtomicUsize::new(count)));
+    let inner = conn.clone();
+    let left = Arc::new(AtomicUsize::new(count));
     let to_come = left.clone();
     let conn = Intercept::new(conn).on(move |request| {
         if !is_writing_multi(request) || left.load(Ordering::SeqCst) == 0 {

@@ -61,7 +61,8 @@ impl Keeper {
         }
         admin.set_acl("/keeper", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, upstream) = (listener.local_addr().unwrap(), server.address());
+        let address = listener.local_addr().unwrap();
+        let upstream = server.address();
         let state = Arc::new(Mutex::new(State { flags: flags.to_vec(), ..State::default() }));
         let shared = state.clone();
         tokio::spawn(async move {
@@ -105,8 +106,10 @@ async fn relay(
     if frame::four_letter_word(&start).is_some() {
         return tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop);
     }
-    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
-    let (dialogue, pending) = (Mutex::new(Dialogue::new()), Mutex::new(HashMap::new()));
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
+    let dialogue = Mutex::new(Dialogue::new());
+    let pending = Mutex::new(HashMap::new());
     let requests = forward(from_client, to_server, |payload| {
         let mut frame = dialogue.lock().unwrap().client(payload).unwrap();
         let mut state = state.lock().unwrap();

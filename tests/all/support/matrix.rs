@@ -97,7 +97,8 @@ where
     F: Future<Output = S> + Send + 'static,
 {
     let entry = |case: Case<S>| {
-        let (name, new) = (format!("{recipe}, {}", case.name), new.clone());
+        let name = format!("{recipe}, {}", case.name);
+        let new = new.clone();
         let run = move |place: Place| {
             let subject = new(place.server, place.healthy, case.session_timeout);
             async move {

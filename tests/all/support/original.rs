@@ -165,7 +165,8 @@ impl Original {
             gone(conn.delete(format!("{group}/{node}"), Version::Any).await);
             return Err(Late);
         };
-        let (of, zxid) = (listed.len(), published.stat.mzxid);
+        let of = listed.len();
+        let zxid = published.stat.mzxid;
         Ok(OriginalShard { conn, base: self.base.clone(), group, node, index, of, zxid })
     }
 

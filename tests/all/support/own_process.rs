@@ -19,8 +19,10 @@ pub fn in_own_process<T: Fn()>(_: T, scenario: impl Future<Output = ()>) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let output =
         command.args(["--exact", "--nocapture", test]).env(ONLY_TEST, test).output().unwrap();
-    let (printed, errors) = (output.stdout, output.stderr);
-    let (printed, errors) = (String::from_utf8_lossy(&printed), String::from_utf8_lossy(&errors));
+    let printed = output.stdout;
+    let errors = output.stderr;
+    let printed = String::from_utf8_lossy(&printed);
+    let errors = String::from_utf8_lossy(&errors);
     // A name that matches no test would pass, too.
     let has_passed = output.status.success() && printed.contains(" 1 passed;");
     assert!(has_passed, "{test} in a process of its own: {}\n{printed}{errors}", output.status);

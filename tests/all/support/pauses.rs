@@ -66,7 +66,8 @@ fn register(conn: Arc<ZkConn>, path: &str) -> FencedRegister {
 /// Writes go to `file`, which checks nothing, and to a register, which checks tokens.
 async fn write(servers: &str, path: &str, file: &Path, checks: Checks) {
     let conn = connect(servers).await;
-    let (lock, register) = (Lock::new(conn.clone(), path), register(conn, path));
+    let lock = Lock::new(conn.clone(), path);
+    let register = register(conn, path);
     loop {
         let Ok(guard) = lock.acquire().await else { continue };
         for turn in 0_u64.. {
@@ -281,7 +282,8 @@ fn holder(writers: &[Writer], file: &Path, before: i64, settled: usize) -> (usiz
         let written = lines(file);
         let last = written.last()?;
         let own = written.iter().filter(|line| *line == last).count();
-        let (pid, czxid) = (number(last, "pid"), number(last, "czxid"));
+        let pid = number(last, "pid");
+        let czxid = number(last, "czxid");
         let place = writers.iter().position(|writer| i64::from(writer.pid()) == pid)?;
         (czxid > before && own >= settled).then_some((place, czxid))
     })
@@ -299,7 +301,8 @@ fn until_others_have_written(file: &Path, czxid: i64, so_much: usize) {
 ///
 /// Returns how long it took each time until the next process held the lock.
 pub fn kill(mut writers: Vec<Writer>, file: &Path) -> Vec<Duration> {
-    let (mut took, mut before) = (Vec::new(), 0);
+    let mut took = Vec::new();
+    let mut before = 0;
     while writers.len() > 1 {
         let (place, czxid) = holder(&writers, file, before, 20);
         let start = Instant::now();

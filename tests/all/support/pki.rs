@@ -57,7 +57,8 @@ impl Pki {
 
     /// Settings that trust `site`, and present the certificate `name`.
     pub fn tls(&self, name: &str) -> Tls {
-        let (cert, key) = (self.file(&format!("{name}.pem")), self.file(&format!("{name}.key")));
+        let cert = self.file(&format!("{name}.pem"));
+        let key = self.file(&format!("{name}.key"));
         self.trusting("site").with_identity(cert, key)
     }
 

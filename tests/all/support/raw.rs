@@ -130,7 +130,8 @@ impl RawClient {
     /// Sends `request` with null for each string `NULL` in it, and returns the reply.
     pub async fn call_with_nulls(&mut self, request: Request) -> Reply {
         let payload = ClientFrame::Request { xid: self.xid_for(&request), request }.encode();
-        let (mut bytes, marker) = (payload.to_vec(), b"\0\0\0\x04NULL");
+        let mut bytes = payload.to_vec();
+        let marker = b"\0\0\0\x04NULL";
         while let Some(at) = bytes.windows(marker.len()).position(|it| it == marker) {
             bytes.splice(at..at + marker.len(), [0xff; 4]);
         }

@@ -173,8 +173,10 @@ impl Recipe for TheLock {
 
     fn others(&self, conn: Arc<dyn Conn>, path: &str) -> Vec<(&'static str, TryAcquire)> {
         let long = Duration::from_secs(60);
-        let (lock, once) = (Lock::new(conn, path), |guard| Some(boxed(guard)));
-        let (within, tries) = (lock.clone(), lock);
+        let lock = Lock::new(conn, path);
+        let once = |guard| Some(boxed(guard));
+        let within = lock.clone();
+        let tries = lock;
         vec![
             ("within", async move { within.acquire().within(long).await.map(once) }.boxed()),
             ("try", async move { Ok(tries.try_acquire().await?.map(boxed)) }.boxed()),
@@ -242,7 +244,8 @@ impl Recipe for TheQueue {
     }
 
     fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
-        let (path, mut node) = (path.to_owned(), ForATurn::make(conn.clone(), path));
+        let mut node = ForATurn::make(conn.clone(), path);
+        let path = path.to_owned();
         async move {
             loop {
                 match async { node.queue().await?.wait().await }.await {
@@ -433,7 +436,8 @@ impl ThePidNode {
 
     /// Returns the guard until its first loss, or an error if it is already lost.
     fn first(guard: impl Renewing) -> Result<Box<dyn AnyGuard>, Error> {
-        let (token, path) = (guard.held(), guard.node());
+        let token = guard.held();
+        let path = guard.node();
         let lost = || Error::new("pid_node", &path, ErrorKind::SessionExpired);
         let token = token.ok_or_else(lost)?;
         Ok(boxed(FirstPid { guard: Mutex::new(Some(guard)), path, token }))
@@ -526,8 +530,10 @@ impl Recipe for TheShards {
     }
 
     fn others(&self, conn: Arc<dyn Conn>, path: &str) -> Vec<(&'static str, TryAcquire)> {
-        let (long, lock) = (Duration::from_secs(60), Self::lock(conn, path));
-        let (within, acked) = (lock.clone(), lock);
+        let long = Duration::from_secs(60);
+        let lock = Self::lock(conn, path);
+        let within = lock.clone();
+        let acked = lock;
         vec![
             (
                 "within",

@@ -66,15 +66,20 @@ impl Requests<'_> {
         let path = self.path();
         match self.rng.u8(..12) {
             0..3 => {
-                let (data, acl, flags) = (self.data(), self.acl(), self.flags());
+                let data = self.data();
+                let acl = self.acl();
+                let flags = self.flags();
                 Request::Create { path, data, acl, flags }
             }
             3..5 => {
-                let (data, acl, flags) = (self.data(), self.acl(), self.flags());
+                let data = self.data();
+                let acl = self.acl();
+                let flags = self.flags();
                 Request::Create2 { path, data, acl, flags }
             }
             5 => {
-                let (ttl, flags) = (3_600_000, self.rng.i32(5..7));
+                let ttl = 3_600_000;
+                let flags = self.rng.i32(5..7);
                 Request::CreateTtl { path, data: self.data(), acl: self.acl(), flags, ttl }
             }
             6..8 => Request::SetData { path, data: self.data(), version: self.version() },
@@ -96,7 +101,8 @@ impl Requests<'_> {
     /// Emptied containers end at different times, so these never have children.
     fn container(&mut self) -> Request {
         let path = format!("{}/container{}", self.root, self.rng.u8(..3));
-        let (data, acl) = (self.data(), self.acl());
+        let data = self.data();
+        let acl = self.acl();
         let flags = if self.rng.bool() { 4 } else { self.flags() };
         match self.rng.u8(..4) {
             0 => Request::Create { path, data, acl, flags },
@@ -106,7 +112,8 @@ impl Requests<'_> {
     }
 
     pub fn any(&mut self) -> Request {
-        let (path, watch) = (self.path(), !self.is_persistent && self.rng.bool());
+        let path = self.path();
+        let watch = !self.is_persistent && self.rng.bool();
         match self.rng.u8(..40) {
             0..4 => Request::GetData { path, watch },
             4..8 => Request::Exists { path, watch },
@@ -148,7 +155,9 @@ impl Requests<'_> {
             26..28 if !self.is_persistent => {
                 let paths = |own: &mut Self| (0..own.rng.usize(..3)).map(|_| own.path()).collect();
                 let relative_zxid = if self.rng.bool() { 0 } else { i64::MAX };
-                let (data, exist, child) = (paths(self), paths(self), paths(self));
+                let data = paths(self);
+                let exist = paths(self);
+                let child = paths(self);
                 Request::SetWatches { relative_zxid, data, exist, child }
             }
             28 => self.container(),

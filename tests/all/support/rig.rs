@@ -105,7 +105,8 @@ impl Rig {
 
     /// Releases the guard of the client behind the proxy. Then `next` acquires its own.
     pub async fn hand_over(&self, guard: Box<dyn AnyGuard>, next: Contender) {
-        let (token, id) = (guard.token().clone(), self.session().await.id());
+        let token = guard.token().clone();
+        let id = self.session().await.id();
         assert!(guard.is_valid());
         assert_eq!(soon("the release", guard.release()).await, Released::Released);
         let next = acquired(next).await;

@@ -436,7 +436,8 @@ impl<'a> Cut<'a> {
         nodes: SavedNodes<'_>,
         tracker: &mut Tracker,
     ) -> Result<(Vec<ZkPath>, Option<ZkPath>), Error> {
-        let (mut stale, mut counter) = (Vec::new(), ChildCounter::default());
+        let mut stale = Vec::new();
+        let mut counter = ChildCounter::default();
         let mut nodes = nodes.peekable();
         while nodes.peek().is_some() {
             let mut scanned = Vec::new();

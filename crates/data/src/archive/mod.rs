@@ -102,7 +102,9 @@ async fn write_lines(
     options: BackupOptions,
     report: &mut (impl FnMut(Result<&Entry, &Error>) + Send),
 ) -> Result<(), Error> {
-    let (mut to, header, mut node_count) = (BufWriter::new(to), HeaderLine::new(cut, options), 0);
+    let mut to = BufWriter::new(to);
+    let header = HeaderLine::new(cut, options);
+    let mut node_count = 0;
     write_line(&mut to, &header).map_err(write_error)?;
     let Scope { roots, excluded } = cut.scope().clone();
     let mut scan = ScanOptions::default();
@@ -159,7 +161,8 @@ impl Archive {
     pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
         let mut archive = Archive::open_unchecked(name.as_ref())?;
         let mut count = || {
-            let (mut reader, mut nodes) = (BackupReader::new(&archive.file)?, 0);
+            let mut reader = BackupReader::new(&archive.file)?;
+            let mut nodes = 0;
             while let Some((path, entry)) = reader.next()? {
                 if entry.is_err() && (is_mount(&path) || archive.scope.roots.contains(&path)) {
                     archive.missing.push(path);
@@ -181,7 +184,8 @@ impl Archive {
                 io::copy(&mut pipe, &mut file)?;
             }
             let reader = BackupReader::new(&file)?;
-            let (scope, header) = (reader.scope(), reader.header.clone());
+            let scope = reader.scope();
+            let header = reader.header.clone();
             drop(reader);
             Ok(Archive { name: name.into(), file, header, scope, nodes: 0, missing: Vec::new() })
         };

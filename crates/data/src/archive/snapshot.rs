@@ -94,7 +94,8 @@ pub struct WrittenSnapshot {
 /// use zkcells_data::archive::{self, SnapshotOptions};
 /// use zkcells::tree::Subtree;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
-/// let (source, dir) = (Subtree::at(&conn, "/app")?, tempfile::tempdir()?);
+/// let source = Subtree::at(&conn, "/app")?;
+/// let dir = tempfile::tempdir()?;
 /// let written = archive::write_snapshot(&source, dir.path(), &SnapshotOptions::default(), |_| {}).await?;
 /// assert!(written.nodes == 2 && written.file.starts_with(dir.path().join("version-2")));
 /// # Ok(()) }
@@ -190,7 +191,9 @@ impl<'a> TreeWriter<'a> {
             _ => None,
         };
         let zookeeper = ZkPath::root().child("zookeeper");
-        let (czxid, mzxid, pzxid) = (FIRST_ZXID, FIRST_ZXID, FIRST_ZXID);
+        let czxid = FIRST_ZXID;
+        let mzxid = FIRST_ZXID;
+        let pzxid = FIRST_ZXID;
         Ok(TreeWriter {
             dir,
             options,
@@ -364,7 +367,9 @@ impl Parts {
     fn new(dir: &Path) -> io::Result<Self> {
         let part =
             || tempfile::tempfile_in(dir).map(|it| BufWriter::with_capacity(BUFFER_BYTES, it));
-        let (acls, nodes, known) = (part()?, part()?, HashMap::new());
+        let acls = part()?;
+        let nodes = part()?;
+        let known = HashMap::new();
         Ok(Parts {
             acls,
             nodes,

@@ -46,7 +46,8 @@ pub(super) fn flink_leader(data: &[u8]) -> Option<String> {
     let address = take_tagged_string(&mut rest)?;
     let mut id =
         rest.strip_prefix(b"\x73\x72\x00\x0ejava.util.UUID")?.last_chunk::<16>()?.as_slice();
-    let (low, high) = (id.try_get_u64().ok()?, id.try_get_u64().ok()?);
+    let low = id.try_get_u64().ok()?;
+    let high = id.try_get_u64().ok()?;
     Some(format!("address: {address:?}\nleader_id: {}\n", Uuid::from_u64_pair(high, low)))
 }
 

@@ -16,10 +16,12 @@ pub(super) fn indented_json(json: &str) -> Option<String> {
     }
     serde_json::from_str::<IgnoredAny>(json).ok()?;
     let mut text = String::new();
-    let (mut depth, mut last) = (0_usize, ' ');
+    let mut depth = 0_usize;
+    let mut last = ' ';
     let mut rest = json.chars();
     while let Some(c) = rest.find(|c| !c.is_ascii_whitespace()) {
-        let (has_opened, closes) = (matches!(last, '{' | '['), matches!(c, '}' | ']'));
+        let has_opened = matches!(last, '{' | '[');
+        let closes = matches!(c, '}' | ']');
         depth = (depth + usize::from(has_opened)).saturating_sub(usize::from(closes));
         if has_opened != closes || last == ',' {
             text.push('\n');

@@ -31,7 +31,8 @@ pub const MAX_UNPACKED: usize = 32 << 20;
 /// The text has no control characters except newlines and tabs.
 ///
 /// ```
-/// use zkcells::{ZkPath, decode};
+/// use zkcells::ZkPath;
+/// use zkcells_data::decode;
 ///
 /// let path = ZkPath::new("/vitess/global/cells/nyc/CellInfo")?;
 /// assert_eq!(decode::text(&path, b"\x12\x04/nyc"), "root: \"/nyc\"\n");

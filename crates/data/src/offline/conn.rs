@@ -67,7 +67,8 @@ impl OfflineConn {
     }
 
     fn entry(&self, id: NodeId, path: &ZkPath, options: &ScanOptions) -> Result<Entry, Error> {
-        let (tree, id) = (&self.0.tree, self.readable(id)?);
+        let tree = &self.0.tree;
+        let id = self.readable(id)?;
         let acl = match tree.store.acl(id) {
             _ if !options.acl || !self.0.has_acls => Vec::new(),
             Some(acl) => acl.clone(),

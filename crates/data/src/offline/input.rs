@@ -85,7 +85,8 @@ pub(super) struct Input {
 
 impl Input {
     pub(super) fn new(from: impl Read + Send + 'static) -> Self {
-        let (from, checksum) = (Box::new(from), Adler32::new());
+        let from = Box::new(from);
+        let checksum = Adler32::new();
         Input { from, buffer: Vec::new(), consumed: 0, start: 0, checksum, is_compressed: false }
     }
 

@@ -112,7 +112,10 @@ fn data(from: &mut &[u8]) -> io::Result<Bytes> {
 impl Transaction {
     pub(super) fn parse(body: &[u8]) -> io::Result<Self> {
         let from = &mut &*body;
-        let (session, _cxid, zxid, time) = (from.long()?, from.int()?, from.long()?, from.long()?);
+        let session = from.long()?;
+        let _cxid = from.int()?;
+        let zxid = from.long()?;
+        let time = from.long()?;
         let changes = match from.int()? {
             MULTI => parse_multi(from)?,
             code => Vec::from_iter(parse_change(code, from)?),
@@ -132,9 +135,11 @@ impl Transaction {
 }
 
 fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<LoggedOp>> {
-    let (mut changes, mut has_failed) = (Vec::new(), false);
+    let mut changes = Vec::new();
+    let mut has_failed = false;
     for _ in 0..Fields::count(from)? {
-        let (code, mut fields) = (from.int()?, from.buffer()?.unwrap_or_default());
+        let code = from.int()?;
+        let mut fields = from.buffer()?.unwrap_or_default();
         // The operations before the one that failed are logged as if they had succeeded.
         has_failed |= code == ERROR;
         changes.extend(parse_change(code, &mut fields)?);
@@ -145,7 +150,9 @@ fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<LoggedOp>> {
 fn parse_change(code: i32, from: &mut &[u8]) -> io::Result<Option<LoggedOp>> {
     Ok(Some(match code {
         1 | 15 | 19 | 21 => {
-            let (path, data, acl) = (path(from)?, data(from)?, from.acl()?);
+            let path = path(from)?;
+            let data = data(from)?;
+            let acl = from.acl()?;
             let is_ephemeral = matches!(code, 1 | 15) && from.array()? != [0];
             let next_sequence = from.int()?;
             let mode = match code {
@@ -187,7 +194,8 @@ fn read_record(input: &mut Input) -> io::Result<Record> {
         let is_end = input.has_only_zeros()?;
         return if is_end { Ok(Record::End) } else { Err(invalid("zeros replace a record")) };
     }
-    let (checksum, length) = (input.long()?, input.count()?);
+    let checksum = input.long()?;
+    let length = input.count()?;
     let matches = |sum: &Adler32| i64::from(sum.checksum()) == checksum;
     let record = input.bytes(length + 1)?;
     let (body, mark) = record.split_at(length);
@@ -303,7 +311,8 @@ impl Logs {
 
     /// Returns why `next` cannot be the next transaction, if so.
     fn gap_before(&self, next: &Transaction) -> Option<String> {
-        let (last, zxid) = (self.last?, next.zxid);
+        let last = self.last?;
+        let zxid = next.zxid;
         // Zxids do not show where an epoch ended, but the digest shows whether the tree has changed since.
         let is_same_tree = !next.keeps_tree()
             || self.digest.zip(next.digest).is_none_or(|(before, after)| before == after);

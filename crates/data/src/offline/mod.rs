@@ -184,7 +184,8 @@ impl Saved {
 
     fn of_backup(name: &Path) -> Result<Self, Error> {
         let archive = Archive::open(name)?;
-        let (mut store, scope) = (Store::new(), archive.scope().clone());
+        let mut store = Store::new();
+        let scope = archive.scope().clone();
         let mut entries =
             archive.entries(scope.roots.clone(), ScanOptions::default().including_acls());
         // An archive reads with blocking calls, so its stream is always ready.

@@ -106,7 +106,9 @@ impl Directory<'_> {
         let snapshots = self.snapshots.iter().rev().filter(is_old_enough).map(Some);
         let is_complete = self.logs.first().is_some_and(|log| FIRST_ZXIDS.contains(&log.zxid));
         let initial = (is_complete && self.snapshots.iter().all(|it| it.zxid > 0)).then_some(None);
-        let (mut first_error, mut damaged, mut needed) = (None, Vec::new(), 0);
+        let mut first_error = None;
+        let mut damaged = Vec::new();
+        let mut needed = 0;
         for file in snapshots.chain(initial) {
             match self.replay(file) {
                 Ok(mut replayed) if replayed.zxid >= needed => {
@@ -202,7 +204,8 @@ impl Directory<'_> {
 
     /// Applies the transactions up to the target, and returns the last zxid.
     fn apply(&self, logs: &mut Logs, snapshot: &mut Snapshot, mut zxid: i64) -> Result<i64, Error> {
-        let (store, saved_digest) = (&mut snapshot.store, snapshot.digest);
+        let store = &mut snapshot.store;
+        let saved_digest = snapshot.digest;
         // The last zxid of an epoch, until a digest of a later epoch confirms that nothing followed it.
         let mut epoch_end = None;
         let ephemerals =
@@ -275,7 +278,8 @@ pub(super) fn fuzzy_end(snapshot: &Snapshot) -> i64 {
 ///
 /// Only deletes and new ACLs need this search, because they leave no zxid in their node.
 fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -> Option<i64> {
-    let (mut created, mut last) = (HashSet::new(), None);
+    let mut created = HashSet::new();
+    let mut last = None;
     for Transaction { zxid, changes, .. } in later {
         for change in changes {
             let is_gone =
@@ -330,20 +334,24 @@ impl Replay<'_> {
                 self.ephemerals.extend(meta.session().map(|session| (session, id)));
                 let parent = self.store.meta_mut(parent);
                 if *next_sequence > parent.creates {
-                    (parent.creates, parent.pzxid) = (*next_sequence, zxid);
+                    parent.creates = *next_sequence;
+                    parent.pzxid = zxid;
                 }
             }
             LoggedOp::Set { path, data, version } => {
                 let Some(id) = self.store.find(path.as_str()) else { return Ok(()) };
                 self.store.set_data(id, nullable(data))?;
                 let meta = self.store.meta_mut(id);
-                (meta.version, meta.mzxid, meta.mtime) = (*version, zxid, time);
+                meta.version = *version;
+                meta.mzxid = zxid;
+                meta.mtime = time;
             }
             LoggedOp::SetAcl { path, acl, version } => {
                 let Some(id) = self.store.find(path.as_str()) else { return Ok(()) };
                 let acl = self.store.acl_id(acl);
                 let meta = self.store.meta_mut(id);
-                (meta.aversion, meta.acl) = (*version, acl);
+                meta.aversion = *version;
+                meta.acl = acl;
             }
             LoggedOp::Delete(path) | LoggedOp::Expire(path) => self.delete(path, zxid),
             LoggedOp::CloseSession(paths) => {

@@ -37,7 +37,8 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     fn new(file: &Path) -> Self {
-        let (store, file) = (Store::new(), file.into());
+        let store = Store::new();
+        let file = file.into();
         Snapshot {
             store,
             newest_node: 0,
@@ -84,8 +85,11 @@ impl Snapshot {
         check_seal(input)?;
         let rest = input.peek(DIGEST_BLOCK_BYTES + ZXID_BLOCK_BYTES + 1)?.len();
         if rest >= DIGEST_BLOCK_BYTES {
-            let (zxid, _version, digest) = (input.long()?, input.int()?, input.long()?);
-            (self.finished_at, self.digest) = (Some(zxid), Some((zxid, digest)));
+            let zxid = input.long()?;
+            let _version = input.int()?;
+            let digest = input.long()?;
+            self.finished_at = Some(zxid);
+            self.digest = Some((zxid, digest));
             check_seal(input)?;
         }
         if !input.peek(1)?.is_empty() {
@@ -102,7 +106,9 @@ impl Snapshot {
         self.store.set_data(ROOT, input.buffer()?)?;
         self.newest_node = self.read_meta(input, ROOT, acls)?;
         // Most nodes have the same parent as the node before them.
-        let (mut path, mut parent_path, mut parent) = (String::new(), String::new(), ROOT);
+        let mut path = String::new();
+        let mut parent_path = String::new();
+        let mut parent = ROOT;
         loop {
             input.text()?.clone_into(&mut path);
             if path == "/" {

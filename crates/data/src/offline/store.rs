@@ -169,7 +169,9 @@ impl<B: AsRef<[u8]>> Store<B> {
     pub(super) fn digest(&self) -> i64 {
         let of_node = |id| {
             let path = self.path(id).filter(|path| !path.starts_with("/zookeeper/"))?;
-            let (slot, meta, mut crc) = (self.slot(id), self.meta(id), flate2::Crc::new());
+            let slot = self.slot(id);
+            let meta = self.meta(id);
+            let mut crc = flate2::Crc::new();
             crc.update(path.trim_end_matches('/').as_bytes());
             crc.update(&self.bytes.as_ref()[slot.data_start()..slot.end()]);
             for long in [meta.czxid, meta.mzxid, meta.pzxid, meta.ctime, meta.mtime] {
@@ -267,9 +269,11 @@ impl Store {
 
     pub(super) fn set_data(&mut self, id: NodeId, data: Option<&[u8]>) -> io::Result<()> {
         let slot = &mut self.slots[id as usize];
-        let (name, start) = (slot.start..slot.data_start(), self.bytes.len());
+        let name = slot.start..slot.data_start();
+        let start = self.bytes.len();
         self.garbage += slot.end() - slot.start;
-        (slot.start, slot.data_length) = (start, data_length(data)?);
+        slot.data_length = data_length(data)?;
+        slot.start = start;
         self.bytes.extend_from_within(name);
         self.bytes.extend_from_slice(data.unwrap_or_default());
         self.compact();
@@ -285,7 +289,9 @@ impl Store {
         }
         let slot = &mut self.slots[id as usize];
         self.garbage += slot.end() - slot.start;
-        (slot.parent, slot.name_length, slot.data_length) = (NO_PARENT, 0, 0);
+        slot.parent = NO_PARENT;
+        slot.name_length = 0;
+        slot.data_length = 0;
         self.compact();
     }
 
@@ -300,7 +306,8 @@ impl Store {
             slot.start = bytes.len();
             bytes.extend_from_slice(&self.bytes[old]);
         }
-        (self.bytes, self.garbage) = (bytes, 0);
+        self.bytes = bytes;
+        self.garbage = 0;
     }
 
     /// Lists and sorts the children of every node.
@@ -322,7 +329,8 @@ impl Store {
             self.sort(&mut children[range[0] as usize..range[1] as usize]);
         }
         let Store { slots, bytes, garbage, index, hasher, acls, .. } = self;
-        let (bytes, acl_ids) = (Bytes::from(bytes), HashMap::new());
+        let bytes = Bytes::from(bytes);
+        let acl_ids = HashMap::new();
         let store = Store { slots, bytes, garbage, index, hasher, acls, acl_ids };
         Tree { store, starts, children }
     }

@@ -164,7 +164,8 @@ fn a_missing_acl_comes_from_the_log_or_is_an_error() {
 
 #[test]
 fn a_closed_session_loses_its_nodes_with_or_without_a_list() {
-    let (bare, listed) = ((-11, Out::default()), (-11, Out::default().int(1).text("/abc")));
+    let bare = (-11, Out::default());
+    let listed = (-11, Out::default().int(1).text("/abc"));
     for close in [with_digest(bare.clone(), 9), with_digest(listed.clone(), 9), bare, listed] {
         let dir = Dir::new().snapshot(0, &[]).log(1, &[ephemeral("/abc"), close]);
         assert_eq!(entries(&dir.at(1).unwrap())[1].stat.ephemeral_owner, SESSION);
@@ -390,7 +391,8 @@ fn a_time_selects_the_last_transaction_until_then() {
 
 #[test]
 fn missing_logs_are_an_error() {
-    let (data, logs) = (Dir::new().snapshot(0, &[]), Dir::new().log(1, &[create("/a", 1)]));
+    let data = Dir::new().snapshot(0, &[]);
+    let logs = Dir::new().log(1, &[create("/a", 1)]);
     assert_fails(data.open(), "", "--log-dir");
     let options = OfflineOptions::default().with_log_dir(logs.0.path());
     assert_eq!(listing(OfflineConn::open(data.0.path(), &options)), "/a=new");

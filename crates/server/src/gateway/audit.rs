@@ -78,8 +78,8 @@ impl AuditLog {
 
     fn start(file: Box<dyn Write + Send>, name: PathBuf) -> Result<Self, Error> {
         let backlog = Arc::new(Backlog::default());
-        let (own, thread) =
-            (backlog.clone(), std::thread::Builder::new().name("zkcells-audit".into()));
+        let own = backlog.clone();
+        let thread = std::thread::Builder::new().name("zkcells-audit".into());
         match thread.spawn(move || own.write_until_closed(file, &name)) {
             Ok(_) => Ok(AuditLog(backlog)),
             Err(err) => Err(Error::new("start", "the audit log", ErrorKind::Io).with_cause(err)),
@@ -93,7 +93,8 @@ impl AuditLog {
     }
 
     pub(super) fn append(&self, line: &Item) {
-        let (line, mut state) = (format!("{line}\n"), self.0.state.lock());
+        let line = format!("{line}\n");
+        let mut state = self.0.state.lock();
         if state.lines.len() < MAX_BYTES {
             state.lines += &line;
             state.unwritten += 1;
@@ -134,8 +135,10 @@ impl Drop for AuditLog {
 
 impl Backlog {
     fn write_until_closed(&self, mut file: Box<dyn Write + Send>, path: &Path) {
-        let (warnings, name) = (Warnings::default(), path.display());
-        let (mut state, mut has_failed) = (self.state.lock(), false);
+        let warnings = Warnings::default();
+        let name = path.display();
+        let mut state = self.state.lock();
+        let mut has_failed = false;
         loop {
             let is_reopening = std::mem::take(&mut state.must_reopen);
             if is_reopening {
@@ -156,7 +159,8 @@ impl Backlog {
                 self.changed.wait(&mut state);
                 continue;
             }
-            let (lines, dropped) = (std::mem::take(&mut state.lines), state.dropped);
+            let lines = std::mem::take(&mut state.lines);
+            let dropped = state.dropped;
             let unreported = dropped - state.reported;
             let count = state.unwritten;
             let written = MutexGuard::unlocked(&mut state, || {
@@ -206,7 +210,8 @@ mod tests {
     }
 
     fn log() -> (AuditLog, mpsc::Sender<bool>, mpsc::Receiver<String>) {
-        let ((results, next_result), (sender, written)) = (mpsc::channel(), mpsc::channel());
+        let (results, next_result) = mpsc::channel();
+        let (sender, written) = mpsc::channel();
         let log = AuditLog::start(Box::new(Disk(next_result, sender)), "test".into()).unwrap();
         (log, results, written)
     }

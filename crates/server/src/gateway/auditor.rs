@@ -100,7 +100,8 @@ impl Auditor {
 
     /// Notes that the client's requests go to the session `id` of `upstream`.
     pub(super) fn in_session(mut self: Box<Self>, upstream: &Arc<Upstream>, id: i64) -> Box<Self> {
-        (self.upstream, self.cell_session) = (Some(upstream.clone()), Some(id));
+        self.upstream = Some(upstream.clone());
+        self.cell_session = Some(id);
         self
     }
 

@@ -246,7 +246,8 @@ impl LinkCache {
     ) {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return };
-        let (waiters, seen) = (node.fetch(part).take().unwrap_or_default(), node.stat);
+        let waiters = node.fetch(part).take().unwrap_or_default();
+        let seen = node.stat;
         let mut entry = node.entry.take();
         node.fetched = (Moment::now(), number);
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
@@ -267,7 +268,8 @@ impl LinkCache {
         }
         let parts = node.entry.iter().flat_map(|entry| [&entry.data, &entry.children]).flatten();
         node.weight = NODE_OVERHEAD + path.len() + parts.map(Bytes::len).sum::<usize>();
-        let (now, weight) = (node.stat, node.weight as u64);
+        let now = node.stat;
+        let weight = node.weight as u64;
         self.by_age.insert(number, path.clone());
         self.bytes += weight;
         self.total.fetch_add(weight, Ordering::Relaxed);
@@ -346,7 +348,9 @@ impl LinkCache {
 
     fn notify(&self, reader: CacheReader, kind: EventKind, zxid: i64, path: &Arc<str>) {
         if let Some(Subscriber { peer, route, .. }) = self.subscribers.get(&reader.key) {
-            let (route, spelling, path) = (*route, reader.spelling, path.clone());
+            let route = *route;
+            let spelling = reader.spelling;
+            let path = path.clone();
             peer.post(Mail::Event { route, spelling, kind, zxid, path });
         }
     }
@@ -365,7 +369,8 @@ impl LinkCache {
     pub(super) fn evict(&mut self, path: &str) -> bool {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return false };
-        (node.entry, node.kept) = (None, Kinds::NONE);
+        node.entry = None;
+        node.kept = Kinds::NONE;
         if node.is_fetching() || self.watches.is_watched(path) {
             return false;
         }
@@ -379,7 +384,8 @@ impl LinkCache {
     /// Returns the watched nodes that were fetched before `refresh`, and the unwatched nodes that are unused as of
     /// `expiry`.
     pub(super) fn due(&self, refresh: Moment, expiry: Moment) -> [Vec<Arc<str>>; 2] {
-        let (mut watched, mut unused) = (Vec::new(), Vec::new());
+        let mut watched = Vec::new();
+        let mut unused = Vec::new();
         for (path, node) in &self.nodes {
             let at = node.fetched.0;
             if (at > refresh.max(expiry) && node.weight > 0) || node.is_fetching() {
@@ -405,7 +411,9 @@ impl LinkCache {
                 if node.stat.is_some() { &[List::Data, List::Child] } else { &[List::Exist] };
             needed.extend(lists.iter().map(|list| (*list, path.to_string())));
             node.armed = lists.iter().fold(Kinds::NONE, |armed, list| armed.with(list.kinds()));
-            (node.entry, node.weight, node.fetches) = (None, 0, Default::default());
+            node.entry = None;
+            node.weight = 0;
+            node.fetches = Default::default();
         }
         needed.into_iter().collect()
     }

@@ -583,7 +583,8 @@ impl Upstream {
             "" => Some(ZkPath::root()),
             rest => ZkPath::new(rest).ok(),
         };
-        let (paths, upstream) = (paths.iter().filter_map(relative).collect(), self.clone());
+        let paths = paths.iter().filter_map(relative).collect();
+        let upstream = self.clone();
         async move {
             let primary = upstream.primary.clone().ok_or(ErrorKind::WrongEnsemble)?;
             let confirmed = primary.confirm(paths, Moment::after(DEFAULT_TIMEOUT)).await;

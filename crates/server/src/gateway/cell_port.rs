@@ -153,7 +153,9 @@ impl CellPortConnection {
     }
 
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        let (now, mut count, mut has_read) = (Moment::now(), 0, false);
+        let now = Moment::now();
+        let mut count = 0;
+        let mut has_read = false;
         while !self.relay.is_full() && !self.meter.is_paused(cx) {
             let payload = self.socket.next_frame(self.core.options.limits.frame);
             let Some(payload) = payload.inspect_err(|_| self.meter.on_invalid_frame())? else {

@@ -111,7 +111,8 @@ async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
         Address::Replicated(replicas) => replicas.ensembles.first().unwrap_or(&config.address),
         address => address,
     };
-    let (address, tls) = (address.clone(), Some(tls));
+    let address = address.clone();
+    let tls = Some(tls);
     let mut anonymous = config.clone();
     anonymous.address = address;
     anonymous.tls = tls;

@@ -93,7 +93,8 @@ pub(super) fn explain_full(hosts: &[String]) -> String {
 
 impl ServerLink {
     async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
-        let (mut socket, opened) = (Socket::new(stream), Moment::now());
+        let mut socket = Socket::new(stream);
+        let opened = Moment::now();
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
@@ -135,7 +136,8 @@ impl LinkDialer {
                 opened.unwrap_or_else(|_| Err(refusal("no server replied in time".into())))
             }
             LinkDialer::Memory(shared) => {
-                let ((near, far), shared) = (tokio::io::duplex(PIPE_BYTES), shared.clone());
+                let (near, far) = tokio::io::duplex(PIPE_BYTES);
+                let shared = shared.clone();
                 let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
                 // The task ends when the link is dropped.
                 tokio::spawn(connection::serve(far, address, shared, None));

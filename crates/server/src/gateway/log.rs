@@ -32,7 +32,8 @@ impl<K> Default for Recent<K> {
 impl<K: Eq + Hash> Recent<K> {
     /// Whether the event `key` may be logged now.
     fn admits(&self, key: K) -> bool {
-        let (mut guard, now) = (self.0.lock(), Moment::now());
+        let mut guard = self.0.lock();
+        let now = Moment::now();
         let (recent, first_expiry) = &mut *guard;
         if *first_expiry <= now {
             recent.retain(|_, until| *until > now);
@@ -111,8 +112,8 @@ impl ClientLog {
         let client = peer.address;
         if self.slow.admits((client.ip(), op)) {
             let session = format!("{:#x}", peer.session.lock().0);
-            let (op, result) =
-                (op.map_or("unknown", OpCode::name), code.name().unwrap_or("Unknown"));
+            let op = op.map_or("unknown", OpCode::name);
+            let result = code.name().unwrap_or("Unknown");
             let took_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
             reports::send(Level::WARN, move || {
                 warn!(target: "zkcells::serve::gateway", %client, session, op, path, took_ms, result, "slow request");
@@ -135,7 +136,8 @@ impl OutageLog {
 
     /// Notes a failed attempt to reach the cell, which has been down `since`.
     pub(super) fn unreachable(&mut self, since: Moment, reason: String) {
-        let (cell, is_due) = (self.cell.clone(), self.reminders.admits(()));
+        let cell = self.cell.clone();
+        let is_due = self.reminders.admits(());
         if self.lost.is_none() {
             self.lost = Some(since);
             reports::send(

@@ -139,7 +139,8 @@ impl AccountFile {
     ///
     /// It compares every byte of every hash, so the time tells nothing about the secrets or the user names.
     fn find(&self, secret: &[u8]) -> Option<Option<String>> {
-        let (hash, accounts) = (digest(&SHA256, secret), self.accounts.lock());
+        let hash = digest(&SHA256, secret);
+        let accounts = self.accounts.lock();
         let mut found = None;
         for account in accounts.iter() {
             if account.hash.as_ref().ct_eq(hash.as_ref()).into() {

@@ -56,7 +56,8 @@ struct Paths {
 impl Paths {
     /// Appends a client's `path` as `/zk/<cell>/…`, shortened.
     fn push(&mut self, prefix: &str, path: &str) -> Range<usize> {
-        let (start, path) = (self.end(), truncated(path, MAX_PATH));
+        let start = self.end();
+        let path = truncated(path, MAX_PATH);
         if !path.is_empty() {
             self.text += prefix;
         }
@@ -220,8 +221,10 @@ impl Meter {
         if frames.is_empty() {
             return;
         }
-        let (now, slow) = (Moment::now(), self.core.options.slow_request);
-        let (mut guard, mut first_slow) = (self.core.traffic.lock(), None);
+        let now = Moment::now();
+        let slow = self.core.options.slow_request;
+        let mut guard = self.core.traffic.lock();
+        let mut first_slow = None;
         let traffic = &mut *guard;
         let mut top = traffic.top.as_mut().map(|top| top.entry(self.peer.address, now));
         let mut sent = 0;
@@ -234,7 +237,8 @@ impl Meter {
                 continue;
             }
             sent += 1;
-            let (xid, code) = (number_at(payload, 0), ErrorCode(number_at(payload, OFFSETS.0)));
+            let xid = number_at(payload, 0);
+            let code = ErrorCode(number_at(payload, OFFSETS.0));
             let mut usage = Usage { bytes: 4 + payload.len() as u64, ..Usage::default() };
             if code != ErrorCode::OK {
                 traffic.replies.add_errors(code, 1);
@@ -254,8 +258,8 @@ impl Meter {
             let micros = latency.as_micros().try_into().unwrap_or(u64::MAX);
             traffic.replies.add_latency(request.kind, micros);
             if let Some(top) = &mut top {
-                let (bytes, watches) =
-                    (usage.bytes + 4 + request.bytes as u64, request.watches as u64);
+                let bytes = usage.bytes + 4 + request.bytes as u64;
+                let watches = request.watches as u64;
                 top.add(
                     self.paths.get(&request.path),
                     &Usage { requests: 1, bytes, watches, micros, max_micros: micros },

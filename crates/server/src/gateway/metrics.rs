@@ -113,8 +113,8 @@ impl Page {
     }
 
     fn latencies(&mut self, histograms: &[Histogram; 3]) {
-        let (name, seconds) =
-            ("zkcells_gateway_request_duration_seconds", |micros: u64| micros as f64 / 1e6);
+        let name = "zkcells_gateway_request_duration_seconds";
+        let seconds = |micros: u64| micros as f64 / 1e6;
         self.line(format_args!("# TYPE {name} histogram"));
         for (kind, histogram) in ["read", "write", "other"].into_iter().zip(histograms) {
             let bounds = BUCKETS.iter().map(|bound| seconds(*bound).to_string());
@@ -131,7 +131,9 @@ impl Page {
 
 /// Returns the gateway's statistics, under ZooKeeper's names where it has them.
 pub(super) fn render(core: &Core) -> String {
-    let (mut page, status, settings) = (Page::default(), core.status(), &core.settings);
+    let mut page = Page::default();
+    let status = core.status();
+    let settings = &core.settings;
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let audit_dropped = core.audit.as_ref().map_or(0, |log| log.dropped());
     for (name, value) in [

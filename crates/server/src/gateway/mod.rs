@@ -120,7 +120,8 @@ impl Gateway {
 
     async fn start(options: GatewayBuilder, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let (port, core) = (PortKind::Main(options.root.clone()), Core::start(options)?);
+        let port = PortKind::Main(options.root.clone());
+        let core = Core::start(options)?;
         let tidied = core.clone();
         let tidy = async move {
             loop {
@@ -128,7 +129,8 @@ impl Gateway {
                 tidied.tidy();
             }
         };
-        let (runtime, tasks) = (Handle::current(), vec![tokio::spawn(tidy).abort_handle()]);
+        let runtime = Handle::current();
+        let tasks = vec![tokio::spawn(tidy).abort_handle()];
         let mut gateway =
             Gateway { address, core: core.clone(), runtime, ports: Vec::new(), tasks };
         if let Some(tls) = core.settings.tls.clone() {

@@ -131,7 +131,8 @@ impl EnsembleHealth {
             None | Some(NO_QUORUM | "read-only") => false,
             Some(role) => role != UNKNOWN_ROLE || has_link,
         };
-        let (all, serving) = (self.servers.len(), self.servers.iter().filter(serves).count());
+        let all = self.servers.len();
+        let serving = self.servers.iter().filter(serves).count();
         let has_result = |server: &&ServerHealth| server.report.is_some() || server.error.is_some();
         let failing = self.servers.iter().filter(has_result).count() - serving;
         let responds =
@@ -187,7 +188,8 @@ impl CellMonitor {
             Address::Replicated(replicas) => replicas.ensembles.clone(),
             address => vec![address.clone()],
         };
-        let (looked, mut tasks) = (watch::Sender::new(Instant::now()), JoinSet::new());
+        let looked = watch::Sender::new(Instant::now());
+        let mut tasks = JoinSet::new();
         let ensembles = addresses.into_iter().enumerate().map(|(replica, address)| {
             let health = EnsembleHealth { address: address.to_string(), ..Default::default() };
             let health = Arc::new(Mutex::new(health));
@@ -300,7 +302,8 @@ impl PolledServer {
 
     fn record(&mut self, result: Result<ServerReport, String>) {
         let ServerHealth { host, address, report: before, .. } = std::mem::take(&mut self.health);
-        let (report, error) = (result.clone().ok(), result.err());
+        let report = result.clone().ok();
+        let error = result.err();
         self.health = ServerHealth { host, address, report, error, ..ServerHealth::default() };
         let Some(report) = &self.health.report else { return };
         let took = self.asked.map(|asked| asked.elapsed());
@@ -330,7 +333,8 @@ impl Poller {
     {
         let look_up = |pause| Box::pin(sleep(pause).then(|()| list()));
         let mut lookup = look_up(Duration::ZERO);
-        let (mut next_poll, mut next_sample) = (Instant::now(), Instant::now() + 2 * POLL_INTERVAL);
+        let mut next_poll = Instant::now();
+        let mut next_sample = Instant::now() + 2 * POLL_INTERVAL;
         loop {
             let alarms = self.servers.iter().filter_map(PolledServer::alarm);
             let wake = alarms.fold(next_poll.min(next_sample), Instant::min);
@@ -398,9 +402,11 @@ impl Poller {
 
     fn ask(&mut self, is_wanted: impl Fn(&PolledServer) -> bool) {
         for server in self.servers.iter_mut().filter(|it| !it.is_in_flight && is_wanted(it)) {
-            (server.asked, server.is_in_flight, server.is_late) =
-                (Some(Instant::now()), true, false);
-            let (id, target) = (server.id, server.target.clone());
+            server.asked = Some(Instant::now());
+            server.is_in_flight = true;
+            server.is_late = false;
+            let id = server.id;
+            let target = server.target.clone();
             self.polls.push(Box::pin(async move {
                 (id, timeout(GIVE_UP, target.srvr()).await.unwrap_or(Err("no reply".into())))
             }));
@@ -424,7 +430,8 @@ impl Poller {
     }
 
     fn raise_alarms(&mut self) {
-        let (now, mut suspect) = (Instant::now(), None);
+        let now = Instant::now();
+        let mut suspect = None;
         for server in self.servers.iter_mut().filter(|it| it.alarm().is_some_and(|at| at <= now)) {
             if std::mem::replace(&mut server.is_late, true) {
                 server.record(Err("no reply".into()));
@@ -492,11 +499,13 @@ mod tests {
     }
 
     fn start() -> (Arc<FakeEnsemble>, Arc<Mutex<EnsembleHealth>>, JoinSet<()>) {
-        let (fake, health) = (Arc::<FakeEnsemble>::default(), Arc::<Mutex<_>>::default());
-        let (polls, changed) = (FuturesUnordered::new(), watch::Sender::new(()));
+        let fake = Arc::<FakeEnsemble>::default();
+        let health = Arc::<Mutex<_>>::default();
+        let polls = FuturesUnordered::new();
+        let changed = watch::Sender::new(());
         let poller = Poller { servers: Vec::new(), polls, health: health.clone(), changed };
-        let (looked, mut tasks) =
-            (watch::Sender::new(Instant::now() + 1000 * GIVE_UP), JoinSet::new());
+        let looked = watch::Sender::new(Instant::now() + 1000 * GIVE_UP);
+        let mut tasks = JoinSet::new();
         let ensemble = fake.clone();
         let list = move || {
             let servers =

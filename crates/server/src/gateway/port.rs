@@ -35,7 +35,8 @@ impl Admission {
     fn new(core: &Arc<Core>, address: IpAddr) -> Result<Admission, String> {
         let file = core.settings.files.clone().try_acquire_owned();
         let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;
-        let (options, mut clients) = (&core.options, core.clients.lock());
+        let options = &core.options;
+        let mut clients = core.clients.lock();
         if clients.open >= options.limits.connections {
             return Err(format!("{} connections are open; raise --max-connections", clients.open));
         }

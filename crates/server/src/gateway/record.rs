@@ -59,7 +59,8 @@ impl Password {
 
     /// Encrypts a record: a random nonce, followed by the sealed JSON.
     pub(super) fn seal(&self, number: u32, record: &SessionRecord) -> Option<Bytes> {
-        let (nonce, mut text) = (random()?, serde_json::to_vec(record).ok()?);
+        let nonce = random()?;
+        let mut text = serde_json::to_vec(record).ok()?;
         let unique = aead::Nonce::assume_unique_for_key(nonce);
         self.key(number)?.seal_in_place_append_tag(unique, aead::Aad::empty(), &mut text).ok()?;
         Some([&nonce[..], &text].concat().into())
@@ -68,7 +69,8 @@ impl Password {
     /// Decrypts a record. Returns `None` if `data` was not sealed with this password and `number`.
     pub(super) fn open(&self, number: u32, data: &[u8]) -> Option<SessionRecord> {
         let (nonce, sealed) = data.split_first_chunk()?;
-        let (nonce, mut sealed) = (aead::Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
+        let nonce = aead::Nonce::assume_unique_for_key(*nonce);
+        let mut sealed = sealed.to_vec();
         let text = self.key(number)?.open_in_place(nonce, aead::Aad::empty(), &mut sealed).ok()?;
         serde_json::from_slice(text).ok()
     }
@@ -179,7 +181,8 @@ mod tests {
 
     #[test]
     fn only_the_password_and_the_number_of_a_record_open_it() {
-        let (own, other) = (Password::random().unwrap(), Password::random().unwrap());
+        let own = Password::random().unwrap();
+        let other = Password::random().unwrap();
         let record = SessionRecord { cell: "nyc".into(), session: 7, password: vec![1; 16] };
         let sealed = own.seal(1, &record).unwrap();
         assert_eq!(own.open(1, &sealed).unwrap().session, 7);
@@ -191,7 +194,8 @@ mod tests {
     /// The Rust client resumes with the highest zxid that it has seen.
     #[test]
     fn header_zxids_never_decrease() {
-        let (nyc, sjc) = (Tag::of("nyc", 0), Tag::of("sjc", 0));
+        let nyc = Tag::of("nyc", 0);
+        let sjc = Tag::of("sjc", 0);
         let mut position = ClientPosition::START;
         let mut seen = vec![position.encode()];
         for (tag, zxid) in [(nyc, 900), (sjc, 5000), (nyc, 800)] {

@@ -94,8 +94,10 @@ impl<T> Relay<T> {
 
     /// Adds `request`, which has server-side paths, to the link's output.
     pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Moment) {
-        let (op, output) = (request.op(), &mut self.link.socket.output);
-        let (xid, before) = (next_xid(&mut self.last_xid, op), output.len());
+        let op = request.op();
+        let output = &mut self.link.socket.output;
+        let xid = next_xid(&mut self.last_xid, op);
+        let before = output.len();
         if let Some(auditor) = &mut self.auditor {
             if auditor.needs_who_am_i(&request) && self.link.has_who_am_i {
                 raw::put_request(output, WHO_AM_I_XID, &Request::WhoAmI {});
@@ -178,7 +180,8 @@ impl Replication {
     const MAX_EPHEMERALS: usize = 1024;
 
     fn new(upstream: &Arc<Upstream>) -> Self {
-        let (upstream, ephemerals) = (upstream.clone(), HashSet::new());
+        let upstream = upstream.clone();
+        let ephemerals = HashSet::new();
         Replication { upstream, written: None, confirming: None, ephemerals }
     }
 

@@ -52,7 +52,8 @@ impl RunningCell {
             Some(global) => tokio::spawn(follow_primary(global, current.clone(), settings.clone())),
             None => tokio::spawn(async move { first.run().await }),
         };
-        let (task, monitor) = (task.abort_handle(), OnceLock::new());
+        let task = task.abort_handle();
+        let monitor = OnceLock::new();
         Ok(RunningCell { config, current, task, global, monitor })
     }
 

@@ -275,7 +275,8 @@ impl SharedLink {
         part: Part,
         (now, after_reply): (Moment, u64),
     ) -> bool {
-        let (mut state, bound) = (self.state.lock(), self.settings.cache.acl_bound());
+        let mut state = self.state.lock();
+        let bound = self.settings.cache.acl_bound();
         if self.status().phase != Phase::Up || state.in_flight.len() >= MAX_AHEAD || bound.is_zero()
         {
             return false;
@@ -296,7 +297,8 @@ impl SharedLink {
         waiter: Option<(CacheReader, WantedWatch)>,
     ) {
         let Some(key) = state.cache.begin_fetch(path, part, waiter) else { return };
-        let (path, watch) = (|| path.to_string(), true);
+        let path = || path.to_string();
+        let watch = true;
         // A stat changes with the children, too. This sets a child watch without transferring their list.
         let child =
             if self.settings.keeps(GatewayRule::BackedByWatches) { vec![path()] } else { vec![] };
@@ -370,7 +372,8 @@ impl SharedLink {
 
     /// Evicts the oldest entries until `is_enough`. Returns whether any entry was evicted.
     pub(super) fn evict_until(&self, is_enough: impl Fn() -> bool) -> bool {
-        let (mut state, mut has_evicted) = (self.state.lock(), false);
+        let mut state = self.state.lock();
+        let mut has_evicted = false;
         while let Some(path) = state.cache.oldest().filter(|_| !is_enough()) {
             state.evict(&path);
             has_evicted = true;
@@ -387,7 +390,8 @@ impl SharedLink {
 
     /// Notes that no link could be opened.
     pub(super) fn set_down(&self) {
-        let (state, status) = (self.state.lock(), self.status());
+        let state = self.state.lock();
+        let status = self.status();
         let phase = if status.phase == Phase::Stale { Phase::Stale } else { Phase::Down };
         self.set_status(&state, phase, status.down_since().unwrap_or_else(Moment::now));
     }
@@ -459,7 +463,8 @@ impl SharedLink {
                 let is_tick = ticks.poll_tick(cx).is_ready();
                 let mut state = self.state.lock();
                 if has_read {
-                    (*heard, state.asked) = (Moment::now(), None);
+                    *heard = Moment::now();
+                    state.asked = None;
                 }
                 while let Some(payload) = socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING)? {
                     self.receive(&mut state, payload)?;
@@ -496,7 +501,8 @@ impl SharedLink {
 
     /// Drops expired entries, and lists the watched nodes to refresh before their entries expire.
     fn sweep(&self, state: &mut SharedLinkState) {
-        let (now, bound) = (Moment::now(), self.settings.cache.acl_bound());
+        let now = Moment::now();
+        let bound = self.settings.cache.acl_bound();
         let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
         let [watched, unused] = state.cache.due(refresh, now.minus(bound));
         unused.iter().for_each(|path| state.evict(path));
@@ -548,7 +554,8 @@ impl SharedLink {
             state.zxid = state.newest;
         }
         state.replies += 1;
-        let (is_ok, number) = (reply.code == ErrorCode::OK, state.replies);
+        let is_ok = reply.code == ErrorCode::OK;
+        let number = state.replies;
         let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
         match purpose {
             SharedPurpose::ChildWatch(path) => {

@@ -88,7 +88,8 @@ pub(super) struct Claim(Arc<Core>, i64, i64);
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let (Claim(core, session, key), mut clients) = (&*self, self.0.clients.lock());
+        let Claim(core, session, key) = &*self;
+        let mut clients = self.0.clients.lock();
         if clients.sessions.get(session).is_some_and(|peer| peer.key == *key) {
             clients.sessions.remove(session);
             drop(clients);
@@ -157,7 +158,8 @@ impl Core {
     /// Switches to another configuration. Clients of cells that have changed are disconnected.
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
         let mut current = self.cells.lock();
-        let (mut started, known) = (Vec::new(), cells.known());
+        let mut started = Vec::new();
+        let known = cells.known();
         for name in &known {
             let config = cells.cell(name)?;
             if current.1.get(name.as_str()).is_none_or(|cell| cell.config != config) {
@@ -249,7 +251,8 @@ impl Core {
 
     /// Returns the statistics of the whole gateway.
     pub(super) fn status(&self) -> ServerStatus {
-        let (peers, upstreams) = (self.peers(), self.upstreams());
+        let peers = self.peers();
+        let upstreams = self.upstreams();
         let shared =
             upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
         let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
@@ -354,7 +357,8 @@ impl Core {
 
     /// Notes that `session` cannot resume because one of its cells is down. Returns how long it has tried.
     pub(super) fn note_refusal(&self, session: i64) -> Duration {
-        let (mut refused, now) = (self.refused.lock(), Moment::now());
+        let mut refused = self.refused.lock();
+        let now = Moment::now();
         let (first, last) = refused.entry(session).or_insert((now, now));
         *last = now;
         first.elapsed()

@@ -275,7 +275,8 @@ impl Top {
 /// Returns the busiest clients and paths, or `None` if the gateway keeps no statistics.
 pub(super) fn report(core: &Core, order: TopOrder, limit: usize) -> Option<TopReport> {
     let top = core.traffic.lock().top.clone()?;
-    let (now, mut shared) = (Moment::now(), HashMap::<i64, usize>::new());
+    let now = Moment::now();
+    let mut shared = HashMap::<i64, usize>::new();
     for upstream in core.upstreams() {
         for (key, count) in upstream.shared.with_cache(|cache| cache.watch_counts()) {
             *shared.entry(key).or_default() += count;
@@ -340,7 +341,8 @@ mod tests {
     #[test]
     fn a_report_has_the_rate_of_the_last_two_seconds_at_most() {
         let start = Moment::now();
-        let (mut top, at) = (Top::new(start), |millis| start.plus(Duration::from_millis(millis)));
+        let mut top = Top::new(start);
+        let at = |millis| start.plus(Duration::from_millis(millis));
         for millis in (0..5500).step_by(10) {
             let path = if millis % 30 == 0 { "/rare" } else { "/usual" };
             top.entry(client(1), at(millis)).add(path, &REQUEST);

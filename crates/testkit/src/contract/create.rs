@@ -75,7 +75,8 @@ pub async fn create_names_the_operation_and_the_path_in_errors(b: Bench) {
 
 /// A request for an ephemeral node that is deleted if the caller does not claim the reply.
 fn abandonable(path: ZkPath, is_multi: bool) -> Request {
-    let (data, options) = (Bytes::new(), CreateOptions::from(Mode::Ephemeral));
+    let data = Bytes::new();
+    let options = CreateOptions::from(Mode::Ephemeral);
     let op = if is_multi {
         Op::Multi(vec![MultiOp::Create { path: path.clone(), data, options }])
     } else {

@@ -86,7 +86,8 @@ pub async fn a_request_of_another_session_is_refused(b: Bench) {
     let other = b.another().await;
     let theirs = b.ok(other.session(b.at("")).await);
     let bound = BoundConn::new(b.conn.clone(), &theirs);
-    let (any, over) = (Version::Any, ErrorKind::SessionExpired);
+    let any = Version::Any;
+    let over = ErrorKind::SessionExpired;
     b.refused(bound.get(b.at("/a")).await, over);
     b.refused(bound.exists_watch(b.at("/a")).await, over);
     b.refused(bound.set(b.at("/a"), "lost", any).await, over);
@@ -127,7 +128,8 @@ pub async fn a_lease_ends_with_its_node(b: Bench) {
 }
 
 pub async fn a_session_names_its_cell(b: Bench) {
-    let (session, other) = (b.session().await, b.another().await);
+    let session = b.session().await;
+    let other = b.another().await;
     assert!(!session.cell().is_empty(), "{b}");
     let theirs = b.ok(other.session(b.at("/none")).await);
     assert_eq!(session.cell(), theirs.cell(), "{b}");

@@ -174,7 +174,8 @@ impl History {
         let mut calls = self.0.calls.lock();
         let end = self.0.clock.fetch_add(1, Ordering::SeqCst);
         if let Some(call) = calls.get_mut(place) {
-            (call.end, call.outcome) = (Some(end), outcome);
+            call.end = Some(end);
+            call.outcome = outcome;
         }
     }
 }

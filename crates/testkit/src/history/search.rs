@@ -37,7 +37,8 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> SearchRes
     let mut seen: HashSet<(Vec<u64>, Held)> = HashSet::new();
     // The operations in the order found so far, each with the state before it.
     let mut order: Vec<(usize, Held)> = Vec::new();
-    let (mut state, mut at) = (None, timeline.first());
+    let mut state = None;
+    let mut at = timeline.first();
     while let Some(event) = timeline.event(at) {
         if Instant::now() > stop {
             return SearchResult::Undecided;
@@ -49,7 +50,8 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> SearchRes
                 if explained && seen.insert((applied.clone(), next)) {
                     order.push((operation, state));
                     timeline.remove(operation);
-                    (state, at) = (next, timeline.first());
+                    state = next;
+                    at = timeline.first();
                 } else {
                     applied[operation / 64] ^= 1 << (operation % 64);
                     at = timeline.after(at);
@@ -62,7 +64,8 @@ pub(super) fn find_order(operations: &[Operation], limit: Duration) -> SearchRes
                 };
                 applied[operation / 64] ^= 1 << (operation % 64);
                 timeline.restore(operation);
-                (state, at) = (before, timeline.after(timeline.places[operation].0));
+                state = before;
+                at = timeline.after(timeline.places[operation].0);
             }
         }
     }
@@ -116,8 +119,10 @@ impl Timeline {
     fn remove(&mut self, operation: usize) {
         let (start, end) = self.places[operation];
         for place in [start, end] {
-            let (previous, next) = (self.previous[place], self.next[place]);
-            (self.next[previous], self.previous[next]) = (next, previous);
+            let previous = self.previous[place];
+            let next = self.next[place];
+            self.next[previous] = next;
+            self.previous[next] = previous;
         }
     }
 
@@ -125,8 +130,10 @@ impl Timeline {
     fn restore(&mut self, operation: usize) {
         let (start, end) = self.places[operation];
         for place in [end, start] {
-            let (previous, next) = (self.previous[place], self.next[place]);
-            (self.next[previous], self.previous[next]) = (place, place);
+            let previous = self.previous[place];
+            let next = self.next[place];
+            self.next[previous] = place;
+            self.previous[next] = place;
         }
     }
 }
@@ -139,7 +146,8 @@ mod tests {
     use crate::history::register::WriteResult;
 
     fn random_step() -> RegisterStep {
-        let (data, version) = (fastrand::usize(..2), Version::Any);
+        let data = fastrand::usize(..2);
+        let version = Version::Any;
         let end = if fastrand::u8(..4) == 0 { WriteResult::Maybe } else { WriteResult::Done(None) };
         match fastrand::u8(..4) {
             0 => RegisterStep::Create { data, end },

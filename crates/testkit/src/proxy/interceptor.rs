@@ -125,9 +125,12 @@ impl Interceptor {
                 }
             }
             Ok(ClientFrame::Request { xid, request }) => {
-                let (kind, paths) = (kind_of(&request), paths(&request));
-                (entry.xid, entry.op) = (xid, Some(request.op()));
-                (entry.kind, entry.paths) = (Some(kind), paths.clone());
+                let kind = kind_of(&request);
+                let paths = paths(&request);
+                entry.xid = xid;
+                entry.op = Some(request.op());
+                entry.kind = Some(kind);
+                entry.paths = paths.clone();
                 let dropped = self.change(|faults| take(&mut faults.drop, kind, &paths));
                 if dropped {
                     FrameAction::Break(CountedFault::Dropped)
@@ -177,7 +180,8 @@ impl Interceptor {
                 let asked = state.asked.remove(&xid);
                 let swallow = asked.as_ref().is_some_and(|asked| asked.swallow);
                 if let Some(asked) = asked {
-                    (entry.op, entry.kind) = (Some(asked.op), Some(asked.kind));
+                    entry.op = Some(asked.op);
+                    entry.kind = Some(asked.kind);
                     entry.paths = asked.paths;
                 }
                 if swallow {

@@ -85,7 +85,8 @@ struct LinksState {
 impl Links {
     /// Starts relays between `servers` servers. Their own ports will be in the file `ports`.
     pub(super) fn between(servers: usize, ports: PathBuf) -> io::Result<Links> {
-        let (mut relays, mut listeners) = (Vec::new(), Vec::new());
+        let mut relays = Vec::new();
+        let mut listeners = Vec::new();
         for from in 1..=servers {
             for to in (1..=servers).filter(|to| *to != from) {
                 for protocol in [Protocol::Quorum, Protocol::Election] {
@@ -104,7 +105,8 @@ impl Links {
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (end, ended) = oneshot::channel::<()>();
-        let (all, sharing) = (relays.clone(), shared.clone());
+        let all = relays.clone();
+        let sharing = shared.clone();
         let thread =
             std::thread::Builder::new().name("ensemble-links".into()).spawn(move || {
                 runtime.block_on(async move {
@@ -312,7 +314,8 @@ async fn join_leader<F: Future<Output = ()>>(
 ) -> io::Result<()> {
     let mut early = Vec::new();
     loop {
-        let (kind, zxid) = (from.read_i32().await?, from.read_i64().await?);
+        let kind = from.read_i32().await?;
+        let zxid = from.read_i64().await?;
         let length = from.read_i32().await?;
         let mut packet =
             [&kind.to_be_bytes()[..], &zxid.to_be_bytes(), &length.to_be_bytes()].concat();
@@ -362,9 +365,11 @@ mod tests {
     #[tokio::test]
     async fn a_leader_is_acknowledged_before_its_proposals() {
         let other = packet(99, 7, Some(b"data"));
-        let (proposal, leader) = (packet(ACK, 7, None), packet(ACK, 2 << 32, None));
+        let proposal = packet(ACK, 7, None);
+        let leader = packet(ACK, 2 << 32, None);
         let sent = [&other[..], &proposal, &leader, b"rest"].concat();
-        let (mut from, mut to) = (&sent[..], Vec::new());
+        let mut from = &sent[..];
+        let mut to = Vec::new();
         join_leader(&mut from, &mut to, || async {}).await.unwrap();
         assert_eq!((to, from), ([other, leader, proposal].concat(), &b"rest"[..]));
     }

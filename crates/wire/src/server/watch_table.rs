@@ -136,9 +136,11 @@ impl WatchLists {
     pub fn into_requests(self, relative_zxid: i64) -> Vec<Request> {
         const MAX_PATHS: usize = 1000;
         const MAX_BYTES: usize = 128 << 10;
-        let (mut requests, mut watches) = (Vec::new(), self.0.into_iter().peekable());
+        let mut requests = Vec::new();
+        let mut watches = self.0.into_iter().peekable();
         while watches.peek().is_some() {
-            let (mut lists, mut bytes) = (<[Vec<String>; 5]>::default(), 0);
+            let mut lists = <[Vec<String>; 5]>::default();
+            let mut bytes = 0;
             for (list, path) in watches.by_ref().take(MAX_PATHS) {
                 bytes += path.len();
                 // Invariant: there is one vector for each `List`.

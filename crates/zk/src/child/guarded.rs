@@ -195,7 +195,8 @@ async fn wait_showing_holder<T>(
         biased;
         acquired = &mut acquire => return acquired,
         holder = holder => if let Some(holder) = holder {
-            let (name, path) = (context.subcommand(), display_name(path));
+            let name = context.subcommand();
+            let path = display_name(path);
             print_message(format_args!("{name} {path}: waiting, {holder}"));
         }
     }
@@ -207,7 +208,8 @@ async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
     let queue = match who::find(conn, path).await.ok()? {
         Finding::Queue(queue) => queue,
         Finding::Semaphore(found) => {
-            let (held, waiting) = (found.held(), found.waiting());
+            let held = found.held();
+            let waiting = found.waiting();
             let limit = found.limit.map(|limit| format!(", limit {limit}")).unwrap_or_default();
             return Some(format!("no permit is free: {held} held, {waiting} waiting{limit}"));
         }

@@ -283,7 +283,8 @@ mod tests {
     async fn runs(attempts: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let quorum = MemoryEnsemble::new();
         let lock = Lock::new(quorum.connect(), "/job");
-        let (mut now, mut runs) = (0, Vec::new());
+        let mut now = 0;
+        let mut runs = Vec::new();
         for at in attempts {
             quorum.advance(Duration::from_secs(at - std::mem::replace(&mut now, at)));
             if is_due(lock.acquire().await.unwrap()).await {

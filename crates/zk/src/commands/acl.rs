@@ -175,7 +175,8 @@ async fn update_all(
 ) -> Result<(), Stop> {
     let targets = resolve_nodes(context, &nodes).await;
     let shows_paths = nodes.recursive || targets.len() > 1;
-    let (conn, update) = (context.conn.clone(), &update);
+    let conn = context.conn.clone();
+    let update = &update;
     let lists = targets.into_iter().map(|target| {
         let conn = conn.clone();
         async move {

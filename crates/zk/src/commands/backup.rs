@@ -144,7 +144,8 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     let cut_options = CutOptions { no_acl: args.no_acl, base: base.as_ref() };
     let cut = Cut::take_partial(&source, cut_options, failed, || progress.add(1)).await?;
     drop(progress);
-    let (progress, mut ephemerals) = (Progress::new("nodes saved"), 0_usize);
+    let progress = Progress::new("nodes saved");
+    let mut ephemerals = 0_usize;
     progress.add_total(cut.nodes());
     let saved = archive::backup(&cut, &output.file, options, |entry| match entry {
         Ok(entry) if entry.stat.is_ephemeral() => ephemerals += 1,
@@ -155,7 +156,8 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
         }
     });
     let consistency = saved.await?;
-    let (nodes, is_partial) = (progress.count(), context.exit_code() != 0);
+    let nodes = progress.count();
+    let is_partial = context.exit_code() != 0;
     if nodes == 0 {
         return Err(output
             .error(io::Error::other("no persistent node could be read, so no backup was written"))

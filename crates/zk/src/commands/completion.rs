@@ -71,9 +71,11 @@ pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> 
 fn complete_line(args: &CompletionArgs, command: Command, line: &str) -> Option<String> {
     let (words, _) = split(line)?;
     let kept = split(line.strip_suffix(&args.replaced)?)?;
-    let (kept, quote) = (kept.0.last()?, kept.1);
+    let quote = kept.1;
+    let kept = kept.0.last()?;
     let options = global_options(&command, words.split_last()?.1);
-    let (index, directory) = (words.len() - 1, std::env::current_dir().ok());
+    let index = words.len() - 1;
+    let directory = std::env::current_dir().ok();
     let is_flag = words.last()?.starts_with('-');
     let words = words.into_iter().map(OsString::from).collect();
     let found = engine::complete(

@@ -164,7 +164,8 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let acls_from = (!args.no_acl).then_some(&*source.conn);
     let writer =
         CopyWriter { conn: &*destination.conn, acls_from, is_offline: context.offline.is_some() };
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for (from, missing, to) in copies {
         let data = match from {
             Endpoint::Node(_) => match ahead.next().await {
@@ -208,7 +209,8 @@ async fn copy_tree(
 ) -> Result<(), Stop> {
     match (from, to) {
         (Endpoint::Node(from), Endpoint::Node(to)) => {
-            let (from, to) = (source.location(context, from), destination.location(context, to));
+            let from = source.location(context, from);
+            let to = destination.location(context, to);
             sync_report::run(context, &from, &to, options, guards).await.map(drop)
         }
         (Endpoint::File(from), Endpoint::Node(to)) => {
@@ -243,7 +245,9 @@ async fn write_directory(
     scan.acl = options.aspects.acl;
     scan.excluded = scope.excluded;
     let mut entries = source.entries(scope.roots, scan);
-    let (mut written, mut ephemerals, mut skipped) = (0, 0, None);
+    let mut written = 0;
+    let mut ephemerals = 0;
+    let mut skipped = None;
     while let Some(entry) = entries.next().await {
         let entry = match entry {
             Ok(entry) if skipped.as_ref().is_some_and(|path| entry.path.is_in(path)) => continue,
@@ -270,14 +274,16 @@ async fn write_directory(
             continue;
         };
         written += 1;
-        let (from, to) = (Endpoint::Node(entry.path), Endpoint::File(file));
+        let from = Endpoint::Node(entry.path);
+        let to = Endpoint::File(file);
         if options.dry_run {
             context.out.line(format!("copy {} to {to}", from.display_name()))?;
         }
         context.out.item(|| item(&from, &to, &entry.data))?;
     }
     context.out.flush()?;
-    let (state, nodes) = (if options.dry_run { "plan" } else { "done" }, counted(written, "node"));
+    let state = if options.dry_run { "plan" } else { "done" };
+    let nodes = counted(written, "node");
     let mut summary = format!("{state}: {nodes} copied, {ephemerals} ephemeral left out");
     if let Consistency::At(zxids) = source.consistency() {
         summary += &format!("; source at {}", sync_report::zxids_text(&zxids));
@@ -386,7 +392,8 @@ impl CopyWriter<'_> {
             let options = ScanOptions::default().with_max_depth(0).including_acls();
             let entry = tree::scan(conn, path, options).next().await;
             let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
-            (copy.data, acl) = (entry.data, entry.acl);
+            copy.data = entry.data;
+            acl = entry.acl;
         }
         if acl.is_empty() && self.is_offline {
             return Err(no_acls(path));
@@ -407,7 +414,8 @@ impl CopyWriter<'_> {
             (Endpoint::Node(path), Some(acl)) => self.put_protected(path, &copy.data, acl).await,
             (Endpoint::File(name), acl) => {
                 let readers = readers(acl.unwrap_or_default());
-                let (file, data) = (name.clone(), copy.data.clone());
+                let file = name.clone();
+                let data = copy.data.clone();
                 let task =
                     tokio::task::spawn_blocking(move || new_file::overwrite(&file, &data, readers));
                 let written = task.await.unwrap_or_else(|err| Err(err.into()));
@@ -467,7 +475,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_secret_does_not_get_the_acl_of_the_data_that_replaced_it() {
-        let (conn, path) = (MemoryConn::new(), ZkPath::new("/key").unwrap());
+        let conn = MemoryConn::new();
+        let path = ZkPath::new("/key").unwrap();
         let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
         let (_, stat) = conn.create(&path, "secret", options).await.unwrap();
         conn.set(&path, "public", Version::Any).await.unwrap();

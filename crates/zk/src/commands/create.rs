@@ -33,7 +33,8 @@ pub(crate) struct CreateArgs {
 
 pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), Stop> {
     let CreateArgs { parents, ephemeral, node } = args;
-    let (path, mut options) = (node.path()?, node.options()?);
+    let path = node.path()?;
+    let mut options = node.options()?;
     if ephemeral {
         options.mode = if node.sequential { Mode::EphemeralSequential } else { Mode::Ephemeral };
     }

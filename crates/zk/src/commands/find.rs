@@ -73,7 +73,8 @@ pub(super) async fn run(context: &mut Context, args: FindArgs) -> Result<(), Sto
     let name = args.name.as_deref().map(name_pattern).transpose()?;
     let regex = args.data.as_deref().map(|text| compile_regex(text, &mut RegexBuilder::new(text)));
     let regex = regex.transpose()?;
-    let (conn, now) = (context.conn.clone(), wall_clock());
+    let conn = context.conn.clone();
+    let now = wall_clock();
     let mut search = SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth).await;
     while let Some(Visit { path, depth, entry }) = search.next(context).await? {
         if let Some(entry) = entry

@@ -249,7 +249,8 @@ async fn compare(
         let (conn, config) = connect(context, &text, replicate)?;
         let mount =
             Rebase::new(Cells::path_of(&Cells::cell_of(&path)?), config.mount().to().clone());
-        let (path, unmount) = (mount.apply(&path).unwrap_or(path), mount.inverse());
+        let path = mount.apply(&path).unwrap_or(path);
+        let unmount = mount.inverse();
         for (number, status) in (1..).zip(conn.recorded_status().await) {
             if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
                 continue;
@@ -258,7 +259,8 @@ async fn compare(
                 context.report(err);
                 continue;
             }
-            let (mut printed, mut count) = (Ok(()), 0);
+            let mut printed = Ok(());
+            let mut count = 0;
             let print = |mut pair: Pair| {
                 count += 1;
                 pair.path = unmount.apply(&pair.path).unwrap_or(pair.path);

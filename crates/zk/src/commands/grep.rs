@@ -103,7 +103,8 @@ fn show(
 
 /// Colours the matches in `line`, and shortens the text between them.
 fn highlight_matches(out: &Output, regex: &Regex, line: &str) -> String {
-    let (mut text, mut end) = (String::new(), 0);
+    let mut text = String::new();
+    let mut end = 0;
     for found in regex.find_iter(line.as_bytes()).filter(|found| !found.is_empty()) {
         // A pattern for bytes can match a part of a character.
         if let (Some(before), Some(matched)) =

@@ -101,7 +101,9 @@ async fn run_client(
     args: Arc<LoadArgs>,
     is_over: Arc<AtomicBool>,
 ) -> [Stats; 2] {
-    let (gets, sets, number) = (Stats::new(), Stats::new(), AtomicUsize::new(0));
+    let gets = Stats::new();
+    let sets = Stats::new();
+    let number = AtomicUsize::new(0);
     let data = vec![b'x'; args.size];
     let requests = (0..args.window).map(async |_| {
         while !is_over.load(Ordering::Relaxed) {
@@ -140,10 +142,13 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         write_paths =
             try_join_all(creates).await?.into_iter().map(|(path, _)| Some(path)).collect();
     }
-    let (args, is_over) = (Arc::new(args), Arc::new(AtomicBool::new(false)));
+    let args = Arc::new(args);
+    let is_over = Arc::new(AtomicBool::new(false));
     let start = Instant::now();
     let clients = conns.iter().zip(&write_paths).map(|(conn, write_path)| {
-        let (conn, paths, write_path) = (conn.clone(), paths.clone(), write_path.clone());
+        let conn = conn.clone();
+        let paths = paths.clone();
+        let write_path = write_path.clone();
         tokio::spawn(run_client(conn, paths, write_path, args.clone(), is_over.clone()))
     });
     let clients: Vec<_> = clients.collect();
@@ -164,7 +169,8 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
     join_all(conns.iter().map(|conn| conn.close())).await;
     let mut rows = Vec::new();
     for (op, stats) in ["get", "set"].into_iter().zip(&all) {
-        let (done, failed) = (stats.micros.len(), stats.errors.values().sum::<u64>());
+        let done = stats.micros.len();
+        let failed = stats.errors.values().sum::<u64>();
         if done + failed == 0 {
             continue;
         }

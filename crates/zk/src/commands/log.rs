@@ -147,7 +147,8 @@ fn without_hash(entry: &Acl) -> String {
 
 fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(), Stop> {
     let Line { operation, path, details, data } = line;
-    let (zxid, session) = (transaction.zxid, format!("{:#x}", transaction.session));
+    let zxid = transaction.zxid;
+    let session = format!("{:#x}", transaction.session);
     out.item(|| {
         let item = path.map_or_else(Item::default, Item::new).with("operation", operation);
         let item = item.with("zxid", zxid).with("time", transaction.time).with("session", &session);
@@ -158,8 +159,8 @@ fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(
         "{:23}  {:12} {:18} {:7}  PATH",
         "TIME", "ZXID", "SESSION", "CHANGE"
     ))?;
-    let (when, session) =
-        (time(transaction.time, "%F %T%.3f"), out.paint(Colour::Yellow, format!("{session:18}")));
+    let when = time(transaction.time, "%F %T%.3f");
+    let session = out.paint(Colour::Yellow, format!("{session:18}"));
     let path = path.map_or("-".into(), display_name);
     let gap = if details.is_empty() { "" } else { "  " };
     let doubt = if transaction.is_doubtful { "  (perhaps never committed)" } else { "" };

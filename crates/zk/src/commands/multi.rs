@@ -107,7 +107,9 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
     let text =
         text.map_err(|err| if err.kind() == ErrorKind::TooLarge { too_large() } else { err })?;
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
-    let (mut numbers, mut ops, mut size) = (Vec::new(), Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut ops = Vec::new();
+    let mut size = 0;
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let bad = |why: String| {
             let err = Error::new("", format!("line {number}"), ErrorKind::BadArguments);
@@ -150,7 +152,8 @@ async fn operation(line: ScriptLine, max_bytes: usize) -> Result<MultiOp, Stop> 
     let version = |node: &ExistingNode| node.version.map_or(Version::Any, Version::Exact);
     Ok(match line {
         ScriptLine::Create(node) => {
-            let (path, options) = (node.path()?, node.options()?);
+            let path = node.path()?;
+            let options = node.options()?;
             MultiOp::Create { path, options, data: node.data.read(max_bytes).await? }
         }
         ScriptLine::Set { node, data } => {

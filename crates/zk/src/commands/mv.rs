@@ -142,7 +142,8 @@ async fn move_one(
     target: &Subtree<'_>,
     options: &RenameOptions,
 ) -> Result<(), Stop> {
-    let (from, to) = (source.scope.top(), target.scope.top());
+    let from = source.scope.top();
+    let to = target.scope.top();
     let mut advice = Advice { from: &from, to: &to, phase: RenamePhase::Checking };
     let mut progress = Some(Progress::new("nodes checked"));
     let renamed = tree::rename(source, target, options, |phase| {
@@ -191,7 +192,9 @@ fn print_move(
         item.with("nodes", nodes).with("atomic", is_atomic).with("reset_versions", reset_versions)
     })?;
     let how = if is_atomic { "in one transaction" } else { "by copying and deleting" };
-    let (from, to, nodes) = (display_name(from), display_name(to), counted(nodes, "node"));
+    let from = display_name(from);
+    let to = display_name(to);
+    let nodes = counted(nodes, "node");
     let mut text = format!("{from} to {to}: {nodes} {how}");
     if reset_versions > 0 {
         text += &format!("; versions restart at 0 for {}", counted(reset_versions, "node"));
@@ -212,7 +215,8 @@ struct Advice<'a> {
 
 impl Drop for Advice<'_> {
     fn drop(&mut self) {
-        let (from, to) = (display_name(self.from), display_name(self.to));
+        let from = display_name(self.from);
+        let to = display_name(self.to);
         let state = match self.phase {
             RenamePhase::Checking => return,
             RenamePhase::Copying | RenamePhase::Verifying => {

@@ -42,8 +42,10 @@ pub(super) async fn run(context: &mut Context, args: PdnsArgs) -> Result<(), Sto
 
 /// Answers each line until the end of the input.
 fn serve_stdin(zones: &[Zone]) -> io::Result<()> {
-    let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let (mut version, mut line) = (None, Vec::new());
+    let mut input = io::stdin().lock();
+    let mut output = io::stdout().lock();
+    let mut version = None;
+    let mut line = Vec::new();
     loop {
         line.clear();
         if input.by_ref().take(MAX_LINE).read_until(b'\n', &mut line)? == 0 {

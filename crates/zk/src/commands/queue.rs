@@ -252,7 +252,8 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     if args.lines {
         let mut stored = Stored { path: &path, lines: 0, sent: 0 };
         put_lines(&queue, &args, max_bytes, &mut stored).await?;
-        (stored.lines, stored.sent) = (0, 0);
+        stored.lines = 0;
+        stored.sent = 0;
         return Ok(());
     }
     let mut items: Vec<_> = args.items.drain(..).map(OsString::into_encoded_bytes).collect();
@@ -293,7 +294,9 @@ impl Stored<'_> {
 
 impl Drop for Stored<'_> {
     fn drop(&mut self) {
-        let (path, lines, sent) = (display_name(self.path), self.lines, self.sent);
+        let path = display_name(self.path);
+        let lines = self.lines;
+        let sent = self.sent;
         if lines > 0 {
             print_message(format_args!("queue put {path}: the input is stored up to line {lines}"));
         }
@@ -318,7 +321,8 @@ async fn put_lines(
     let mut input = BufReader::with_capacity(READ_BYTES, tokio::io::stdin());
     let mut batch = Vec::new();
     for number in 1.. {
-        let (mut line, mut limited) = (Vec::new(), (&mut input).take(max_bytes as u64 + 1));
+        let mut line = Vec::new();
+        let mut limited = (&mut input).take(max_bytes as u64 + 1);
         let read = limited.read_until(b'\n', &mut line).await;
         if read.map_err(|err| failed(ErrorKind::Io).with_cause(err))? == 0 {
             break;

@@ -81,7 +81,8 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
 
 /// Counts the nodes of subtrees. Reports and skips subtrees whose size is unknown.
 async fn count_trees(context: &mut Context, targets: Vec<NodeTarget>) -> (Vec<NodeTarget>, usize) {
-    let (mut kept, mut nodes) = (Vec::new(), HashSet::new());
+    let mut kept = Vec::new();
+    let mut nodes = HashSet::new();
     for (target, walked) in walk(context, targets).await {
         // A node that may not be listed is deleted only if it has no children.
         let paths = walked.and_then(|mut walked| {

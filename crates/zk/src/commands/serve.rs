@@ -421,7 +421,8 @@ async fn run_gateway(
         }
     };
     print(&lines)?;
-    let (version, ports) = (env!("CARGO_PKG_VERSION"), lines.trim_end().replace('\n', ", "));
+    let version = env!("CARGO_PKG_VERSION");
+    let ports = lines.trim_end().replace('\n', ", ");
     reports::send(
         Level::INFO,
         move || info!(target: "zkcells::serve", version, ports, local_cell, "started"),

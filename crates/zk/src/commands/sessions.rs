@@ -48,7 +48,8 @@ pub(super) async fn run(context: &mut Context, args: SessionsArgs) -> Result<(),
     sessions.sort_by_key(|(_, nodes)| (Reverse(nodes.len()), nodes.keys().next().cloned()));
     let out = &mut context.out;
     for ((_, id), nodes) in sessions {
-        let (count, oldest) = (nodes.len(), nodes.values().copied().min().unwrap_or_default());
+        let count = nodes.len();
+        let oldest = nodes.values().copied().min().unwrap_or_default();
         out.item(|| {
             let paths: Vec<&str> = nodes.keys().map(ZkPath::as_str).collect();
             Item::default().with("session", &id).with("ctime", oldest).with("paths", paths)

@@ -100,10 +100,8 @@ impl Source {
             None => return Err(expected.into()),
         };
         let order = args.by.to_possible_value();
-        let (base, order) = (
-            url.path().trim_end_matches('/').trim_end_matches("/v1/top"),
-            order.as_ref().map(|it| it.get_name()),
-        );
+        let base = url.path().trim_end_matches('/').trim_end_matches("/v1/top");
+        let order = order.as_ref().map(|it| it.get_name());
         let target = format!("{base}/v1/top?by={}&limit={}", order.unwrap_or_default(), args.limit);
         Ok(Source { host, tls, target, authorization: authorization(args)? })
     }

@@ -197,9 +197,11 @@ async fn run_after_changes(
     // Invariant: the caller has checked that there is a command.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
     loop {
-        let (mut input, mut last) = (String::new(), None);
+        let mut input = String::new();
+        let mut last = None;
         // The command runs at `run_at`. Each change postpones that time, but not beyond `deadline`.
-        let (mut run_at, mut deadline) = (None, None);
+        let mut run_at = None;
+        let mut deadline = None;
         loop {
             let next = match run_at {
                 Some(run_at) => match timeout_at(run_at, lines.next()).await {
@@ -261,7 +263,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_command_does_not_run_for_a_partial_initial_state() {
-        let (root, node) = (ZkPath::root(), MemoryConn::new().get("/").await.unwrap());
+        let root = ZkPath::root();
+        let node = MemoryConn::new().get("/").await.unwrap();
         let mut subtrees = HashMap::from([(root.clone(), true)]);
         let created = Change::Created(root.child("a"), node);
         let triggers = [created.clone(), Change::State(root, State::Live), created]

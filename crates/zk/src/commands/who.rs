@@ -64,7 +64,8 @@ pub(crate) struct WhoArgs {
 pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
-    let (conn, is_shallow) = (context.conn.clone(), args.directory);
+    let conn = context.conn.clone();
+    let is_shallow = args.directory;
     let progress = Progress::new("nodes searched");
     let searches = targets.into_iter().map(|target| {
         let progress = progress.clone();
@@ -192,7 +193,9 @@ impl Show for SemaphoreState {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         out.item(|| who::semaphore_item(path, self))?;
         let limit = self.limit.map_or_else(|| "unknown".into(), |limit| limit.to_string());
-        let (layout, held, waiting) = (self.layout, self.held(), self.waiting());
+        let layout = self.layout;
+        let held = self.held();
+        let waiting = self.waiting();
         out.line(format_args!(
             "a semaphore with the {layout} layout, limit {limit}: {held} held, {waiting} waiting"
         ))?;
@@ -203,7 +206,8 @@ impl Show for SemaphoreState {
                 host = short_text(&String::from_utf8_lossy(&one.node.data));
             }
             let state = if one.holds { "holds" } else { "waits" };
-            let (since, name) = (since(&one.node.stat), display_name(one.path.name()));
+            let since = since(&one.node.stat);
+            let name = display_name(one.path.name());
             vec![state.to_owned(), one.permits.to_string(), host, pid, since, name]
         });
         let header = ["STATE", "PERMITS", "HOST", "PID", "SINCE", "NODE"];
@@ -228,7 +232,8 @@ fn headline(barrier: &BarrierState) -> String {
     }
     match barrier {
         BarrierState::Closed(owner, stat) => {
-            let (host, since) = (short_text(&owner.hostname), since(stat));
+            let host = short_text(&owner.hostname);
+            let since = since(stat);
             let until = if stat.is_ephemeral() {
                 format!("; it opens when session {} ends", session(stat))
             } else {
@@ -320,7 +325,8 @@ impl Show for Foreign {
         for Holder { path, node, who } in self.nodes() {
             let below = path.as_str().strip_prefix(top.as_str()).filter(|rest| !rest.is_empty());
             let name = display_name(below.unwrap_or(path.name()).trim_start_matches('/'));
-            let (since, session) = (since(&node.stat), session(&node.stat));
+            let since = since(&node.stat);
+            let session = session(&node.stat);
             let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
             out.line(match owner.as_ref().or(who.as_ref()) {
                 who if !node.stat.is_ephemeral() => {

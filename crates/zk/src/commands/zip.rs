@@ -149,7 +149,8 @@ fn modified(entry: &Entry) -> Option<zip::DateTime> {
 }
 
 pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), Stop> {
-    let (top, max_bytes) = (target::literal(&args.path)?, context.max_node_size());
+    let top = target::literal(&args.path)?;
+    let max_bytes = context.max_node_size();
     let failed = |err: io::Error| {
         let kind = if err.raw_os_error().is_some() { ErrorKind::Io } else { ErrorKind::BadData };
         let why = err.to_string();
@@ -184,7 +185,8 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
         advice: RERUN,
     };
     written.progress.add_total(count);
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for index in 0..count {
         if let Some((path, data)) =
             read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?

@@ -117,7 +117,8 @@ impl Directory {
             let size = file.read_to_end(&mut data).map_err(|err| file_error(name, err))?;
             self.check_size(name, size as u64)?;
         }
-        let (data, stat) = (Bytes::from(data), Stat::default());
+        let data = Bytes::from(data);
+        let stat = Stat::default();
         Ok(Entry::new(path.clone(), data, stat))
     }
 }
@@ -264,7 +265,8 @@ mod tests {
         let mut writer = DirectoryWriter::new(ZkPath::root(), sandbox.path().into());
         writer.written = Some(HashSet::new());
         let written = ["/", "/a", "/A"].map(|path| {
-            let (path, stat) = (ZkPath::new(path).unwrap(), Stat::default());
+            let path = ZkPath::new(path).unwrap();
+            let stat = Stat::default();
             let entry = Entry::new(path, Bytes::new(), stat);
             writer.write(&entry, Readers::Usual).is_ok()
         });
@@ -274,7 +276,8 @@ mod tests {
     #[test]
     fn names_from_a_hostile_server_do_not_lead_out_of_the_directory() {
         let sandbox = tempfile::tempdir().unwrap();
-        let (root, top) = (ZkPath::new("/app").unwrap(), sandbox.path().join("top"));
+        let root = ZkPath::new("/app").unwrap();
+        let top = sandbox.path().join("top");
         let mut writer = DirectoryWriter::new(root.clone(), top.clone());
         let mut write = |path, num_children| {
             let stat = Stat { num_children, ..Stat::default() };

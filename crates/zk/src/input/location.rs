@@ -154,8 +154,8 @@ impl Location {
         if name.is_dir() || offline::is_snapshot(name) {
             let options =
                 if name.is_dir() { &context.offline_options } else { &OfflineOptions::default() };
-            let (conn, root) =
-                (saved::open(name, options)?, target::literal(subtree.unwrap_or("/"))?);
+            let conn = saved::open(name, options)?;
+            let root = target::literal(subtree.unwrap_or("/"))?;
             let first =
                 conn.entries(vec![root.clone()], ScanOptions::default()).next().now_or_never();
             if let Some(Some(Err(err))) = first {

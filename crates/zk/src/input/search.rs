@@ -107,7 +107,8 @@ impl<'a> SubtreeSearch<'a> {
     async fn start_subtrees(&mut self) {
         let mut starts = Vec::new();
         for top in self.waiting.by_ref().take(MAX_CONCURRENT_SCANS) {
-            let (root, options) = (top.path.clone(), self.options.clone());
+            let root = top.path.clone();
+            let options = self.options.clone();
             let mut entries = match self.offline.clone() {
                 Some(offline) => Entries::new(stream::iter(offline.into_subtree(root, options))),
                 None => scan(self.conn, root, options),

@@ -159,7 +159,8 @@ impl Supervisor {
         kill_after: Duration,
     ) -> Option<KillScope> {
         // When processes that the command has left behind get TERM, and KILL.
-        let (mut term_at, mut kill_at) = (Duration::MAX, Duration::MAX);
+        let mut term_at = Duration::MAX;
+        let mut kill_at = Duration::MAX;
         while self.has_processes(KillScope::Group) {
             let now = since_boot();
             if self.status.is_some() && kill_at == Duration::MAX {

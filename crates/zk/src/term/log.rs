@@ -160,9 +160,11 @@ impl<S: Subscriber> Layer<S> for Log {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut record, metadata) = (Record::default(), event.metadata());
+        let mut record = Record::default();
+        let metadata = event.metadata();
         event.record(&mut record);
-        let (time, level) = (now(), *metadata.level());
+        let time = now();
+        let level = *metadata.level();
         if is_json() {
             write_line(record.to_json(time, level, metadata.target()));
         } else if self.levels.is_some() {
@@ -310,8 +312,8 @@ mod tests {
     fn a_value_cannot_forge_a_line_or_a_field() {
         let path = "/a b=\"c\"\n\r\u{1b}[2J\u{85}\u{2028}";
         let record = Record { message: path.into(), fields: vec![("path", path.into())] };
-        let (text, json) =
-            (record.to_text(), record.to_json(SystemTime::UNIX_EPOCH, Level::WARN, TARGET));
+        let text = record.to_text();
+        let json = record.to_json(SystemTime::UNIX_EPOCH, Level::WARN, TARGET);
         assert!(text.ends_with(r#" path="/a b=\"c\"\n\r\u{1b}[2J\u{85}\u{2028}""#), "{text}");
         assert!(!text.contains(is_special) && !json.contains(is_special), "{text} {json}");
         let parsed: Value = serde_json::from_str(&json).unwrap();

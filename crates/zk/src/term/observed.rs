@@ -45,7 +45,8 @@ pub(crate) fn count_children(reply: &Reply) -> usize {
 
 impl Conn for ObservedConn {
     fn call(&self, request: Request) -> Pending<Reply> {
-        let (progress, count) = (self.progress.clone(), self.count);
+        let progress = self.progress.clone();
+        let count = self.count;
         self.inner.call(request).and_then(move |reply| {
             count(&progress, &reply);
             Ok(reply)

@@ -93,7 +93,8 @@ pub(crate) fn hide() -> MutexGuard<'static, Screen> {
 fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
     let Ok(style) = ProgressStyle::with_template("{wide_msg}") else { return };
     // Only this thread draws, under the lock. The hidden bar estimates the rate.
-    let (line, estimate) = (ProgressBar::no_length().with_style(style), ProgressBar::hidden());
+    let line = ProgressBar::no_length().with_style(style);
+    let estimate = ProgressBar::hidden();
     let start = Instant::now();
     let read =
         |counts: Arc<ProgressCounts>| (counts.done.load(Relaxed), counts.total.load(Relaxed));
@@ -118,7 +119,8 @@ fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
 }
 
 fn text(estimate: &ProgressBar, unit: &str) -> String {
-    let (done, rate) = (HumanCount(estimate.position()), HumanCount(estimate.per_sec() as u64));
+    let done = HumanCount(estimate.position());
+    let rate = HumanCount(estimate.per_sec() as u64);
     match estimate.length().filter(|total| *total > done.0).map(HumanCount) {
         None => format!("{done} {unit}, {rate}/s"),
         Some(total) if rate.0 == 0 => format!("{done} of {total} {unit}"),

@@ -33,7 +33,8 @@ pub(crate) async fn run(
     }
     let progress = Progress::new("nodes");
     progress.add_total(source.node_count());
-    let (mut is_partial, mut cells) = (false, BTreeSet::new());
+    let mut is_partial = false;
+    let mut cells = BTreeSet::new();
     let written = archive::write_snapshot(source, data_dir, options, |entry| match entry {
         Ok(entry) => {
             progress.add(1);

@@ -46,7 +46,8 @@ fn nearest<'a>(typed: &str, names: &'a [String]) -> Option<Vec<&'a String>> {
     if typed.len() > 100 || names.iter().any(|name| name == typed) {
         return None;
     }
-    let (typed, max_distance) = (typed.to_lowercase(), (typed.len() / 3).min(2));
+    let max_distance = (typed.len() / 3).min(2);
+    let typed = typed.to_lowercase();
     let names = names.iter().filter(|name| name.len().abs_diff(typed.len()) <= max_distance);
     let names: Vec<_> =
         names.map(|name| (strsim::osa_distance(&typed, &name.to_lowercase()), name)).collect();

@@ -78,8 +78,8 @@ impl GuardArgs {
         options: &SyncOptions,
     ) -> Result<(), Error> {
         // Most sources have too few steps even for an empty target, which saves reading the target twice.
-        let (mut entries, mut most) =
-            (source.entries(source.scope().roots.clone(), ScanOptions::default()), 0);
+        let mut entries = source.entries(source.scope().roots.clone(), ScanOptions::default());
+        let mut most = 0;
         while let Some(entry) = entries.next().await {
             let Ok(entry) = entry else { continue };
             let children = entry.stat.num_children.unsigned_abs();
@@ -168,7 +168,8 @@ pub(crate) async fn run(
     };
     let progress = Progress::new("nodes");
     progress.add_total(source.node_count().max(cut.nodes()));
-    let (mut printed, mut steps) = (Ok(()), 0);
+    let mut printed = Ok(());
+    let mut steps = 0;
     let synced = tree::sync(&cut, &target, options, |step| {
         let (count, action, path) = match &step {
             Step::Compared => return progress.add(1),

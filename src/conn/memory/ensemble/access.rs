@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use zkcells_wire::rules::{digest_id, in_network, parse_network};
 
-use crate::model::{Acl, Error, ErrorKind, Perms};
+use crate::model::{Acl, Error, ErrorKind, Perms, Result};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl ClientIdentity {
 }
 
 /// Fails with `NoAuth` unless one of the identities `who` has one of the permissions `wanted`.
-pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> Result<(), Error> {
+pub(super) fn check(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> Result<()> {
     if allows(acl, wanted, who) {
         return Ok(());
     }
@@ -83,11 +83,7 @@ pub(crate) fn allows(acl: &[Acl], wanted: Perms, who: &[ClientIdentity]) -> bool
 /// The ACL as servers store it: without duplicates, and with `auth` replaced with the session's identities.
 ///
 /// Only servers with SASL users accept the scheme `sasl`.
-pub(super) fn fix_up(
-    acl: &[Acl],
-    who: &[ClientIdentity],
-    has_sasl: bool,
-) -> Result<Arc<[Acl]>, Error> {
+pub(super) fn fix_up(acl: &[Acl], who: &[ClientIdentity], has_sasl: bool) -> Result<Arc<[Acl]>> {
     let invalid = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
     let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
     let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());

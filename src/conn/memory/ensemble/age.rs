@@ -6,7 +6,7 @@ use super::MemoryEnsemble;
 use super::state::EnsembleState;
 use super::transaction::is_system_node;
 use super::tree::{DataNode, DataTree};
-use crate::model::{Error, ErrorKind, IntoPath, SessionState, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, Result, SessionState, ZkPath};
 
 /// The nodes of an aged ensemble. `cells/Server.java` gives real servers the same ones.
 const AGED_NODES: [(&str, &str); 4] = [
@@ -78,7 +78,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
-    pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<(), Error> {
+    pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<()> {
         self.change_node("set_sequence", parent, |node| node.set_sequence(next))
     }
 
@@ -96,7 +96,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
-    pub fn set_data_version(&self, path: impl IntoPath, version: i32) -> Result<(), Error> {
+    pub fn set_data_version(&self, path: impl IntoPath, version: i32) -> Result<()> {
         self.change_node("set_data_version", path, |node| node.version = version)
     }
 
@@ -146,7 +146,7 @@ impl MemoryEnsemble {
         op: &'static str,
         path: impl IntoPath,
         change: impl FnOnce(&mut DataNode),
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let path = path.into_path()?;
         let mut state = self.state();
         change(state.tree.get_mut(&path).ok_or_else(|| Error::new(op, &path, ErrorKind::NoNode))?);

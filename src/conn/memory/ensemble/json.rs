@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::state::EnsembleState;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Result, Version, ZkPath,
 };
 
 /// Parses `text` into paths and data, parents first. `source` names its origin in errors.
@@ -17,7 +17,7 @@ use crate::model::{
 /// # Errors
 ///
 /// `BadData`, with the source, the key and what was expected.
-pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>, Error> {
+pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>> {
     let fail = |detail: String| Error::new("load", source, ErrorKind::BadData).with_detail(detail);
     let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
     let entries: JsonEntries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
@@ -41,7 +41,7 @@ pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>
 
 impl EnsembleState {
     /// Creates nodes, parents first. Missing parents become empty nodes.
-    pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<(), Error> {
+    pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<()> {
         for (path, data) in nodes {
             let data = Bytes::from(data);
             let set = Op::Set { data: data.clone(), version: Version::Any };
@@ -52,7 +52,7 @@ impl EnsembleState {
     }
 
     /// Creates the persistent nodes of `saved`, parents first, and gives them their stats, ACLs and modes.
-    pub(crate) fn restore(&mut self, saved: &[crate::tree::Entry]) -> Result<(), Error> {
+    pub(crate) fn restore(&mut self, saved: &[crate::tree::Entry]) -> Result<()> {
         let saved = || saved.iter().filter(|entry| !entry.stat.is_ephemeral());
         for entry in saved() {
             let created = self.create_or_set(&entry.path, entry.data.clone());
@@ -66,7 +66,7 @@ impl EnsembleState {
         Ok(())
     }
 
-    fn create_or_set(&mut self, path: &ZkPath, data: Bytes) -> Result<(), Error> {
+    fn create_or_set(&mut self, path: &ZkPath, data: Bytes) -> Result<()> {
         if self.tree.get(path).is_some() {
             return self.write(None, |writes| writes.set(path, Some(data), Version::Any)).map(drop);
         }

@@ -54,7 +54,8 @@ impl EnsembleState {
     /// Gives each member its mode, after members have started, stopped or lost contact.
     pub(crate) fn elect(&mut self) {
         let served = &mut self.served;
-        let (count, old_leader) = (served.members.len(), served.leader());
+        let count = served.members.len();
+        let old_leader = served.leader();
         let running = served.members.iter().filter(|member| member.is_running).count();
         let stays = |leader: &usize| served.members.get(*leader).is_some_and(|it| it.is_running);
         // With equal logs, the highest id wins.
@@ -96,7 +97,8 @@ impl EnsembleState {
     ///
     /// Without a leader, only the sessions of read-only members expire.
     pub(crate) fn expire_network_sessions(&mut self, tick: i64) {
-        let (now, has_leader) = (self.clock.now(), self.served.leader().is_some());
+        let now = self.clock.now();
+        let has_leader = self.served.leader().is_some();
         let is_due = |client: &NetworkClient| {
             client.expiry(tick) <= now && (has_leader || client.local_to.is_some())
         };

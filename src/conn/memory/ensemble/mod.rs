@@ -30,7 +30,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 
-use crate::model::{Error, ErrorKind, Moment, Session, SessionState, paused_clock};
+use crate::model::{Error, ErrorKind, Moment, Result, Session, SessionState, paused_clock};
 use crate::runtime::background::sleep;
 use events::EventDelivery;
 use session_params::SessionParams;
@@ -44,7 +44,8 @@ use state::{EnsembleState, LocalClient};
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{ConnExt, MemoryEnsemble, Mode};
 /// let ensemble = MemoryEnsemble::from_json(r#"{"/zk/nyc/motd": "hello"}"#)?;
-/// let (alice, bob) = (ensemble.connect(), ensemble.connect());
+/// let alice = ensemble.connect();
+/// let bob = ensemble.connect();
 /// alice.create("/zk/nyc/alice", "", Mode::Ephemeral).await?;
 /// assert_eq!(bob.children("/zk/nyc").await?.names, ["alice", "motd"]);
 /// alice.expire();
@@ -85,7 +86,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadData`, with the key and what was expected.
-    pub fn from_json(text: &str) -> Result<Self, Error> {
+    pub fn from_json(text: &str) -> Result<Self> {
         Self::from_text(None, text, "JSON text")
     }
 
@@ -94,7 +95,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `Io` if the file cannot be read. `BadData`, with the file, the key and what was expected.
-    pub fn load(file: impl AsRef<Path>) -> Result<Self, Error> {
+    pub fn load(file: impl AsRef<Path>) -> Result<Self> {
         let file = file.as_ref();
         let source = file.display().to_string();
         let text = std::fs::read_to_string(file).map_err(|err| {
@@ -163,7 +164,7 @@ impl MemoryEnsemble {
         }))
     }
 
-    fn from_text(file: Option<String>, text: &str, source: &str) -> Result<Self, Error> {
+    fn from_text(file: Option<String>, text: &str, source: &str) -> Result<Self> {
         let nodes = json::parse(text, source)?;
         let ensemble = Self::with_name(file);
         ensemble.state().fill(nodes).map_err(|err| {
@@ -199,7 +200,8 @@ impl MemoryEnsemble {
             return;
         }
         let Some(wait) = self.state().until_next_expiry() else { return };
-        let (due, mut timer) = (Moment::after(wait), self.0.expiry_timer.lock());
+        let due = Moment::after(wait);
+        let mut timer = self.0.expiry_timer.lock();
         if timer.as_ref().is_some_and(|(at, task)| *at <= due && !task.is_finished()) {
             return;
         }

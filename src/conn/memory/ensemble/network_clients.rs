@@ -224,13 +224,17 @@ impl NetworkClients {
         now: i64,
     ) {
         let Some(NetworkLink { member, status, .. }) = self.link(attached) else { return };
-        (status.received, status.sent) = (status.received + 1, status.sent + 1);
-        (status.last_op, status.last_zxid, status.last_reply) = (op, zxid, now);
+        status.received += 1;
+        status.sent += 1;
+        status.last_op = op;
+        status.last_zxid = zxid;
+        status.last_reply = now;
         // Pings and other special requests have negative numbers.
         status.last_xid = if xid >= 0 { xid } else { status.last_xid };
         let member = *member;
         if let Some(member) = self.members.get_mut(member) {
-            (member.received, member.sent) = (member.received + 1, member.sent + 1);
+            member.received += 1;
+            member.sent += 1;
         }
     }
 }

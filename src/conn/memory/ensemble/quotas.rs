@@ -7,7 +7,7 @@ use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
 use super::transaction::NodeChange;
 use super::tree::DataTree;
-use crate::model::{Error, ErrorKind, EventKind, ZkPath};
+use crate::model::{Error, ErrorKind, EventKind, Result, ZkPath};
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
 
@@ -30,7 +30,7 @@ impl Usage {
 
 impl DataTree {
     /// Fails with `QuotaExceeded` if `change` at `path` would leave the usage above a hard limit.
-    pub(super) fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<(), Error> {
+    pub(super) fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<()> {
         let Some((top, limits)) = self.quota_of(path) else { return Ok(()) };
         let Some(after) = self.usage(&top).map(|usage| usage.plus(change)) else { return Ok(()) };
         for (field, unit, change, after) in [
@@ -70,7 +70,8 @@ impl DataTree {
     /// If `path` is a stats node, counts its subtree and stores the result.
     pub(super) fn recount(&mut self, path: &ZkPath) {
         let Some(top) = subtree_of(path, STATS_NODE) else { return };
-        let (mut usage, mut pending) = (Usage::default(), vec![top.clone()]);
+        let mut usage = Usage::default();
+        let mut pending = vec![top.clone()];
         while let Some(path) = pending.pop() {
             let Some(node) = self.get(&path) else { continue };
             usage = usage.plus(Usage { count: 1, bytes: node.stat().data_length.into() });

@@ -18,7 +18,8 @@ impl From<SessionOptions> for SessionParams {
     fn from(mut options: SessionOptions) -> Self {
         // The timeout is never encoded here, so a timeout that is too long is clamped instead of rejected.
         options.session_timeout = options.session_timeout.min(MAX_SESSION_TIMEOUT);
-        let (mut identities, mut auth_failure) = (vec![ClientIdentity::localhost()], None);
+        let mut identities = vec![ClientIdentity::localhost()];
+        let mut auth_failure = None;
         for auth in std::mem::take(&mut options.auth) {
             let scheme = &auth.scheme;
             match ClientIdentity::authenticate(scheme, auth.secret.expose()) {

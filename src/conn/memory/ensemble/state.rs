@@ -17,8 +17,8 @@ use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
 use crate::conn::engine::late_copy::Origin;
 use crate::model::{
-    Children, Error, ErrorKind, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms, Reply,
-    Request, Session, SessionSender, TreeWatch, Watch, ZkPath, null,
+    Children, ErrorKind, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms, Reply, Request,
+    Result, Session, SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
 /// A session on the ensemble.
@@ -101,7 +101,7 @@ impl EnsembleState {
     }
 
     /// Executes one operation of a session.
-    pub(crate) fn execute(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
+    pub(crate) fn execute(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply> {
         self.answer(session, op, path).map_err(|err| match err.index() {
             // A multi names the path of the operation that failed.
             Some(_) => err.with_op(op.name()),
@@ -109,7 +109,7 @@ impl EnsembleState {
         })
     }
 
-    fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
+    fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply> {
         let client = self.clients.get_mut(&session).ok_or(ErrorKind::SessionExpired)?;
         client.is_upgraded |=
             self.local_sessions == LocalSessions::Upgrading && op.creates_ephemeral();
@@ -214,7 +214,7 @@ impl EnsembleState {
             && !op.creates_ephemeral()
     }
 
-    fn acl(&self, session: i64, path: &ZkPath) -> Result<Reply, Error> {
+    fn acl(&self, session: i64, path: &ZkPath) -> Result<Reply> {
         let who = identities(&self.clients, session);
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ | Perms::ADMIN, who)?;
@@ -226,7 +226,7 @@ impl EnsembleState {
         Ok(Reply::Acl(acl, record.stat()))
     }
 
-    fn multi(&mut self, session: i64, ops: &[MultiOp]) -> Result<Reply, Error> {
+    fn multi(&mut self, session: i64, ops: &[MultiOp]) -> Result<Reply> {
         self.write(Some(session), |writes| {
             let step = |(index, op): (usize, &MultiOp)| {
                 writes.apply(op).map_err(|err| err.at(op.path()).with_index(index))
@@ -242,7 +242,7 @@ impl EnsembleState {
         path: &ZkPath,
         from: LeaseFrom,
         czxid: Option<i64>,
-    ) -> Result<Reply, Error> {
+    ) -> Result<Reply> {
         // The same permission as for a check in a multi.
         let found = self.read(session, path)?.stat().czxid;
         if czxid.is_some_and(|czxid| czxid != found) {
@@ -265,7 +265,7 @@ impl EnsembleState {
         }
     }
 
-    fn read(&self, session: i64, path: &ZkPath) -> Result<&DataNode, Error> {
+    fn read(&self, session: i64, path: &ZkPath) -> Result<&DataNode> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ, identities(&self.clients, session))?;
         Ok(record)
@@ -297,8 +297,8 @@ impl EnsembleState {
     pub(super) fn write<T>(
         &mut self,
         session: Option<i64>,
-        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        work: impl FnOnce(&mut Transaction<'_>) -> Result<T>,
+    ) -> Result<T> {
         match session {
             None => self.write_as(&[ClientIdentity::superuser()], 0, work),
             Some(session) => {
@@ -339,7 +339,7 @@ impl EnsembleState {
     }
 }
 
-fn client_of(clients: &HashMap<i64, LocalClient>, session: i64) -> Result<&LocalClient, Error> {
+fn client_of(clients: &HashMap<i64, LocalClient>, session: i64) -> Result<&LocalClient> {
     clients.get(&session).ok_or_else(|| ErrorKind::SessionExpired.into())
 }
 

@@ -13,8 +13,8 @@ use super::expiry::Lifetime;
 use super::quotas::Usage;
 use super::tree::{DataNode, DataTree, TxnStamp, Undo};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Stat,
-    Version, ZkPath, null,
+    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Result,
+    Stat, Version, ZkPath, null,
 };
 
 /// An event, and the ACL that decides which sessions may see it.
@@ -50,7 +50,8 @@ impl<'a> Transaction<'a> {
         session: i64,
         stamp: TxnStamp,
     ) -> Self {
-        let (undo_log, changes) = (Vec::new(), Vec::new());
+        let undo_log = Vec::new();
+        let changes = Vec::new();
         Transaction {
             tree,
             who,
@@ -73,7 +74,7 @@ impl<'a> Transaction<'a> {
         std::mem::take(&mut self.changes)
     }
 
-    pub(super) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply, Error> {
+    pub(super) fn apply(&mut self, op: &MultiOp) -> Result<MultiReply> {
         match op {
             MultiOp::Create { path, data, options } => {
                 let (path, stat) =
@@ -97,7 +98,7 @@ impl<'a> Transaction<'a> {
         path: &str,
         data: Option<Bytes>,
         options: &CreateOptions,
-    ) -> Result<(ZkPath, Stat), Error> {
+    ) -> Result<(ZkPath, Stat)> {
         let lifetime = Lifetime::of(options.mode, self.session);
         self.create_with(path, data, &options.acl, lifetime, options.mode.is_sequential())
     }
@@ -109,7 +110,7 @@ impl<'a> Transaction<'a> {
         acl: &[Acl],
         lifetime: Lifetime,
         is_sequential: bool,
-    ) -> Result<(ZkPath, Stat), Error> {
+    ) -> Result<(ZkPath, Stat)> {
         if self.refuses_ephemerals && matches!(lifetime, Lifetime::Ephemeral(_)) {
             return Err(Error::ephemeral_on_local_session());
         }
@@ -143,7 +144,7 @@ impl<'a> Transaction<'a> {
         Ok((path, stat))
     }
 
-    pub(crate) fn delete(&mut self, path: &str, version: Version) -> Result<(), Error> {
+    pub(crate) fn delete(&mut self, path: &str, version: Version) -> Result<()> {
         let parent = match path.rsplit_once('/') {
             Some((parent, _)) if !is_system_node(path) => or_root(parent),
             _ => {
@@ -183,7 +184,7 @@ impl<'a> Transaction<'a> {
         path: &ZkPath,
         data: Option<Bytes>,
         version: Version,
-    ) -> Result<Stat, Error> {
+    ) -> Result<Stat> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::WRITE, self.who)?;
         let usage = Usage { count: 0, bytes: length(data.as_ref()) - length(record.data.as_ref()) };
@@ -195,19 +196,14 @@ impl<'a> Transaction<'a> {
         self.stat(path)
     }
 
-    pub(crate) fn check(&self, path: &ZkPath, version: Version) -> Result<(), Error> {
+    pub(crate) fn check(&self, path: &ZkPath, version: Version) -> Result<()> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ, self.who)?;
         check_version(version, record.version)
     }
 
     /// Replaces an ACL. It is never part of a multi, so it cannot be undone.
-    pub(crate) fn set_acl(
-        &mut self,
-        path: &ZkPath,
-        acl: &[Acl],
-        version: Version,
-    ) -> Result<Stat, Error> {
+    pub(crate) fn set_acl(&mut self, path: &ZkPath, acl: &[Acl], version: Version) -> Result<Stat> {
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;
         let record = self.tree.get_mut(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::ADMIN, self.who)?;
@@ -217,11 +213,11 @@ impl<'a> Transaction<'a> {
         Ok(record.stat())
     }
 
-    fn stat(&self, path: &ZkPath) -> Result<Stat, Error> {
+    fn stat(&self, path: &ZkPath) -> Result<Stat> {
         Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
     }
 
-    fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<(), Error> {
+    fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<()> {
         if self.enforces_quotas { self.tree.check_quota(path, change) } else { Ok(()) }
     }
 
@@ -242,7 +238,7 @@ fn length(data: Option<&Bytes>) -> i64 {
     data.map_or(0, |data| data.len().try_into().unwrap_or(i64::MAX))
 }
 
-fn check_version(version: Version, found: i32) -> Result<(), Error> {
+fn check_version(version: Version, found: i32) -> Result<()> {
     if version.allows(found) {
         return Ok(());
     }

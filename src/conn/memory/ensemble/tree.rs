@@ -235,9 +235,13 @@ impl DataTree {
     pub(super) fn restore(&mut self, saved: &crate::tree::Entry) {
         let Some(node) = self.nodes.get_mut(&saved.path) else { return };
         let stat = saved.stat;
-        (node.czxid, node.mzxid, node.pzxid) = (stat.czxid, stat.mzxid, stat.pzxid);
-        (node.ctime, node.mtime) = (stat.ctime, stat.mtime);
-        (node.version, node.aversion) = (stat.version, stat.aversion);
+        node.czxid = stat.czxid;
+        node.mzxid = stat.mzxid;
+        node.pzxid = stat.pzxid;
+        node.ctime = stat.ctime;
+        node.mtime = stat.mtime;
+        node.version = stat.version;
+        node.aversion = stat.aversion;
         node.creates = stat.next_sequence().cast_signed();
         node.next = node.creates;
         self.bytes -= node.size(&saved.path);

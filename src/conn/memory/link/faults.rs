@@ -421,7 +421,8 @@ mod tests {
         conn.drop_request(OpKind::Create);
         let made = conn.create("/b", "", PERSISTENT);
         let read = conn.exists("/b");
-        let (mut made, mut read) = (made, read);
+        let mut made = made;
+        let mut read = read;
         assert!((&mut made).now_or_never().is_none() && (&mut read).now_or_never().is_none());
         assert_eq!(rival.exists("/b").await.unwrap(), None);
         conn.accept();
@@ -482,7 +483,8 @@ mod tests {
     async fn delayed_replies_are_lost_with_the_connection() {
         let (conn, _) = with_node("/a").await;
         conn.delay(MINUTE);
-        let (set, read) = (conn.set("/a", "x", ANY), conn.get("/a"));
+        let set = conn.set("/a", "x", ANY);
+        let read = conn.get("/a");
         conn.delay(Duration::ZERO);
         conn.cut();
         is_unknown(set.await);
@@ -495,7 +497,8 @@ mod tests {
         let (conn, rival) = with_node("/a").await;
         conn.delay(MINUTE);
         let conn = WithTimeout::new(conn, Duration::from_millis(500));
-        let (set, read) = (conn.set("/a", "x", ANY), conn.get("/a"));
+        let set = conn.set("/a", "x", ANY);
+        let read = conn.get("/a");
         is_unknown(set.await);
         assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
         assert_eq!(rival.get("/a").await.unwrap().data, "x");

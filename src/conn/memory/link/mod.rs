@@ -33,7 +33,7 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::engine::owned_node::{Call, unclaimed};
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
-    Error, ErrorKind, Moment, MultiOp, Op, Reply, Request, Session, SessionState, largest_request,
+    ErrorKind, Moment, MultiOp, Op, Reply, Request, Result, Session, SessionState, largest_request,
     paused_clock,
 };
 
@@ -84,7 +84,7 @@ enum LinkStatus {
 struct DelayedReply {
     seq: u64,
     job: Job,
-    result: Result<Reply, Error>,
+    result: Result<Reply>,
     due: Moment,
 }
 
@@ -177,7 +177,7 @@ impl MemoryLink {
         request.delete_if_abandoned.then(|| Arc::new(call) as Call)
     }
 
-    fn check(&self, state: &LinkState, request: &Request) -> Result<(), Error> {
+    fn check(&self, state: &LinkState, request: &Request) -> Result<()> {
         request.check(largest_request(self.params.options.max_request))?;
         if matches!(state.status, LinkStatus::Closed) {
             return Err(request.error(ErrorKind::Closed));
@@ -238,7 +238,7 @@ impl MemoryLink {
     }
 
     /// Executes a request, in a new session if the current one has ended.
-    fn execute(&self, state: &mut LinkState, request: &Request) -> Result<Reply, Error> {
+    fn execute(&self, state: &mut LinkState, request: &Request) -> Result<Reply> {
         loop {
             request.check_session(state.session.id())?;
             let result =
@@ -289,7 +289,7 @@ impl LinkState {
     }
 
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
-    fn answer(&mut self, seq: u64, mut job: Job, result: Result<Reply, Error>) {
+    fn answer(&mut self, seq: u64, mut job: Job, result: Result<Reply>) {
         let due = self.delayed.back().map(|last| last.due);
         // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
         let local = matches!(job.request.op, Op::Session);

@@ -209,7 +209,8 @@ async fn a_lease_survives_a_short_disconnection_and_detects_a_deletion() {
     let (conn, rival) = two();
     conn.create("/a", "", PERSISTENT).await.unwrap();
     conn.create("/b", "", PERSISTENT).await.unwrap();
-    let (a, b) = (conn.lease("/a").await.unwrap(), conn.lease("/b").await.unwrap());
+    let a = conn.lease("/a").await.unwrap();
+    let b = conn.lease("/b").await.unwrap();
     conn.lose_connection();
     rival.delete("/a", ANY).await.unwrap();
     rival.create("/a", "", PERSISTENT).await.unwrap();

@@ -25,7 +25,7 @@ pub use super::ensemble::network_clients::{Attached, RequestFault, ServedSetting
 use super::ensemble::network_clients::{NetworkClient, NetworkLink};
 use super::ensemble::transaction::is_system_node;
 use super::ensemble::{MemoryEnsemble, json};
-use crate::model::{Error, ZkPath};
+use crate::model::{Result, ZkPath};
 use crate::tree::Entry;
 
 /// The nodes with which a server starts, and which a reset restores.
@@ -48,8 +48,9 @@ impl MemoryEnsemble {
         let mut state = self.state();
         let member = ServedMember { mode: MemberMode::Looking, ..ServedMember::default() };
         let served = &mut state.served;
-        (served.settings, served.members, served.is_partitioned) =
-            (settings, vec![member; members], false);
+        served.settings = settings;
+        served.members = vec![member; members];
+        served.is_partitioned = false;
         state.elect();
     }
 
@@ -72,7 +73,8 @@ impl MemoryEnsemble {
             MemberMode::ReadOnly if request.read_only == Some(true) => Some(member),
             MemberMode::ReadOnly | MemberMode::Looking | MemberMode::Stopped => return None,
         };
-        let (now, (min, max)) = (state.clock.now(), state.served.session_timeouts());
+        let now = state.clock.now();
+        let (min, max) = state.served.session_timeouts();
         let timeout = i64::from(request.timeout).max(min).min(max);
         let session = match request.session_id {
             0 => {
@@ -91,7 +93,8 @@ impl MemoryEnsemble {
             }
             session => session,
         };
-        let (zxid, served) = (state.zxid, &mut state.served);
+        let zxid = state.zxid;
+        let served = &mut state.served;
         let known = served.clients.get(&session);
         // Only a quorum can resume its sessions.
         if is_read_only && known.is_some_and(|client| client.local_to.is_none()) {
@@ -118,7 +121,8 @@ impl MemoryEnsemble {
         served.last_connection += 1;
         let attached = Attached { session, connection: served.last_connection };
         let client = served.clients.get_mut(&session)?;
-        (client.timeout, client.last_request) = (timeout, now);
+        client.timeout = timeout;
+        client.last_request = now;
         client.link = Some(NetworkLink {
             connection: attached.connection,
             member,
@@ -142,7 +146,8 @@ impl MemoryEnsemble {
     /// Ends the sessions and nodes that are due. Returns when to call it again.
     pub fn expire_served(&self) -> Duration {
         let mut state = self.state();
-        let (now, tick) = (state.clock.now(), state.served.tick());
+        let now = state.clock.now();
+        let tick = state.served.tick();
         state.expire_network_sessions(tick);
         state.expire_due();
         let pause = (tick - now % tick).min(state.container_check_interval);
@@ -150,7 +155,7 @@ impl MemoryEnsemble {
     }
 
     /// Deletes all nodes, and loads `tree`. Sessions survive, and their watches fire.
-    pub fn reset(&self, tree: &InitialTree) -> Result<(), Error> {
+    pub fn reset(&self, tree: &InitialTree) -> Result<()> {
         let (nodes, saved) = match tree {
             InitialTree::Json(text) => (json::parse(text, "JSON text")?, &[][..]),
             InitialTree::Saved(saved) => (Default::default(), &saved[..]),

@@ -207,7 +207,8 @@ impl EnsembleState {
             }
             Request::GetChildren2 { path, watch } => {
                 let record = self.readable(caller, &path)?;
-                let (children, stat) = (record.names(), record.stat());
+                let children = record.names();
+                let stat = record.stat();
                 self.watch_if(watch, caller, &path, Kinds::CHILDREN)?;
                 Response::GetChildren2 { children, stat }
             }

@@ -29,7 +29,8 @@ pub(super) fn check(response: &str, nonce: &str, users: &[Secret]) -> Option<(St
 fn digest(response: &str, credential: &Secret, method: &str) -> Option<String> {
     let field = |name| field(response, name);
     let (user, password) = credential.expose().split_once(':')?;
-    let (nonce, cnonce) = (field("nonce")?, field("cnonce")?);
+    let nonce = field("nonce")?;
+    let cnonce = field("cnonce")?;
     let secret = md5::compute(format!("{user}:{}:{password}", field("realm")?));
     let mut a1 = secret.to_vec();
     a1.extend(format!(":{nonce}:{cnonce}").bytes());

@@ -32,7 +32,8 @@ impl MemoryEnsemble {
         let connections: Vec<_> =
             links.filter(|it| it.member == member).map(|it| it.status).collect();
         let own = served.members.get(member).copied().unwrap_or_default();
-        let (first, last) = (Lifetime::Ephemeral(i64::MIN), Lifetime::Ephemeral(i64::MAX));
+        let first = Lifetime::Ephemeral(i64::MIN);
+        let last = Lifetime::Ephemeral(i64::MAX);
         ServerStatus {
             version: state.version.map(|part| part.to_string()).join("."),
             mode: own.mode,
@@ -78,7 +79,8 @@ impl MemoryEnsemble {
     /// Resets the statistics of `member`, as `srst` does.
     pub fn reset_member_status(&self, member: usize) {
         if let Some(member) = self.state().served.members.get_mut(member) {
-            (member.received, member.sent) = (0, 0);
+            member.received = 0;
+            member.sent = 0;
         }
     }
 

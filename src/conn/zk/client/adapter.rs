@@ -12,7 +12,7 @@ use super::null_data;
 use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::model::{
     Children, Error, ErrorKind, Identity, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
-    Request, Version, ZkPath,
+    Request, Result, Version, ZkPath,
 };
 use crate::runtime::backoff::Backoff;
 
@@ -76,7 +76,7 @@ impl ClientHandle {
     /// Sends `request` at the first poll, and again while it is throttled, until its deadline.
     ///
     /// Later requests can overtake it, so it is only for the connection's own requests.
-    pub(crate) async fn send_until_admitted(self, request: Request) -> Result<ServerReply, Error> {
+    pub(crate) async fn send_until_admitted(self, request: Request) -> Result<ServerReply> {
         let watched = request.op.watch_kind().is_some();
         let request = Arc::new(request);
         let mut pauses = Backoff::THROTTLED;
@@ -108,7 +108,7 @@ impl ClientHandle {
         &self,
         mut request: Arc<Request>,
         watched: bool,
-        finish: impl FnOnce(Result<ServerReply, Error>) -> T + Send + 'static,
+        finish: impl FnOnce(Result<ServerReply>) -> T + Send + 'static,
     ) -> BoxFuture<'static, T> {
         if self.has_null_data && request.op.is_write() {
             request = null_data::to_crate(&request);
@@ -123,7 +123,7 @@ fn run<T: 'static>(
     client: &Arc<zk::Client>,
     request: Arc<Request>,
     watched: bool,
-    finish: impl FnOnce(Result<ServerReply, Error>) -> T + Send + 'static,
+    finish: impl FnOnce(Result<ServerReply>) -> T + Send + 'static,
 ) -> BoxFuture<'static, T> {
     let path = request.path.as_str();
     match &request.op {
@@ -161,7 +161,7 @@ fn run<T: 'static>(
 fn reply_to<T>(
     result: Result<T, zk::Error>,
     reply: impl FnOnce(T) -> Reply,
-) -> Result<ServerReply, Error> {
+) -> Result<ServerReply> {
     result.map(|result| reply(result).into()).map_err(error)
 }
 
@@ -169,7 +169,7 @@ async fn run_other(
     client: &zk::Client,
     request: Arc<Request>,
     watched: bool,
-) -> Result<ServerReply, Error> {
+) -> Result<ServerReply> {
     let path = request.path.as_str();
     match &request.op {
         Op::Get(_) if watched => {
@@ -218,7 +218,7 @@ async fn run_other(
             let mut paths = client.list_ephemerals(path).await.map_err(error)?;
             paths.sort_unstable();
             // The server compares text: for /a it also lists /ab.
-            let paths: Result<Vec<ZkPath>, Error> =
+            let paths: Result<Vec<ZkPath>> =
                 paths.iter().map(|path| parse_server_path(path)).collect();
             let mut paths = paths?;
             paths.retain(|found| found.is_in(&request.path));
@@ -284,7 +284,7 @@ async fn check(client: &zk::Client, path: &str) -> Result<(), zk::MultiWriteErro
 
 /// Sends one multi-read. ZooKeeper has no `exists` in it, so the data is read instead. If that is
 /// not allowed, the caller must send a single `exists`.
-async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply, Error> {
+async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply> {
     let mut reader = client.new_multi_reader();
     for read in reads {
         match read {
@@ -318,7 +318,7 @@ async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply, E
 }
 
 /// Sends a single set or delete as a transaction.
-async fn as_multi(client: &zk::Client, op: MultiOp) -> Result<ServerReply, Error> {
+async fn as_multi(client: &zk::Client, op: MultiOp) -> Result<ServerReply> {
     match multi(client, &[op]).await.map_err(|err| err.at_index(None))?.pop() {
         Some(MultiReply::Set(stat)) => Ok(Reply::Stat(stat).into()),
         _ => Ok(Reply::Done.into()),
@@ -329,7 +329,7 @@ async fn as_multi(client: &zk::Client, op: MultiOp) -> Result<ServerReply, Error
 ///
 /// A request cannot ask for version -1. But a node had that version if it has version 0 after an unconditional
 /// set, so such an operation becomes two.
-async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>, Error> {
+async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>> {
     // The positions of the added operations among those that are sent, in ascending order.
     let mut added = Vec::new();
     // For each operation that is sent, its index in `ops`.
@@ -422,7 +422,7 @@ fn expected_version(version: i32) -> Option<i32> {
 }
 
 /// Parses a path that the server returned.
-fn parse_server_path(path: &str) -> Result<ZkPath, Error> {
+fn parse_server_path(path: &str) -> Result<ZkPath> {
     ZkPath::new(path).map_err(|err| unexpected(&err.to_string()))
 }
 

@@ -52,7 +52,8 @@ pub(super) async fn relay(
     server: impl AsyncRead + AsyncWrite,
     traffic: &Traffic,
 ) -> io::Result<()> {
-    let ((from_client, to_client), (from_server, to_server)) = (split(client), split(server));
+    let (from_client, to_client) = split(client);
+    let (from_server, to_server) = split(server);
     let dialogue = Mutex::new(Dialogue::new());
     let dialogue = || dialogue.lock();
     let requests = forward(from_client, to_server, None, |payload| {

@@ -88,7 +88,8 @@ async fn kerberos(service: &str, host: &str) -> Result<Sasl, Unprepared> {
     /// Limits the threads that wait for a silent KDC, because their calls cannot be cancelled.
     static THREADS: Semaphore = Semaphore::const_new(16);
 
-    let (service, host) = (service.to_string(), host.to_string());
+    let service = service.to_string();
+    let host = host.to_string();
     let principal = format!("{service}/{host}");
     let options =
         zk::SaslOptions::gssapi().with_username(service.clone()).with_hostname(host.clone());

@@ -37,13 +37,15 @@ pub(crate) struct TrafficMark {
 impl Traffic {
     /// Call this on the thread of the driver.
     pub(super) fn new() -> Arc<Self> {
-        let (wakeups, task) = (AtomicU64::new(0), AtomicWaker::new());
+        let wakeups = AtomicU64::new(0);
+        let task = AtomicWaker::new();
         Arc::new(Traffic { wakeups, task, driver: thread::current().id() })
     }
 
     /// Runs the task of the client crate, and counts its wake-ups.
     pub(super) async fn observe(self: Arc<Self>, task: impl Future<Output = ()>) {
-        let (mut task, waker) = (pin!(task), Waker::from(self.clone()));
+        let mut task = pin!(task);
+        let waker = Waker::from(self.clone());
         poll_fn(|cx| {
             self.task.register(cx.waker());
             task.as_mut().poll(&mut Context::from_waker(&waker))

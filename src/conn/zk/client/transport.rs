@@ -82,7 +82,8 @@ async fn connect_and_catch(
     connector: zk::Connector,
     address: SocketAddr,
 ) -> Result<(zk::Client, spawns_core::Task), ConnectError> {
-    let (catcher, host) = (Catcher::default(), address.to_string());
+    let catcher = Catcher::default();
+    let host = address.to_string();
     let mut connecting = pin!(connector.with_fail_eagerly().connect(&host));
     let socket = NextSocket::expect();
     let client = std::future::poll_fn(|cx| -> Poll<_> {
@@ -260,7 +261,8 @@ mod tests {
         let proxy =
             FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let peer = proxy.addr().parse().unwrap();
-        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
+        let options = SessionOptions::default();
+        let timeout = Duration::from_secs(60);
         let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
         let _transport = Transport::connect(peer, None, &options, handshake).await.unwrap();
         assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
@@ -271,7 +273,8 @@ mod tests {
     async fn the_client_crate_does_not_reconnect() {
         let proxy =
             FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
-        let (options, timeout) = (SessionOptions::default(), Duration::from_secs(60));
+        let options = SessionOptions::default();
+        let timeout = Duration::from_secs(60);
         let address = proxy.addr().parse().unwrap();
         let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
         let mut transport = Transport::connect(address, None, &options, handshake).await.unwrap();

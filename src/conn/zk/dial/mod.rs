@@ -431,7 +431,8 @@ async fn connect(
 ) -> Result<(Transport, Moment), ConnectError> {
     let mut tunnel = None;
     if encryption.is_some() || options.null_data || handshake.sasl.is_some_and(Sasl::may_block) {
-        let (server, encryption) = (server.clone(), encryption.cloned());
+        let server = server.clone();
+        let encryption = encryption.cloned();
         let connect = move || stream::connect(server.clone(), encryption.clone());
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }

@@ -237,9 +237,13 @@ pub(super) async fn survey(
 ) -> ProbeSummary {
     let mut looked_up: FuturesUnordered<_> = resolver.addresses().await.collect();
     let start = Instant::now();
-    let (mut probes, mut known) = (FuturesUnordered::new(), HashSet::new());
-    let (mut results, mut is_serving, mut stop_at) = (Vec::new(), false, None);
-    let (mut failures, mut recovering) = (HostFailures::default(), FuturesUnordered::new());
+    let mut probes = FuturesUnordered::new();
+    let mut known = HashSet::new();
+    let mut results = Vec::new();
+    let mut is_serving = false;
+    let mut stop_at = None;
+    let mut failures = HostFailures::default();
+    let mut recovering = FuturesUnordered::new();
     while !(looked_up.is_empty() && probes.is_empty()) {
         tokio::select! {
             Some((host, found)) = looked_up.next() => match found {
@@ -287,7 +291,8 @@ pub(super) async fn survey(
     let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
     let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
     let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
-    let (mut candidates, mut versions) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut versions = Vec::new();
     for (found, result) in results {
         match result {
             ProbeResult::Serves(version, kind) => {

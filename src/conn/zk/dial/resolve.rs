@@ -107,7 +107,8 @@ impl HostResolver {
         }
         let dns_server = self.srv.as_ref().and_then(|(name, _)| name.dns_server);
         let start = || {
-            let (name, system) = (host.name.clone(), (self.lookup)(host.name.clone()));
+            let name = host.name.clone();
+            let system = (self.lookup)(host.name.clone());
             let lookup = async move {
                 if let Some(server) = dns_server
                     && let Some(found) = srv::addresses(&name, server).await?
@@ -167,7 +168,8 @@ impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
         let before = last_lookup.borrow_and_update().found.clone();
         let is_running = self.is_resolving.swap(true, Ordering::SeqCst);
         if !is_running {
-            let (name, resolving) = (self.clone(), start());
+            let name = self.clone();
+            let resolving = start();
             tokio::spawn(async move {
                 let found = resolving.await;
                 // Cleared first, so that a dial that starts after the result asks again.

@@ -251,7 +251,8 @@ impl DialPace {
 
     /// Runs `attempt`, which connects and does the handshake, when its turn has come.
     async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
-        let (permit, mut attempt) = (self.0.acquire().await, pin!(attempt));
+        let permit = self.0.acquire().await;
+        let mut attempt = pin!(attempt);
         if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
             return done;
         }
@@ -271,7 +272,9 @@ mod tests {
 
     #[tokio::test]
     async fn slow_handshakes_are_spread_out_but_do_not_wait_for_each_other() {
-        let (pace, all_started, start) = (DialPace::new(), Barrier::new(5 * BURST), Instant::now());
+        let pace = DialPace::new();
+        let all_started = Barrier::new(5 * BURST);
+        let start = Instant::now();
         let attempts = join_all((0..5 * BURST).map(|_| pace.run(all_started.wait())));
         timeout(Duration::from_secs(60), attempts).await.unwrap();
         assert!(start.elapsed() >= 4 * BURST_TIME);

@@ -98,7 +98,8 @@ impl Encryption {
                     | AlertDescription::UnsupportedCertificate,
                     Some(cert),
                 ) => {
-                    let (cert, alert) = (cert.display(), describe_alert(*alert));
+                    let cert = cert.display();
+                    let alert = describe_alert(*alert);
                     format!("it rejected the client certificate in {cert}: {alert}")
                 }
                 _ => format!("it rejected the TLS handshake: {}", describe_alert(*alert)),
@@ -113,7 +114,8 @@ impl Encryption {
 /// Returns the name of an alert in words, such as "unknown ca".
 pub fn describe_alert(alert: AlertDescription) -> String {
     let Some(name) = alert.as_str() else { return format!("number {}", u8::from(alert)) };
-    let (mut words, mut is_in_word) = (String::new(), false);
+    let mut words = String::new();
+    let mut is_in_word = false;
     for letter in name.chars() {
         if letter.is_ascii_uppercase() && is_in_word {
             words.push(' ');

@@ -74,7 +74,8 @@ impl TrustStore {
         certificates: Vec<CertificateDer<'static>>,
         provider: &CryptoProvider,
     ) -> Option<Self> {
-        let (mut authorities, mut subjects) = (Vec::new(), Vec::new());
+        let mut authorities = Vec::new();
+        let mut subjects = Vec::new();
         for der in &certificates {
             let Ok(anchor) = webpki::anchor_from_trusted_cert(der) else { continue };
             subjects.push(DistinguishedName::in_sequence(&anchor.subject));
@@ -169,7 +170,8 @@ impl TrustStore {
             PeerRole::Client => webpki::KeyUsage::client_auth(),
         };
         let leaf = webpki::EndEntityCert::try_from(der).map_err(convert)?;
-        let (algorithms, roots) = (self.algorithms.all, &self.authorities);
+        let algorithms = self.algorithms.all;
+        let roots = &self.authorities;
         let path = leaf.verify_for_usage(algorithms, roots, intermediates, now, usage, None, None);
         path.map(drop).map_err(convert)
     }
@@ -211,8 +213,10 @@ impl TrustStore {
         certificate: &Certificate,
     ) -> Verdict<impl Fn(&TrustAnchor<'_>) -> bool + use<>> {
         let body = certificate.tbs_certificate();
-        let (signed, issuer) = (body.to_der().map_err(bad_encoding)?, content(body.issuer())?);
-        let (id, signature) = (content(body.signature())?, certificate.signature().clone());
+        let signed = body.to_der().map_err(bad_encoding)?;
+        let issuer = content(body.issuer())?;
+        let id = content(body.signature())?;
+        let signature = certificate.signature().clone();
         let all = self.algorithms.all.iter().copied();
         let algorithms: Vec<_> = all.filter(|it| *it.signature_alg_id() == *id).collect();
         if algorithms.is_empty() {
@@ -254,7 +258,8 @@ impl ServerCertVerifier for TrustStore {
             None => verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?,
             Some(pattern) if matches_host(&pattern, name) => {}
             Some(pattern) => {
-                let (expected, presented) = (name.to_owned(), vec![pattern]);
+                let expected = name.to_owned();
+                let presented = vec![pattern];
                 return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
             }
         }

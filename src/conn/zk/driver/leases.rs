@@ -7,7 +7,7 @@ use super::state::leases::{LeaseEvent, renewal_interval};
 use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
 use crate::model::{
-    Error, ErrorKind, LeaseFrom, LeaveWatch, Loss, Moment, MultiOp, Op, Reply, Request, Version,
+    ErrorKind, LeaseFrom, LeaveWatch, Loss, Moment, MultiOp, Op, Reply, Request, Result, Version,
     ZkPath,
 };
 
@@ -95,7 +95,7 @@ impl Driver {
         });
     }
 
-    fn renewed(&mut self, sent: Moment, paths: &[ZkPath], result: Result<ServerReply, Error>) {
+    fn renewed(&mut self, sent: Moment, paths: &[ZkPath], result: Result<ServerReply>) {
         let Some(session) = self.sessions.current() else { return };
         let Err(err) = result else {
             self.sessions.committed(sent);

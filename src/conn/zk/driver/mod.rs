@@ -58,12 +58,12 @@ use super::queue::Command;
 use super::report::SessionReporter;
 use super::watches::{OneShotId, SessionWatches};
 use crate::conn::options::SessionOptions;
-use crate::model::{Error, Hosts, Moment};
+use crate::model::{Hosts, Moment, Result};
 
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
     /// The reply to a call has arrived.
-    Replied { seq: u64, sent: Moment, result: Result<ServerReply, Error> },
+    Replied { seq: u64, sent: Moment, result: Result<ServerReply> },
     /// Any other completion, with the function that handles it.
     Callback(Box<dyn FnOnce(&mut Driver) + Send>),
 }

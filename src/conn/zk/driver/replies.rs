@@ -4,14 +4,16 @@ use super::Driver;
 use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
-use crate::model::{Error, ErrorKind, Moment, MultiOp, Op, ReadReply, Reply, Stat, Version};
+use crate::model::{
+    Error, ErrorKind, Moment, MultiOp, Op, ReadReply, Reply, Result, Stat, Version,
+};
 
 /// The maximum number of times that a read is repeated because it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
     /// Answers the call `seq`, which was sent at `sent`, or queues it again.
-    pub(super) fn on_reply(&mut self, seq: u64, sent: Moment, result: Result<ServerReply, Error>) {
+    pub(super) fn on_reply(&mut self, seq: u64, sent: Moment, result: Result<ServerReply>) {
         let Some(mut job) = self.calls.replied(seq) else { return };
         self.silence.replied();
         self.closing.replied();
@@ -134,7 +136,7 @@ impl Driver {
     }
 
     /// Adds an explanation to the `NoAuth` errors in the results of a multi-read.
-    fn explain_denials(&self, found: &mut [Result<ReadReply, Error>]) {
+    fn explain_denials(&self, found: &mut [Result<ReadReply>]) {
         for reply in found {
             if let Err(err) = reply
                 && err.kind() == ErrorKind::NoAuth

@@ -9,7 +9,7 @@ use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES};
 use crate::model::{
-    Error, ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, ZkPath, largest_request,
+    ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, ZkPath, largest_request,
 };
 
 impl Driver {
@@ -87,7 +87,7 @@ impl Driver {
     }
 
     /// The reply to a request that needs no server.
-    fn local_reply(&mut self, request: &Request) -> Option<Result<Reply, Error>> {
+    fn local_reply(&mut self, request: &Request) -> Option<Result<Reply>> {
         if let Err(err) = self.sessions.check(request) {
             return Some(Err(err));
         }
@@ -126,7 +126,7 @@ impl Driver {
     }
 
     /// Reserves space for the watch of `request`. Returns whether the server must set the watch.
-    fn reserve_watch(&mut self, seq: u64, request: &Request) -> Result<bool, Error> {
+    fn reserve_watch(&mut self, seq: u64, request: &Request) -> Result<bool> {
         let path = &request.path;
         if matches!(request.op, Op::WatchTree) {
             self.watches.tree_requested(path);
@@ -153,7 +153,7 @@ impl Driver {
         &mut self,
         op: Op,
         path: ZkPath,
-        handler: impl FnOnce(&mut Driver, Result<ServerReply, Error>) + Send + 'static,
+        handler: impl FnOnce(&mut Driver, Result<ServerReply>) + Send + 'static,
     ) {
         // `Link::client` is not used here: a client that has just lost its connection must give `handler`
         // an error.

@@ -15,7 +15,7 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
 use crate::conn::{ConnExt as _, Pending};
-use crate::model::{Error, ErrorKind, Request};
+use crate::model::{ErrorKind, Request, Result};
 
 const UNKNOWN: &str = "unknown";
 
@@ -51,7 +51,7 @@ impl Driver {
         }
     }
 
-    fn resolved(&mut self, seq: u64, outcome: Result<WriteOutcome, Error>) {
+    fn resolved(&mut self, seq: u64, outcome: Result<WriteOutcome>) {
         // The outcome is resolved after the next reconnect. A gateway reports this without a break.
         if outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::ConnectionLoss) {
             return self.link.mark_unhealthy();
@@ -102,7 +102,7 @@ async fn resolve(
     write: Arc<Request>,
     zxid_before: i64,
     late_copy: LateCopy,
-) -> Result<WriteOutcome, Error> {
+) -> Result<WriteOutcome> {
     reader.sync("/").await?;
     outcome::resolve(&reader, &write, zxid_before, late_copy).await
 }

@@ -13,8 +13,8 @@ use crate::conn::zk::client::{NodeEvent, OneShotWatcher, ServerReply, ServerWatc
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::OneShotId;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Op, Reply, TreeSender, TreeWatch, Watch,
-    WatchKind, ZkPath,
+    Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Op, Reply, Result, TreeSender, TreeWatch,
+    Watch, WatchKind, ZkPath,
 };
 
 /// The consumer of the events of a recursive watch.
@@ -49,7 +49,7 @@ impl Driver {
         &mut self,
         seq: u64,
         job: &Job,
-        result: &Result<ServerReply, Error>,
+        result: &Result<ServerReply>,
     ) -> WatchFeed {
         let path = &job.request.path;
         if matches!(job.request.op, Op::WatchTree) && result.is_err() {
@@ -149,7 +149,7 @@ impl Driver {
     }
 
     /// Fires a restored one-shot watch if its node has changed. Otherwise waits for its event.
-    fn on_watch_restored(&mut self, id: OneShotId, result: Result<ServerReply, Error>) {
+    fn on_watch_restored(&mut self, id: OneShotId, result: Result<ServerReply>) {
         let now = match &result {
             Ok(result) => stat_in(&result.reply),
             Err(err) => match err.kind() {
@@ -253,7 +253,8 @@ impl Driver {
 
     /// Forwards an event of a recursive watch to its caller, to leases and to one-shot watches.
     fn tree_event(&mut self, path: &ZkPath, id: u64, follower: &Follower, event: &NodeEvent) {
-        let (kind, at) = (event.kind, ZkPath::new(&event.path));
+        let kind = event.kind;
+        let at = ZkPath::new(&event.path);
         if let Follower::Caller(sender) = follower {
             // A path that `ZkPath` rejects cannot be in an event, so the change is reported as a gap.
             match &at {

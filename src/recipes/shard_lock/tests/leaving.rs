@@ -31,7 +31,8 @@ async fn a_lost_range_is_not_acknowledged() {
     let ensemble = MemoryEnsemble::new();
     let (conn, _) = worker(&ensemble);
     let mut shards = shards(&ensemble, 2).await;
-    let (stays, shard) = (shards.remove(0), shards.remove(0));
+    let stays = shards.remove(0);
+    let shard = shards.remove(0);
     conn.delete(shard.node(), Version::Any).await.unwrap();
     assert_eq!(shard.lost().await, Loss::Deleted);
     assert!(shard.check().await.unwrap(), "a lost range needs a reshard");
@@ -152,7 +153,7 @@ async fn an_empty_group_requests_no_reshard_until_a_worker_joins() {
 }
 
 /// Polls `acquiring` at most `most` times, then drops it. Returns whether it has succeeded.
-async fn polled(acquiring: impl Future<Output = Result<ShardGuard, Error>>, most: usize) -> bool {
+async fn polled(acquiring: impl Future<Output = Result<ShardGuard>>, most: usize) -> bool {
     let mut acquiring = Box::pin(acquiring);
     for _ in 0..most {
         if let std::task::Poll::Ready(done) = futures::poll!(acquiring.as_mut()) {
@@ -168,7 +169,8 @@ async fn polled(acquiring: impl Future<Output = Result<ShardGuard, Error>>, most
 #[tokio::test]
 async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
     for is_held in [false, true] {
-        let (mut dropped, mut ended) = (0, false);
+        let mut dropped = 0;
+        let mut ended = false;
         while !ended && dropped < 60 {
             let ensemble = MemoryEnsemble::new();
             let spy = Arc::new(Spy::slow(ensemble.connect()));
@@ -246,7 +248,8 @@ fn breaks(
     conn: &Arc<MemoryConn>,
     answer: tokio::sync::oneshot::Sender<()>,
 ) -> Arc<Intercept<MemoryConn>> {
-    let (inner, mut answer) = (conn.clone(), Some(answer));
+    let inner = conn.clone();
+    let mut answer = Some(answer);
     Intercept::new(conn.clone()).on(move |request| {
         let Op::Multi(_) = request.op else { return None };
         let answer = answer.take()?;
@@ -291,7 +294,8 @@ async fn a_refused_ack_delays_no_release() {
     let group = shard.node().parent().unwrap();
     let some = vec![Acl::world(Perms::READ | Perms::WRITE | Perms::DELETE)];
     conn.set_acl(&group, some, Version::Any).await.unwrap();
-    let (node, until) = (shard.node().clone(), shard.valid_until());
+    let node = shard.node().clone();
+    let until = shard.valid_until();
     assert_eq!(shard.ack().await, Released::Released);
     assert!(!until.is_past() && conn.exists(node).await.unwrap().is_none());
 }

@@ -56,7 +56,8 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
         requested.unwrap();
     }
     let mut old = old.into_iter();
-    let (a, b) = (old.next().unwrap(), old.next().unwrap());
+    let a = old.next().unwrap();
+    let b = old.next().unwrap();
     assert!(a.check().await.unwrap());
     assert_eq!(a.ack().await, Released::Released);
     let (_b, second) = worker(&ensemble);

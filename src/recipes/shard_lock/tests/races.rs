@@ -199,7 +199,8 @@ async fn one_of_many_concurrent_workers_creates_the_group() {
 async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
-    let (earlier, later) = ("/sys/group-0000000000", "/sys/group-0000000001");
+    let earlier = "/sys/group-0000000000";
+    let later = "/sys/group-0000000001";
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(later, "", Mode::Persistent).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
@@ -269,7 +270,8 @@ async fn a_group_deleted_after_its_listing_is_ignored() {
 
 /// Loses the reply to the first transaction of `conn`, and its connection until `accept`.
 fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
-    let (inner, mut is_first) = (conn.clone(), true);
+    let inner = conn.clone();
+    let mut is_first = true;
     Intercept::new(conn.clone()).on(move |request| {
         if matches!(request.op, Op::Multi(_)) && std::mem::take(&mut is_first) {
             inner.refuse();

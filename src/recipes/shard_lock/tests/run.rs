@@ -8,7 +8,8 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
     let (_conn, lock) = worker(&ensemble);
     let seen = &Mutex::new(Vec::new());
     let (_other, other) = worker(&ensemble);
-    let (mut newcomer, holds) = (None, &Mutex::new(None));
+    let mut newcomer = None;
+    let holds = &Mutex::new(None);
     let turns = lock.run(std::future::pending(), |shard| {
         let turn = {
             let mut seen = seen.lock();
@@ -65,7 +66,8 @@ async fn a_run_ends_when_no_part_is_left() {
     });
     let mut crashed = Some(crashed);
     let crashes = crashes.run::<(), _>(std::future::pending(), |_| {
-        let (other, crashed) = (other.clone(), crashed.take());
+        let other = other.clone();
+        let crashed = crashed.take();
         async move {
             other.close().await.unwrap();
             drop(crashed);
@@ -87,7 +89,8 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
     let (_other, second) = worker(&ensemble);
     let turns = &Mutex::new(Vec::new());
     let run = lock.run(std::future::pending(), |shard| {
-        let (conn, second) = (conn.clone(), second.clone());
+        let conn = conn.clone();
+        let second = second.clone();
         async move {
             let turn = turns.lock().len();
             turns.lock().push(shard.token().clone());
@@ -143,7 +146,8 @@ async fn interrupted_work_is_not_acknowledged() {
 async fn a_run_continues_after_a_loss_and_never_runs_twice_at_once() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
-    let (running, starts) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
+    let running = &AtomicUsize::new(0);
+    let starts = &AtomicUsize::new(0);
     let run = lock.run(std::future::pending(), |_| {
         let conn = conn.clone();
         async move {
@@ -177,7 +181,8 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     let lock = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let (mut turns, started) = (0, &tokio::sync::Notify::new());
+    let mut turns = 0;
+    let started = &tokio::sync::Notify::new();
     let run = lock.run::<(), _>(async { drop(stopped.await) }, |_| {
         turns += 1;
         started.notify_one();
@@ -256,7 +261,8 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
     let (came, has_come) = tokio::sync::oneshot::channel::<()>();
     let mut has_come = Some(has_come);
     let run = lock.run::<(), _>(std::future::pending(), |shard| {
-        let (conn, has_come) = (conn.clone(), has_come.take());
+        let conn = conn.clone();
+        let has_come = has_come.take();
         async move {
             has_come.unwrap().await.unwrap();
             conn.create("/sys/group-0000000009", "0,1", Mode::Persistent).await.unwrap();

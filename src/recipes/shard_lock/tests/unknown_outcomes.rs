@@ -10,8 +10,10 @@ fn refused_but_applied(
     ensemble: &MemoryEnsemble,
     kind: ErrorKind,
 ) -> (Arc<Intercept<MemoryConn>>, Arc<AtomicUsize>) {
-    let (inner, left) = (Arc::new(ensemble.connect()), Arc::new(AtomicUsize::new(1)));
-    let (conn, count) = (Intercept::new(inner.clone()), left.clone());
+    let inner = Arc::new(ensemble.connect());
+    let left = Arc::new(AtomicUsize::new(1));
+    let conn = Intercept::new(inner.clone());
+    let count = left.clone();
     let is_own =
         |op: &MultiOp| matches!(op, MultiOp::Create { options, .. } if options.mode.is_ephemeral());
     conn.on(move |request| {
@@ -19,10 +21,8 @@ fn refused_but_applied(
         if !joins || count.swap(0, Ordering::SeqCst) == 0 {
             return None;
         }
-        let (answer, err) = (
-            inner.call(request.clone()),
-            request.error(kind).after_write_if(kind == ErrorKind::Contended),
-        );
+        let answer = inner.call(request.clone());
+        let err = request.error(kind).after_write_if(kind == ErrorKind::Contended);
         Some(Pending::new(async move {
             drop(answer.await);
             Err(err)

@@ -210,7 +210,8 @@ impl BarrierRig {
 
     /// Checks that all parties passed together, and lets them leave. No node may be left.
     pub async fn leave(&self, parties: Vec<Passed>) {
-        let (mut inside, mut indexes) = (Vec::new(), Vec::new());
+        let mut inside = Vec::new();
+        let mut indexes = Vec::new();
         for party in parties {
             match party {
                 Passed::Inside(party) => inside.push(*party),

@@ -44,7 +44,8 @@ async fn wait_at_all(server: &str, healthy: &str, session_timeout: Duration) -> 
 }
 
 async fn start(ensemble: &Ensemble, server: usize, healthy: usize) -> Clients {
-    let (server, healthy) = (ensemble.addr(server), ensemble.addr(healthy));
+    let server = ensemble.addr(server);
+    let healthy = ensemble.addr(healthy);
     let inside = async {
         let rig = BarrierRig::new(Kind::Double, server, healthy, TIMEOUT).await;
         let ids = [(&rig.faulty, FAULTY), (&rig.healthy, "a"), (&rig.third, "z")];
@@ -100,7 +101,8 @@ async fn lose_all(Clients { waiting, inside, simple }: Clients) -> Later {
     let later = Arc::new(Mutex::new(Vec::new()));
     let mut ends = Vec::new();
     for Waiting { rig, faulty, mut others } in waiting {
-        let (name, later) = (format!("{:?}", rig.kind), later.clone());
+        let name = format!("{:?}", rig.kind);
+        let later = later.clone();
         let end = async move {
             let id = rig.session().await.id();
             let mut passed = Vec::new();
@@ -152,7 +154,8 @@ mod real_time {
         let ensemble = ensemble().await;
         for _ in 0..rounds(1, 20) {
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let server = leader % 3 + 1;
+            let healthy = (leader + 1) % 3 + 1;
             let clients = start(&ensemble, server, healthy).await;
             ensemble.stop(server);
             sleep(TIMEOUT / 10).await;
@@ -166,7 +169,8 @@ mod real_time {
             heal(&ensemble).await;
             // An isolated server replies, but its replies prove nothing.
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let server = leader % 3 + 1;
+            let healthy = (leader + 1) % 3 + 1;
             let clients = start(&ensemble, server, healthy).await;
             let before = ensemble.held();
             ensemble.cut_from_peers(server);
@@ -183,7 +187,8 @@ mod real_time {
         for _ in 0..rounds(1, 20) {
             // The waiters know only one server, which loses their watches.
             let leader = ensemble.until_one_leads().await;
-            let (server, healthy) = (ensemble.addr(leader), ensemble.addrs());
+            let server = ensemble.addr(leader);
+            let healthy = ensemble.addrs();
             let waiting = wait_at_all(server, &healthy, 5 * TIMEOUT);
             let simple = async {
                 let rig = SimpleRig::new(server, &healthy, PATIENT).await;

@@ -144,7 +144,8 @@ pub async fn false_expiry(rig: BarrierRig) {
 /// The party is disconnected until its session has ended.
 pub async fn partition(rig: BarrierRig) {
     let (faulty, mut others) = rig.wait_after(1).await;
-    let (session, session_end) = (rig.session().await, rig.session_end().await);
+    let session = rig.session().await;
+    let session_end = rig.session_end().await;
     rig.proxy.black_hole(Direction::Both);
     if rig.kind == Kind::Tolerant {
         // The party counts without its session.

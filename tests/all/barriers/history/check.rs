@@ -157,7 +157,8 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Verdict { calls, passed, failed, unknown, alone, early } = self;
-        let (alone, early) = (alone.len(), early.len());
+        let alone = alone.len();
+        let early = early.len();
         write!(
             f,
             "{calls} calls: {passed} passed, {failed} failed, {unknown} unknown; {alone} alone, {early} out early"
@@ -172,7 +173,8 @@ fn two_passes_with_one_call_of_another_party_are_a_violation() {
         let history = History { calls: Mutex::new(vec![own, theirs]), ..History::default() };
         history.check().alone.len()
     };
-    let (one, two) = (call(0, 10, End::Passed), call(11, 20, End::Passed));
+    let one = call(0, 10, End::Passed);
+    let two = call(11, 20, End::Passed);
     // Two calls overlap the same call.
     assert_eq!(check(vec![one.clone(), two.clone()], vec![call(1, 15, End::Passed)]), 1);
     let both = vec![call(1, 12, End::Passed), call(13, 21, End::Passed)];

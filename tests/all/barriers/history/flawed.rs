@@ -90,7 +90,8 @@ impl Flawed {
     }
 
     async fn zksync(&self, conn: &Arc<dyn Conn>, path: &str, id: &str) -> Result<(), Error> {
-        let (own, ready) = (format!("{path}/{id}"), format!("{path}/ready"));
+        let own = format!("{path}/{id}");
+        let ready = format!("{path}/ready");
         conn.create(&own, "", Mode::Ephemeral).await?;
         loop {
             let (there, made) = conn.exists_watch(&ready).await?;

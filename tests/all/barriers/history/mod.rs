@@ -58,7 +58,8 @@ impl Line {
     /// Injects a random fault. The session may end.
     async fn trouble(&self, rng: &mut Rng) {
         let kinds = [OpKind::Create, OpKind::Multi, OpKind::Delete, OpKind::Read];
-        let (fault, kind) = (rng.u8(..8), kinds[rng.usize(..4)]);
+        let fault = rng.u8(..8);
+        let kind = kinds[rng.usize(..4)];
         match self {
             Line::Memory(conn) => match fault {
                 0..3 => conn.swallow_reply(kind),
@@ -139,7 +140,8 @@ impl Client {
     async fn pass_round(&mut self) {
         let party =
             DoubleBarrier::new(self.line.conn(), &self.path, self.number.to_string(), PARTIES);
-        let (patience, drops) = (self.patience(), self.rng.bool());
+        let patience = self.patience();
+        let drops = self.rng.bool();
         let start = self.history.clock.now();
         let entered = match drops {
             true => timeout(patience, party.enter()).await.ok(),
@@ -194,7 +196,8 @@ impl Client {
             Kind::Tolerant => barrier.with_tolerated_failures(),
             _ => barrier,
         };
-        let (patience, drops) = (self.patience(), self.rng.bool());
+        let patience = self.patience();
+        let drops = self.rng.bool();
         let start = self.history.clock.now();
         let expires = async {
             let ends = self.rng.u8(..20) == 0;
@@ -236,7 +239,8 @@ impl Client {
     }
 
     async fn pass_flawed(&mut self) {
-        let (conn, id) = (self.line.conn(), self.number.to_string());
+        let conn = self.line.conn();
+        let id = self.number.to_string();
         let start = self.history.clock.now();
         let meets = self.flawed.as_ref().unwrap().meet(&conn, &self.path, &id);
         // The flawed barriers cannot be cancelled, so the end of the test cancels the call.
@@ -277,7 +281,8 @@ async fn contest(
     conn.create(&root, "", Mode::Persistent).await.unwrap();
     let path = format!("{root}/it");
     conn.create(&path, "", Mode::Persistent).await.unwrap();
-    let (history, stop) = (Arc::new(History::of(PARTIES)), Arc::new(AtomicBool::new(false)));
+    let history = Arc::new(History::of(PARTIES));
+    let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = lines
         .iter()
         .enumerate()
@@ -377,7 +382,8 @@ mod real_time {
 
     #[tokio::test]
     async fn parties_pass_only_together_on_faulty_servers() {
-        let (ensemble, mut rng) = (ensemble().await, random("meetings on servers"));
+        let ensemble = ensemble().await;
+        let mut rng = random("meetings on servers");
         for _ in 0..rounds(1, 20) {
             let mut contests = Vec::new();
             for kind in [Kind::Double, Kind::Strict, Kind::Tolerant] {
@@ -388,8 +394,8 @@ mod real_time {
                 }
                 let mut rng = rng.fork();
                 contests.push(async move {
-                    let (least, most) =
-                        (Instant::now() + Duration::from_secs(5), Duration::from_secs(60));
+                    let least = Instant::now() + Duration::from_secs(5);
+                    let most = Duration::from_secs(60);
                     let enough = |verdict: &Verdict| {
                         Instant::now() > least && verdict.passed >= PARTIES && count(&lines) >= 3
                     };

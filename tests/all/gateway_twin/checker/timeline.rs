@@ -50,11 +50,14 @@ impl State {
             Request::SetData { path, .. } if path == CLOCK => (CHANGED, path),
             Request::SetData { path, data, .. } => {
                 let node = self.nodes.get_mut(path).ok_or(ErrorCode::NO_NODE)?;
-                (node.data, node.mzxid, node.version) = (data.clone(), self.zxid, node.version + 1);
+                node.data = data.clone();
+                node.mzxid = self.zxid;
+                node.version += 1;
                 (CHANGED, path)
             }
             Request::Create2 { path, data, .. } => {
-                let (czxid, mzxid) = (self.zxid, self.zxid);
+                let czxid = self.zxid;
+                let mzxid = self.zxid;
                 let node = Node { data: data.clone(), czxid, mzxid, version: 0 };
                 if self.nodes.insert(path.clone(), node).is_some() {
                     return Err(ErrorCode::NODE_EXISTS);
@@ -133,7 +136,8 @@ impl Timeline {
         let mut calls: Vec<_> = calls.filter_map(|call| Some((zxid_of(call)?, call))).collect();
         calls.sort_by_key(|(zxid, _)| *zxid);
         let mut state = State::default();
-        let (mut changes, mut states) = (Vec::new(), vec![Some(state.clone())]);
+        let mut changes = Vec::new();
+        let mut states = vec![Some(state.clone())];
         let mut writes: Vec<Write> = Vec::new();
         for (zxid, call) in calls {
             state.zxid = zxid;

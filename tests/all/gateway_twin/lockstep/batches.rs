@@ -107,7 +107,8 @@ impl Batches<'_> {
     }
 
     fn any(&mut self, area: Area) -> Request {
-        let (root, is_persistent) = (self.root(area), self.rng.u8(..6) == 0);
+        let root = self.root(area);
+        let is_persistent = self.rng.u8(..6) == 0;
         let mut request = Requests { rng: self.rng, root: &root, is_persistent }.any();
         // A relative path belongs to no cell, so only its error is compared. Libraries do not send one.
         if !is_single_without_watch(&request) {

@@ -84,7 +84,8 @@ impl Prize {
             };
             let longest =
                 if rng.u8(..20) == 0 { SESSION_TIMEOUT * 3 / 2 } else { Duration::from_millis(50) };
-            let (until, start) = (Instant::now() + longest.mul_f64(rng.f64()), now());
+            let until = Instant::now() + longest.mul_f64(rng.f64());
+            let start = now();
             let mut end = None;
             loop {
                 // The time is taken first, so that a pause of this process cannot lengthen the hold.
@@ -118,7 +119,8 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(name: &str, root: &str) -> Arc<Client> {
-        let (watched, seen) = (format!("{root}/{name}"), [-1; 2].map(watch::Sender::new));
+        let watched = format!("{root}/{name}");
+        let seen = [-1; 2].map(watch::Sender::new);
         Arc::new(Client { name: name.into(), watched, seen, sessions: Mutex::default() })
     }
 

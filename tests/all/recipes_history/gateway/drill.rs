@@ -106,7 +106,8 @@ impl Writer {
 
     /// Changes the node, and returns its new version.
     async fn write(&self, conn: &ZkConn) -> Result<i32, Error> {
-        let (path, child) = (&*self.client.watched, format!("{}/child", self.client.watched));
+        let path = &*self.client.watched;
+        let child = format!("{}/child", self.client.watched);
         match self.aspect {
             Aspect::Data => drop(conn.set(path, "", Version::Any).await?),
             Aspect::Children if conn.exists(&child).await?.is_some() => {
@@ -190,7 +191,8 @@ struct Drill {
 impl Drill {
     /// Starts clients of `front`, and a contender and the writers on `servers`. An event is lost after `patience`.
     async fn start(servers: &str, front: &str, patience: Duration, rng: &mut Rng) -> Drill {
-        let (root, mut tasks) = (format!("/{}", fresh_root()), JoinSet::new());
+        let root = format!("/{}", fresh_root());
+        let mut tasks = JoinSet::new();
         let direct = connect(servers, SESSION_TIMEOUT).await;
         // A control has other nodes behind its gateways.
         let sides = [direct.clone(), connect(front, SESSION_TIMEOUT).await];
@@ -199,7 +201,8 @@ impl Drill {
                 tree::ensure_path(conn, path).await.unwrap();
             }
         };
-        let (mut prizes, mut clients) = (Vec::new(), Vec::new());
+        let mut prizes = Vec::new();
+        let mut clients = Vec::new();
         for recipe in some() {
             let path = format!("{root}/{}", recipe.name());
             create(&path).await;
@@ -223,7 +226,8 @@ impl Drill {
         }
         let mut contenders = vec![("direct".to_string(), direct.clone())];
         for name in ["ours-1", "ours-2"] {
-            let (client, conn) = (Client::new(name, &root), connect(front, SESSION_TIMEOUT).await);
+            let client = Client::new(name, &root);
+            let conn = connect(front, SESSION_TIMEOUT).await;
             create(&client.watched).await;
             for aspect in Aspect::BOTH {
                 tasks.spawn(client.clone().watch(conn.clone(), aspect));
@@ -235,7 +239,8 @@ impl Drill {
         for client in &clients {
             for aspect in Aspect::BOTH {
                 within(PHASE_TIMEOUT, &client.name, client.has_seen(aspect, 0)).await;
-                let (client, rounds) = (client.clone(), watch::Sender::new(0));
+                let client = client.clone();
+                let rounds = watch::Sender::new(0);
                 let writer = Arc::new(Writer { client, aspect, rounds, missed: Mutex::default() });
                 tasks.spawn(writer.clone().run(direct.clone(), patience, rng.fork()));
                 writers.push(writer);
@@ -329,21 +334,24 @@ mod real_time {
     #[tokio::test(flavor = "multi_thread")]
     async fn killed_and_frozen_gateways_cost_no_exclusion_and_no_event() {
         let seconds = std::env::var("ZKCELLS_SECONDS").map(|text| text.parse().unwrap());
-        let (ensemble, rng) = (Ensemble::start(3).await.unwrap(), random("three gateways"));
+        let ensemble = Ensemble::start(3).await.unwrap();
+        let rng = random("three gateways");
         let front = Front::gateways(&ensemble.addrs());
         run(&ensemble, front, seconds.map_or(ONCE, Duration::from_secs), rng).await.assert_clean();
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn real_servers_pass_the_drill() {
-        let (ensemble, rng) = (Ensemble::start(3).await.unwrap(), random("three servers"));
+        let ensemble = Ensemble::start(3).await.unwrap();
+        let rng = random("three servers");
         run(&ensemble, Front::Servers(&ensemble), ONCE, rng).await.assert_clean();
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn gateways_to_another_ensemble_are_caught() {
         let (right, wrong) = tokio::try_join!(Ensemble::start(1), Ensemble::start(1)).unwrap();
-        let (front, mut rng) = (Front::gateways(&wrong.addrs()), random("another ensemble"));
+        let front = Front::gateways(&wrong.addrs());
+        let mut rng = random("another ensemble");
         let patience = Duration::from_secs(3);
         let drill = Drill::start(&right.addrs(), &front.addrs(), patience, &mut rng).await;
         let findings = drill.finish();
@@ -352,7 +360,8 @@ mod real_time {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn gateways_that_cannot_store_their_sessions_are_caught() {
-        let (ensemble, mut rng) = (Ensemble::start(1).await.unwrap(), random("no records"));
+        let ensemble = Ensemble::start(1).await.unwrap();
+        let mut rng = random("no records");
         let read_only = CreateOptions::default().with_acl(vec![Acl::world(Perms::READ)]);
         let admin = connect(&ensemble.addrs(), PATIENT).await;
         admin.create("/zkcells", "", read_only).await.unwrap();

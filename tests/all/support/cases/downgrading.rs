@@ -33,7 +33,8 @@ impl Queue {
     async fn new(rig: &Rig) -> Queue {
         let lock = RwLock::new(rig.faulty.clone(), &rig.path);
         let guard = soon("the guard", lock.write()).await.unwrap();
-        let (session, token) = (rig.session().await.id(), guard.token().clone());
+        let session = rig.session().await.id();
+        let token = guard.token().clone();
         let writer_node = guard.path().clone();
         let lock = RwLock::new(rig.healthy.clone(), &rig.path);
         let reader = tokio::spawn(async move { lock.read().await });

@@ -14,10 +14,12 @@ use crate::support::soon;
 
 /// A request of the release fails.
 pub async fn release(rig: Rig, fault: RequestFault) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     fault.inject(&rig.proxy, rig.recipe.release_op().below(&*rig.dir));
-    let (deadline, released) = (guard.valid_until(), soon("the release", guard.release()).await);
+    let deadline = guard.valid_until();
+    let released = soon("the release", guard.release()).await;
     // On a busy machine the guard may be lost before the outcome is known.
     assert!(released == Released::Released || deadline.is_past(), "{released:?} at {deadline:?}");
     fault.assert_once(&rig.proxy);
@@ -27,7 +29,8 @@ pub async fn release(rig: Rig, fault: RequestFault) {
 
 /// No request of the release reaches a server.
 pub async fn release_in_partition(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     let deadline = guard.valid_until();
     rig.proxy.black_hole(Direction::ToServer);
@@ -66,7 +69,8 @@ pub async fn short_black_hole(rig: Rig) {
 
 /// The proxy ends the session before its timeout. The guard must be lost as soon as that is reported.
 pub async fn session_expired(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     assert_eq!(rig.proxy.end_sessions().await.unwrap(), 1);
     let loss = soon("the loss", guard.lost()).await;
@@ -79,7 +83,8 @@ pub async fn session_expired(rig: Rig) {
 }
 
 pub async fn false_expiry(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     rig.fake_expiry().await;
     rig.lose(guard, next, &[Loss::SessionEnded], id).await;
@@ -96,7 +101,8 @@ pub async fn half_partition(rig: Rig) {
 }
 
 async fn lose_in_black_hole(rig: Rig, direction: Direction) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     rig.proxy.black_hole(direction);
     rig.lose(guard, next, &[Loss::Unproven], id).await;
@@ -105,7 +111,8 @@ async fn lose_in_black_hole(rig: Rig, direction: Direction) {
 
 /// A lease counts from the time at which its renewal was sent.
 pub async fn slow_replies(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     rig.proxy.round_trip(TIMEOUT / 2 + Duration::from_millis(200));
     let loss = soon("the loss", guard.lost()).await;

@@ -7,7 +7,8 @@ use crate::support::rig::{Rig, acquired};
 use crate::support::soon;
 
 pub async fn held_node_deleted(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.faulty).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.faulty).await;
+    let id = rig.session().await.id();
     let next = rig.contend(&rig.healthy).await;
     rig.third.delete(guard.path(), Version::Any).await.unwrap();
     let loss = soon("the loss", guard.lost()).await;
@@ -20,7 +21,8 @@ pub async fn held_node_deleted(rig: Rig) {
 }
 
 pub async fn waiting_node_deleted(rig: Rig) {
-    let (holder, id) = (rig.acquire(&rig.healthy).await, rig.session().await.id());
+    let holder = rig.acquire(&rig.healthy).await;
+    let id = rig.session().await.id();
     let contender = rig.contend_and_watch().await;
     let own = rig.nodes_of(id).await;
     assert_eq!(own.len(), 1);
@@ -85,7 +87,8 @@ pub async fn delete_denied(rig: Rig) {
     let guard = rig.acquire(&rig.faulty).await;
     let next = rig.contend(&rig.healthy).await;
     rig.restrict(Perms::READ | Perms::WRITE | Perms::CREATE | Perms::ADMIN).await;
-    let (deadline, released) = (guard.valid_until(), soon("the release", guard.release()).await);
+    let deadline = guard.valid_until();
+    let released = soon("the release", guard.release()).await;
     assert!(released == Released::Unconfirmed && deadline.is_past(), "{released:?}");
     // The client tries to delete the node until its session ends.
     rig.faulty.close().await.unwrap();
@@ -94,7 +97,8 @@ pub async fn delete_denied(rig: Rig) {
 
 /// Servers refuse another node. New contenders get an error, and the holder is not affected.
 pub async fn quota_reached(rig: Rig) {
-    let (guard, id) = (rig.acquire(&rig.healthy).await, rig.session().await.id());
+    let guard = rig.acquire(&rig.healthy).await;
+    let id = rig.session().await.id();
     let quota = format!("/zookeeper/quota{}", rig.dir);
     let stats = format!("{quota}/zookeeper_stats");
     tree::create_all(&rig.third, stats, "count=0,bytes=0", Mode::Persistent).await.unwrap();

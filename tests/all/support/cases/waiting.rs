@@ -60,21 +60,24 @@ pub async fn cut_before_the_event(rig: Rig) {
 }
 
 pub async fn session_of_waiter_expired(rig: Rig) {
-    let (holder, id) = (rig.acquire(&rig.healthy).await, rig.session().await.id());
+    let holder = rig.acquire(&rig.healthy).await;
+    let id = rig.session().await.id();
     let contender = rig.contend_and_watch().await;
     assert_eq!(rig.proxy.end_sessions().await.unwrap(), 1);
     rig.continue_in_new_session(holder, contender, id).await;
 }
 
 pub async fn false_expiry_of_waiter(rig: Rig) {
-    let (holder, id) = (rig.acquire(&rig.healthy).await, rig.session().await.id());
+    let holder = rig.acquire(&rig.healthy).await;
+    let id = rig.session().await.id();
     let contender = rig.contend_and_watch().await;
     rig.fake_expiry().await;
     rig.continue_in_new_session(holder, contender, id).await;
 }
 
 pub async fn partitioned_waiter(rig: Rig) {
-    let (holder, id) = (rig.acquire(&rig.healthy).await, rig.session().await.id());
+    let holder = rig.acquire(&rig.healthy).await;
+    let id = rig.session().await.id();
     let contender = rig.contend_and_watch().await;
     rig.proxy.black_hole(Direction::Both);
     rig.until_no_nodes_of(id).await;

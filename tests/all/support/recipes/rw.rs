@@ -27,7 +27,9 @@ impl Recipe for TheWriter {
 
     fn others(&self, conn: Arc<dyn Conn>, path: &str) -> Vec<(&'static str, TryAcquire)> {
         let lock = RwLock::new(conn, path);
-        let (within, tries, reads) = (lock.clone(), lock.clone(), lock);
+        let within = lock.clone();
+        let tries = lock.clone();
+        let reads = lock;
         let long = Duration::from_secs(60);
         let writes = |guard| Some(boxed(Guard::from(guard)));
         vec![
@@ -110,7 +112,8 @@ impl Recipe for ReadersAndWriters {
     }
 
     fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
-        let (lock, how) = (RwLock::new(conn, path), self.0.lock().unwrap().u8(..4));
+        let lock = RwLock::new(conn, path);
+        let how = self.0.lock().unwrap().u8(..4);
         async move {
             Ok(match how {
                 0 => boxed(Guard::from(lock.write().await?)),

@@ -54,7 +54,8 @@ impl WorkQueue {
             count_children(conn, vec![path.child("failed")]),
             children(conn, &claims),
         )?;
-        let (claimed, set_aside) = (Some(names.len()), Some(set_aside));
+        let claimed = Some(names.len());
+        let set_aside = Some(set_aside);
         names.sort_unstable();
         let paths: Vec<_> = names.iter().take(MAX_CLAIMS).map(|name| claims.child(name)).collect();
         let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;

@@ -28,7 +28,8 @@ impl MainPortClient {
     /// Answers the first request. No other request is in flight.
     pub(super) async fn answer(&mut self) -> Result<(), ClientStop> {
         let Some(step) = self.queue.front() else { return Ok(()) };
-        let (xid, bytes) = (step.xid, step.bytes);
+        let xid = step.xid;
+        let bytes = step.bytes;
         let request = match &step.action {
             StepAction::Request(request) => request.clone(),
             StepAction::Reply(result) => return self.finish(xid, &result.clone()),
@@ -198,7 +199,8 @@ impl MainPortClient {
         index: usize,
         mut request: Request,
     ) -> Result<(Result<Response, ErrorCode>, usize), ClientStop> {
-        let (op, need) = (request.op(), need_of(&request, request.encode().len()));
+        let op = request.op();
+        let need = need_of(&request, request.encode().len());
         while !self.is_ready(index, need) {
             self.prepare(index, need).await?;
         }
@@ -208,7 +210,8 @@ impl MainPortClient {
             self.own_reply(index).await?
         } else {
             let paths = self.route_mut(index).translation.outbound(&mut request);
-            let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
+            let upstream = self.route(index).upstream().clone();
+            let deadline = self.patience(index);
             let reply = self.wait(upstream.shared.call(&[request], deadline)).await?;
             (paths, reply.ok_or(ClientStop::Unavailable)?.reply)
         };
@@ -241,7 +244,8 @@ impl MainPortClient {
             if route.session.is_some() {
                 self.call(index, barrier.clone()).await?;
             } else if route.is_entered && !route.upstream().is_enforcing() {
-                let (upstream, deadline) = (route.upstream().clone(), self.patience(index));
+                let upstream = route.upstream().clone();
+                let deadline = self.patience(index);
                 let synced = self
                     .wait(upstream.shared.call(std::slice::from_ref(&barrier), deadline))
                     .await?;

@@ -125,7 +125,8 @@ impl MainPortClient {
         if self.is_backlogged() || self.queue.len() <= self.forwarded {
             return Ok(false);
         }
-        let (target, is_idle) = (self.target(), self.is_idle());
+        let target = self.target();
+        let is_idle = self.is_idle();
         let adds_watch = match self.queue.get(self.forwarded).map(|step| &step.action) {
             Some(StepAction::Request(request)) => WatchChange::of(request).adds(),
             _ => false,
@@ -269,7 +270,8 @@ impl MainPortClient {
 
     /// Sends the first request on a dedicated session.
     fn relay(&mut self, index: usize) -> Result<bool, ClientStop> {
-        let (Some(QueuedStep { xid, action, .. }), now) = (self.pop(), self.now) else {
+        let now = self.now;
+        let Some(QueuedStep { xid, action, .. }) = self.pop() else {
             return Ok(false);
         };
         match action {
@@ -339,10 +341,12 @@ impl MainPortClient {
 
     /// Prefetches the nodes of the following reads, so that pipelined misses cost one round trip.
     fn prefetch(&mut self, index: usize) {
-        let (route, start) = (self.route(index), self.prefetched.max(1));
+        let route = self.route(index);
+        let start = self.prefetched.max(1);
         let ahead = self.queue.iter().take(MAX_PREFETCHED).skip(start).take_while(|step| {
             let Some((path, part, _)) = step.action.cached_read() else { return false };
-            let (mount, fresh) = (route.mount(), (self.now, route.synced));
+            let mount = route.mount();
+            let fresh = (self.now, route.synced);
             step.bytes <= MAX_SHARED_REQUEST
                 && mount.split(path).is_some()
                 && route.upstream().shared.prefetch(&mount.to_server(path), part, fresh)
@@ -395,7 +399,8 @@ impl MainPortClient {
         if let (Request::Sync { path }, false, 0) =
             (request, self.keeps(GatewayRule::ReadWhenFirst), self.forwarded)
         {
-            let (xid, reply) = (*xid, Ok(Response::Sync { path: path.clone() }));
+            let xid = *xid;
+            let reply = Ok(Response::Sync { path: path.clone() });
             self.reply(xid, &reply);
             return Ok(self.pop().is_some());
         }
@@ -496,7 +501,8 @@ impl MainPortClient {
     /// Answers a `checkWatches` or `removeWatches` if the server's watch also serves the cell's other spelling.
     fn remove_one_spelling(&mut self, index: usize) -> bool {
         let Some((xid, path, Ok((kinds, remove)))) = self.removal() else { return false };
-        let (path, mount) = (path.to_string(), self.route(index).translation.mount.clone());
+        let path = path.to_string();
+        let mount = self.route(index).translation.mount.clone();
         let other = mount.to_client(1 - mount.spelling(&path), &mount.to_server(&path));
         let other = other.filter(|_| mount.spellings() > 1);
         let Some(session) = &mut self.route_mut(index).session else { return false };

@@ -118,7 +118,8 @@ pub(super) async fn serve(
     mut socket: Socket<ClientStream>,
     request: ConnectRequest,
 ) {
-    let (session, read_only) = (request.session_id, request.read_only.map(|_| false));
+    let session = request.session_id;
+    let read_only = request.read_only.map(|_| false);
     let password = match session {
         0 => Password::random(),
         _ => Password::of(session, request.passwd.0.as_deref().unwrap_or_default()),
@@ -145,7 +146,8 @@ impl MainPortClient {
         password: Password,
         request: &ConnectRequest,
     ) -> Box<MainPortClient> {
-        let (now, is_resumed) = (Moment::now(), request.session_id != 0);
+        let now = Moment::now();
+        let is_resumed = request.session_id != 0;
         Box::new(MainPortClient {
             meter: Meter::new(&core, &peer, root.as_ref().map(CellName::as_str)),
             id: password.session_id(),
@@ -340,7 +342,8 @@ impl MainPortClient {
 
     /// Rule 3: pings a session only soon after hearing from the client, and at most every T/6.
     fn ping_sessions(&mut self) {
-        let (now, sixth) = (self.now, self.timeout / 6);
+        let now = self.now;
+        let sixth = self.timeout / 6;
         let is_held = self.released < self.socket.output.len();
         let may_prove = is_held && now < self.last_heard.plus(self.timeout / 3);
         for session in self.routes.iter_mut().filter_map(|route| route.session.as_mut()) {
@@ -359,8 +362,8 @@ impl MainPortClient {
         if self.released == self.socket.output.len() {
             return;
         }
-        let (recent, needs_proof) =
-            (self.now.minus(self.timeout / 6), self.keeps(GatewayRule::ProvedAlive));
+        let recent = self.now.minus(self.timeout / 6);
+        let needs_proof = self.keeps(GatewayRule::ProvedAlive);
         let may_send = self.sessions().all(|session| {
             !(needs_proof && session.lacks_proof(recent) || session.relay.is_unconfirmed())
         });
@@ -374,7 +377,8 @@ impl MainPortClient {
     }
 
     fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, ClientStop> {
-        let (mut count, mut has_read) = (0, false);
+        let mut count = 0;
+        let mut has_read = false;
         let limit = self.core.options.limits.frame;
         while self.queue.len() < MAX_IN_FLIGHT
             && self.queued_bytes < MAX_IN_FLIGHT_BYTES
@@ -411,7 +415,8 @@ impl MainPortClient {
         let mut has_news = has_read || count > 0;
         while self.pongs_due > 0 && !self.is_backlogged() {
             self.reply(xid::PING, &Ok(Response::Ping {}));
-            (self.pongs_due, has_news) = (self.pongs_due - 1, true);
+            self.pongs_due -= 1;
+            has_news = true;
         }
         Ok(has_news)
     }
@@ -465,8 +470,8 @@ impl MainPortClient {
             match mail {
                 Mail::Event { route, spelling, kind, zxid, path } => {
                     if let Some(path) = self.route(route).mount().to_client(spelling, &path) {
-                        let (zxid, event) =
-                            (ClientPosition::event_zxid(zxid), WatchEvent::of(kind, path));
+                        let zxid = ClientPosition::event_zxid(zxid);
+                        let event = WatchEvent::of(kind, path);
                         raw::put_event(&mut self.socket.output, zxid, &event);
                     }
                 }
@@ -474,7 +479,8 @@ impl MainPortClient {
                 Mail::Reply(reply) => self.finish_forwarded(&reply),
                 Mail::LinkChanged(index) => {
                     if index == self.current {
-                        (self.forwarded, self.prefetched) = (0, 0);
+                        self.forwarded = 0;
+                        self.prefetched = 0;
                     }
                     self.route(index).check_owed_watches()?;
                 }
@@ -517,7 +523,8 @@ impl MainPortClient {
         index: usize,
         incoming: Incoming<SessionPurpose>,
     ) -> Result<(), ClientStop> {
-        let (now, output) = (self.now, &mut self.socket.output);
+        let now = self.now;
+        let output = &mut self.socket.output;
         let Some(route) = self.routes.get_mut(index) else { return Ok(()) };
         let Some(session) = &mut route.session else { return Ok(()) };
         let (sent, reply) = match incoming {
@@ -540,7 +547,8 @@ impl MainPortClient {
         }
         match (sent.purpose, reply.code) {
             (SessionPurpose::Client(xid, change), _) => {
-                (session.spoke, session.awaited) = (Some(now), session.awaited - 1);
+                session.spoke = Some(now);
+                session.awaited -= 1;
                 session.note(change, &sent.paths, reply.code);
                 self.position.advance(route.translation.upstream.tag, reply.zxid);
                 let header = (xid, self.position.encode());

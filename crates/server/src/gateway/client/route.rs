@@ -202,7 +202,8 @@ impl DedicatedSession {
             let Some(path) = mount.to_client(spelling, &event.path) else { continue };
             if event.change().is_some_and(|kind| !self.watches.fire(&path, kind).is_empty()) {
                 raw::put_event(output, zxid, &WatchEvent { path, ..event });
-                (self.last_spelling, is_delivered) = (spelling, true);
+                self.last_spelling = spelling;
+                is_delivered = true;
             }
         }
         // A node on two lists of a `setWatches` has two events, and the first has fired both watches.

@@ -77,7 +77,8 @@ impl MainPortClient {
     ///
     /// A resumed client may have a session here that it never heard of, because the reply was lost.
     async fn enter(&mut self, index: usize, need: Need) -> Result<(), ClientStop> {
-        let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
+        let upstream = self.route(index).upstream().clone();
+        let deadline = self.patience(index);
         if self.is_resumed {
             let path = self.password.record_path(0);
             let found = self.wait(upstream.find_record(&path, deadline)).await??;
@@ -91,8 +92,8 @@ impl MainPortClient {
         } else if self.least_need(index, need) == Need::SharedLink {
             // A new client may read from the cache of a cell that is down.
             let is_stale = upstream.shared.status().phase == Phase::Stale && !self.has_synced_all;
-            let (sync, deadline) =
-                ([Request::Sync { path: "/".into() }], if is_stale { self.now } else { deadline });
+            let sync = [Request::Sync { path: "/".into() }];
+            let deadline = if is_stale { self.now } else { deadline };
             match self.wait(upstream.shared.call(&sync, deadline)).await? {
                 Some(synced) if self.has_synced_all => self.route_mut(index).synced = synced.number,
                 None if self.has_synced_all && !upstream.is_enforcing() => {
@@ -114,7 +115,8 @@ impl MainPortClient {
         index: usize,
         record: Option<&SessionRecord>,
     ) -> Result<(ServerLink, LinkPermit), ClientStop> {
-        let (upstream, deadline) = (self.route(index).upstream().clone(), self.patience(index));
+        let upstream = self.route(index).upstream().clone();
+        let deadline = self.patience(index);
         let request = handshake(self.timeout, record.map(|it| (it.session, &it.password[..])));
         let opening = async {
             while !deadline.is_past() {
@@ -162,7 +164,9 @@ impl MainPortClient {
         let granted = link.session().ok_or(ClientStop::Unavailable)?;
         let (watches, zxid) = upstream.shared.detach(self.peer.key);
         self.take_mail()?;
-        let (id, now, credentials) = (self.id, self.now, self.credentials.clone());
+        let id = self.id;
+        let now = self.now;
+        let credentials = self.credentials.clone();
         let auditor = Auditor::new(&self.core, self.peer.address, Some(id));
         *self.peer.kind.lock() = SessionKind::Dedicated;
         let route = self.route_mut(index);
@@ -194,7 +198,8 @@ impl MainPortClient {
         });
         route.set_watches(spelled.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
-        let (client, session) = (self.peer.address, granted.session_id);
+        let client = self.peer.address;
+        let session = granted.session_id;
         zkcells::unstable::reports::send(Level::INFO, move || {
             info!(target: "zkcells::serve::gateway", cell = upstream.name(), session = %format_args!("{session:#x}"), %client, "dedicated session");
         });
@@ -265,8 +270,8 @@ impl MainPortClient {
     /// Creates the cell's root on an empty ensemble, because clients cannot name its ancestors.
     async fn create_root(&mut self, index: usize) -> Result<(), ClientStop> {
         let route = self.route(index);
-        let (mut creates, mount) =
-            (route.upstream().root_creates(), route.translation.mount.clone());
+        let mut creates = route.upstream().root_creates();
+        let mount = route.translation.mount.clone();
         let Some(root) = creates.last().and_then(Request::path).map(String::from) else {
             return Ok(());
         };
@@ -381,7 +386,8 @@ impl MainPortClient {
     ///
     /// While that is undecided, the connection is closed without a reply, and the client tries again.
     pub(super) async fn resume(&mut self) -> Result<bool, ClientStop> {
-        let (seen, kept) = (self.position, self.core.kept_records(self.id));
+        let seen = self.position;
+        let kept = self.core.kept_records(self.id);
         if seen.tag == Tag::UNKNOWN {
             self.position = ClientPosition::START;
         }
@@ -396,7 +402,8 @@ impl MainPortClient {
         // After a promotion, no cell has the tag.
         let is_home_known = cells.iter().any(|upstream| upstream.tag == seen.tag);
         cells.retain(|upstream| !is_home_known || upstream.tag == seen.tag);
-        let (password, timeout) = (self.password.clone(), self.timeout);
+        let password = self.password.clone();
+        let timeout = self.timeout;
         let found = self.wait(search(&cells, &password, timeout)).await??;
         for record in found {
             if !self.adopt(record).await? {
@@ -429,7 +436,8 @@ impl MainPortClient {
         }
         // Attaching comes first: from then on, the previous gateway can add no record.
         let Some(home) = self.attach(&first, false).await? else { return Ok(false) };
-        let (mut adopted, mut count) = (vec![home], 1);
+        let mut adopted = vec![home];
+        let mut count = 1;
         while let Some(record) = self.read_record(home, count).await? {
             count += 1;
             let is_same = |it: &DedicatedSession| {
@@ -456,8 +464,8 @@ impl MainPortClient {
         home: usize,
         number: u32,
     ) -> Result<Option<SessionRecord>, ClientStop> {
-        let (upstream, path) =
-            (self.route(home).upstream().clone(), self.password.record_path(number));
+        let upstream = self.route(home).upstream().clone();
+        let path = self.password.record_path(number);
         let data = if upstream.is_enforcing() {
             self.wait(upstream.find_record(&path, self.patience(home))).await??.data
         } else {
@@ -518,7 +526,8 @@ impl MainPortClient {
         }
         let mut cells = self.cells();
         cells.retain(|upstream| upstream.shared.status().down_since().is_none());
-        let (password, timeout) = (self.password.clone(), self.timeout);
+        let password = self.password.clone();
+        let timeout = self.timeout;
         for record in self.wait(search(&cells, &password, timeout)).await?.unwrap_or_default() {
             if self.adopt(record).await != Ok(true) {
                 return Err(ClientStop::Disconnect);
@@ -572,7 +581,9 @@ async fn search(
         (found, upstream.down_for() >= session_timeout)
     };
     let mut lookups: FuturesUnordered<_> = cells.iter().map(look).collect();
-    let (mut records, mut has_reply, mut is_undecided) = (Vec::new(), false, false);
+    let mut records = Vec::new();
+    let mut has_reply = false;
+    let mut is_undecided = false;
     loop {
         let next = if records.is_empty() {
             lookups.next().await

@@ -150,8 +150,10 @@ fn in_each_cell(
     let all = async move {
         let _slot = slot;
         let each = cells.into_iter().map(|cell| async {
-            let (conn, pattern) = (source.uncached.clone(), format!("/zk/{cell}{below}"));
-            let (events, reported) = (events.clone(), Instant::now());
+            let conn = source.uncached.clone();
+            let pattern = format!("/zk/{cell}{below}");
+            let events = events.clone();
+            let reported = Instant::now();
             let (roots, is_literal, errors, nodes) = Default::default();
             let mut search =
                 CellSearch { conn, cell, roots, is_literal, events, errors, nodes, reported };
@@ -252,7 +254,8 @@ pub(super) async fn search(
 }
 
 async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
-    let (conn, mut count) = (search.conn.clone(), 0);
+    let conn = search.conn.clone();
+    let mut count = 0;
     let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), ScanOptions::default());
     while let Some(found) = entries.next().await {
         let Some(Entry { path, data, stat, .. }) = search.count(found).await else { continue };
@@ -297,11 +300,13 @@ fn keep_largest(parts: &mut Vec<Part>) {
 }
 
 async fn send_usage(search: &mut CellSearch) {
-    let (conn, roots) = (search.conn.clone(), std::mem::take(&mut search.roots));
+    let conn = search.conn.clone();
+    let roots = std::mem::take(&mut search.roots);
     // The parts are the children of a single node, or else the matching nodes.
     let depth =
         roots.first().map_or(0, |it| it.components().count()) + usize::from(search.is_literal);
-    let (mut parts, mut total) = (Vec::<Part>::new(), 0);
+    let mut parts = Vec::<Part>::new();
+    let mut total = 0;
     let mut entries = scan_all(&*conn, roots, ScanOptions::default());
     while let Some(found) = entries.next().await {
         let Some(Entry { path, data, .. }) = search.count(found).await else { continue };
@@ -313,7 +318,8 @@ async fn send_usage(search: &mut CellSearch) {
             }
             parts.push((path, size, 1));
         } else if let Some((_, bytes, nodes)) = parts.last_mut() {
-            (*bytes, *nodes) = (*bytes + size, *nodes + 1);
+            *bytes += size;
+            *nodes += 1;
         }
     }
     keep_largest(&mut parts);

@@ -249,7 +249,8 @@ struct ChangedPaths {
 impl ChangedPaths {
     /// Starts the watches of the cells of `parts`. If one starts later, an event names its cell.
     fn first(&self, parts: Vec<ZkPath>) -> impl Future<Output = Vec<ZkPath>> + use<> {
-        let (conn, tops) = (self.source.conn.clone(), self.tops.clone());
+        let conn = self.source.conn.clone();
+        let tops = self.tops.clone();
         async move {
             // The result is checked below.
             let _ = timeout(WATCH_TIMEOUT, join_all(parts.iter().map(|it| conn.watched(it)))).await;

@@ -125,7 +125,8 @@ impl Writer<'_> {
         expected: &Expected,
         max_nodes: usize,
     ) -> Result<usize, Error> {
-        let (conn, refuse) = (&self.source.conn, |kind| Error::new("delete", top, kind));
+        let conn = &self.source.conn;
+        let refuse = |kind| Error::new("delete", top, kind);
         let protection = match top.components().skip(2).collect::<Vec<_>>()[..] {
             [] => Some("it is a whole cell; use zk rm --force-top"),
             ["zookeeper"] | ["zookeeper", "quota"] => Some("it belongs to the servers"),

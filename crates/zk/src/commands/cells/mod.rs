@@ -109,9 +109,11 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
 
 /// Probes a cell: opens a session and times one `sync`, within `wait`.
 async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Result<Probe, Error> {
-    let (path, start) = (Cells::path_of(&cell.name), Instant::now());
+    let path = Cells::path_of(&cell.name);
+    let start = Instant::now();
     let session = conn.session(&path).await?;
-    let (left, sent) = (wait.saturating_sub(start.elapsed()), Instant::now());
+    let left = wait.saturating_sub(start.elapsed());
+    let sent = Instant::now();
     let root = conn.exists(&path);
     let round_trip = async {
         // A read-only server rejects `sync`.

@@ -36,9 +36,11 @@ fn dense(ranges: usize, held: &[usize]) -> String {
     }
     let columns = WIDTH - 1;
     let symbol = |column: usize| {
-        let (first, last) = (column * ranges / columns, ((column + 1) * ranges).div_ceil(columns));
+        let first = column * ranges / columns;
+        let last = ((column + 1) * ranges).div_ceil(columns);
         let touched = is_held.iter().take(last).skip(first);
-        let (held, all) = (touched.clone().filter(|is_held| **is_held).count(), touched.count());
+        let held = touched.clone().filter(|is_held| **is_held).count();
+        let all = touched.count();
         match held {
             0 => '.',
             held if held == all => '=',

@@ -166,7 +166,8 @@ fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
         let held = rows.len();
         rows.extend(holders.iter().filter(|one| one.index == Some(index)).map(|one| row(one)));
         if rows.len() == held {
-            let (number, range) = (index.to_string(), range(index, range_count));
+            let number = index.to_string();
+            let range = range(index, range_count);
             rows.push(vec![number, range, "-".into(), "-".into(), "free".into()]);
         }
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::conn::zk::keeper::Keeper;
-use crate::model::{Error, ErrorKind, Moment, Op, Request, Session, SessionSender, SessionState};
+use crate::model::{ErrorKind, Moment, Op, Request, Result, Session, SessionSender, SessionState};
 
 /// The current session, if there is one.
 #[derive(Default)]
@@ -101,12 +101,12 @@ impl Sessions {
     }
 
     /// Rejects a request for a session that has ended.
-    pub(crate) fn check_id(&self, request: &Request) -> Result<(), Error> {
+    pub(crate) fn check_id(&self, request: &Request) -> Result<()> {
         request.check_session(self.current().map_or(0, Session::id))
     }
 
     /// Rejects a request that the current session or its server cannot execute.
-    pub(crate) fn check(&self, request: &Request) -> Result<(), Error> {
+    pub(crate) fn check(&self, request: &Request) -> Result<()> {
         self.check_id(request)?;
         let Some(LiveSession { session, keeper, .. }) = &self.live else { return Ok(()) };
         let needs_quorum =
