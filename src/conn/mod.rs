@@ -56,7 +56,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Contract
 ///
-/// Implementations must keep these rules. The contract suite in `testing` checks them:
+/// Implementations must keep these rules. The contract suite in `zkcells-testkit` checks them:
 ///
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
 ///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has

@@ -123,7 +123,7 @@ impl Auth {
     /// ```
     /// use zkcells::{Auth, SessionOptions};
     /// let options = SessionOptions::default().with_auth(Auth::kerberos());
-    /// assert_eq!(options.auth[0].scheme, "kerberos");
+    /// assert_eq!(Auth::kerberos().scheme, "kerberos");
     /// ```
     pub fn kerberos() -> Self {
         Auth::new(KERBEROS, Secret::new("zookeeper"))

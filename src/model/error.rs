@@ -308,7 +308,8 @@ impl Error {
     /// Whether all or part of what the call was to write may have been applied, or may still be.
     ///
     /// If this is `false`, none of it was. Missing ancestors that the call has created do not count, and neither
-    /// do the nodes with which a recipe waits. `true` proves nothing: calls of several requests, such as
+    /// do the nodes with which a recipe waits, or the attempt that an interrupted `Queue::take` has used up.
+    /// `true` proves nothing: calls of several requests, such as
     /// [`tree::sync`](crate::tree::sync), may report it as soon as they have sent a write.
     ///
     /// After `NotReplicated`, the primary has the write, but the promotion of a replica can lose it. After

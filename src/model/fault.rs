@@ -1,6 +1,6 @@
 //! Types for fault injection in tests: `OpKind` and `Target` select requests, `FaultCounts` counts hits.
 //!
-//! A [`MemoryConn`](crate::MemoryConn) and the proxy in `testing` share these types, so a test reads the same
+//! A [`MemoryConn`](crate::MemoryConn) and the proxy in `zkcells-testkit` share these types, so a test reads the same
 //! with an in-memory ensemble and with real servers.
 
 /// A kind of request that a fault can affect.

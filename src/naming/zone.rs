@@ -1,6 +1,6 @@
 //! `Zone`: answers DNS queries for one domain from an in-memory index of service names.
 //!
-//! One `TreeView` per cell keeps the index current. `serve::Dns` and `zk pdns` provide the transport.
+//! One `TreeView` per cell keeps the index current. `zkcells_server::Dns` and `zk pdns` provide the transport.
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, Ipv6Addr};

@@ -380,7 +380,10 @@ impl Group {
         let mut unread = Members::default();
         unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
         let (sender, latest) = watch::channel(Arc::new(unread));
-        tokio::spawn(MemberViews { views, layout: self.layout, root_error: None }.publish(sender));
+        tokio::spawn(
+            MemberViews { views, layout: self.layout, root_error: None, has_published: false }
+                .publish(sender),
+        );
         Ok(LiveMembers { latest })
     }
 
@@ -549,6 +552,7 @@ struct MemberViews {
     layout: GroupLayout,
     /// Why the cells are not known.
     root_error: Option<Error>,
+    has_published: bool,
 }
 
 impl MemberViews {
@@ -566,6 +570,7 @@ impl MemberViews {
                 self.note(change);
             }
             let Some(members) = self.current() else { continue };
+            self.has_published = true;
             if !latest.borrow().is_same(&members) {
                 latest.send_replace(Arc::new(members));
             }
@@ -580,7 +585,7 @@ impl MemberViews {
         }
     }
 
-    /// The members in all views; `None` if all views are being read.
+    /// The members in all views; `None` while all views are being read for the first list.
     fn current(&self) -> Option<Members> {
         let mut members = Members::default();
         let mut views = 0;
@@ -597,7 +602,9 @@ impl MemberViews {
                 State::Away(None) => Some(error(root, ErrorKind::ConnectionLoss)),
                 State::Away(Some(err)) | State::Ended(err) => Some(err),
             };
-            failure.into_iter().for_each(|err| members.fail(root.clone(), err));
+            if let Some(err) = failure {
+                members.fail(root.clone(), err);
+            }
             for path in view.unreadable() {
                 members.fail(path.clone(), error(&path, ErrorKind::NoAuth));
             }
@@ -605,8 +612,10 @@ impl MemberViews {
                 members.add(self.layout, path.clone(), node.data.clone(), node.stat);
             }
         }
-        self.root_error.iter().for_each(|err| members.fail(ZkPath::root(), err.clone()));
-        (views == 0 || reading < views).then(|| members.sorted())
+        if let Some(err) = &self.root_error {
+            members.fail(ZkPath::root(), err.clone());
+        }
+        (self.has_published || views == 0 || reading < views).then(|| members.sorted())
     }
 }
 

@@ -132,6 +132,8 @@ impl QueueLock {
     }
 
     async fn acquire_once(&self, limit: &WaitLimit, cleanup: &LookupCleanup<'_>) -> Result<Guard> {
+        // After an error, the caller's node may be deleted.
+        limit.note_write();
         cleanup.is_armed.store(true, Ordering::Relaxed);
         let found = self.look_up(limit).await;
         // A node that does not exist or cannot have a turn is not to be deleted later.

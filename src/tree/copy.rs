@@ -30,7 +30,7 @@ pub struct Copied {
 ///
 /// Sequence counters and null data are copied as in [`sync`]. Ephemeral nodes are not
 /// copied, because they belong to a session. The copy is not a snapshot: it may contain some of the changes
-/// that other clients make at the same time. For a state that the source really had, [`sync`] an `archive::Cut`.
+/// that other clients make at the same time. For a state that the source really had, [`sync`] a `zkcells_data::archive::Cut`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -379,3 +379,18 @@ async fn a_shared_list_is_current_without_next_and_ends_with_its_last_clone() {
     drop(live);
     until("the task has ended", async || Arc::strong_count(&conn) == 1).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_is_being_read_again_is_not_complete() {
+    use zkcells::conn::plumbing::Op;
+    let conn = zkcells::Intercept::new(Arc::new(zkcells::MemoryConn::new()));
+    let _me = Group::new(conn.inner().ensemble().connect(), "/group").join("a", "").await.unwrap();
+    let mut live = Group::new(conn.clone(), "/group").follow().unwrap();
+    assert!(live.next().await.unwrap().failed.is_empty());
+    conn.on(|request| {
+        matches!(request.op, Op::ReadMany(_)).then(|| zkcells::Pending::new(std::future::pending()))
+    });
+    conn.inner().cut();
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    assert_eq!(live.get().failed.len(), 1);
+}

@@ -62,6 +62,7 @@ mod recipes_history;
 mod recipes_pauses;
 mod recipes_queues;
 mod reload;
+mod retries;
 mod rw_lock;
 mod search;
 mod secured;

@@ -15,10 +15,12 @@ pub struct NextSocket;
 
 #[cfg(windows)]
 impl NextSocket {
+    /// Returns a value without state.
     pub fn expect() -> Self {
         NextSocket
     }
 
+    /// Does nothing.
     pub fn set_nodelay(&self, _peer: SocketAddr) {}
 }
 

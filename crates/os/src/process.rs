@@ -26,6 +26,7 @@ pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     Ok(start.map(|start| super::since_boot().saturating_sub(start)))
 }
 
+/// Returns how long the process `pid` has been running, or `None` if there is none.
 #[cfg(windows)]
 pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     match with_process(pid, |process| (process.start_time(), process.run_time())) {
@@ -70,6 +71,7 @@ pub fn ps(columns: &[&str]) -> std::io::Result<Vec<(u32, Vec<String>)>> {
     Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(row).collect())
 }
 
+/// Returns how long the process `pid` has been running, or `None` if there is none.
 #[cfg(target_os = "macos")]
 pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     let Some((_, row)) = ps(&["etime"])?.into_iter().find(|row| row.0 == pid) else {

@@ -125,7 +125,7 @@ impl CachedConn {
         Self::start(Arc::new(conn), options, Callers::One, Box::new(|_| {}))
     }
 
-    /// A cache for [independent callers](Callers::Independent), whose reads can overtake requests in flight.
+    /// A cache for independent callers, whose reads can overtake requests in flight.
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.

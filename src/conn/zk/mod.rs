@@ -94,6 +94,12 @@ impl ZkConn {
         check_timeout(options.session_timeout).map_err(|why| {
             Error::new("dial", hosts.to_string(), ErrorKind::Config).with_detail(why)
         })?;
+        if options.tls.is_some() && !cfg!(feature = "tls") {
+            let err = Error::new("dial", hosts.to_string(), ErrorKind::Config);
+            return Err(
+                err.with_detail("this build has no TLS; enable the feature `tls` of zkcells")
+            );
+        }
         paused_clock::never_follow();
         let shown = hosts.to_string();
         let max_request = largest_request(options.max_request);

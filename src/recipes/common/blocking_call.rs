@@ -5,6 +5,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -123,8 +124,13 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
             limit: limit.map_err(|err| err.with_op(op)),
             stop: None,
             start: Some(Box::new(move |limit, end| {
+                let has_written = limit.has_written.clone();
                 let work = work(limit, end);
-                Box::pin(async move { work.await.map_err(|err| err.with_op(op)) })
+                Box::pin(async move {
+                    let result = work.await;
+                    let has_written = has_written.load(Ordering::Relaxed);
+                    result.map_err(|err| err.with_op(op).after_write_if(has_written))
+                })
             })),
             running: Box::pin(std::future::pending()),
         }
@@ -160,13 +166,14 @@ pub(crate) struct WaitLimit {
     pub(crate) deadline: Option<Moment>,
     /// The error if the limit is reached now. Unset until the recipe waits for something.
     error: Arc<watch::Sender<Option<Error>>>,
+    has_written: Arc<AtomicBool>,
 }
 
 impl WaitLimit {
     /// Returns a limit without a deadline.
     pub(crate) fn none(op: &'static str, path: ZkPath) -> Self {
         let error = Arc::new(watch::Sender::new(None));
-        WaitLimit { op, path, may_wait: true, deadline: None, error }
+        WaitLimit { op, path, may_wait: true, deadline: None, error, has_written: Arc::default() }
     }
 
     /// Returns an error with the operation name and the path of the wait.
@@ -183,6 +190,11 @@ impl WaitLimit {
     pub(crate) fn set_timeout_error(&self, err: Error) -> Error {
         self.error.send_replace(Some(err.clone()));
         err
+    }
+
+    /// Records that the call may have a lasting effect from now on, so that no error says that a retry is safe.
+    pub(crate) fn note_write(&self) {
+        self.has_written.store(true, Ordering::Relaxed);
     }
 
     /// Whether the recipe has found that it must wait.

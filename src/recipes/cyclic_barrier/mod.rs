@@ -150,13 +150,13 @@ impl CyclicBarrier {
             let mut party = None;
             let waited = async { party.insert(Party::new(self, limit).await?).run().await };
             let err = tokio::select! {
-                            biased;
-                            opened = waited => {
-            let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
-            return opened.map_err(|err| err.after_write_if(has_arrived));
-            }
-                            err = end => err,
-                        };
+                biased;
+                opened = waited => {
+                    let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
+                    return opened.map_err(|err| err.after_write_if(has_arrived));
+                }
+                err = end => err,
+            };
             match party {
                 Some(party) => {
                     let has_arrived = party.may_have_arrived();

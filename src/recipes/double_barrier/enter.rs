@@ -87,6 +87,8 @@ impl<'a> Entrant<'a> {
         let retry_until = Moment::after(session.timeout());
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
+            // The others can count this party as soon as its node exists.
+            limit.note_write();
             let created = OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);
             let err = match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {

@@ -295,6 +295,7 @@ impl PidTask {
         let created = match other {
             None => OwnedNode::create(&long_conn, session, path, contents, &options),
             Some(other) => {
+                self.limit.note_write();
                 let replacing = Multi::new()
                     .delete(path, Version::Exact(other.stat.version))
                     .create(path, contents, options);

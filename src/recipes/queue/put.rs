@@ -199,9 +199,12 @@ async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
             return Ok(());
         };
         let reset = match stat.num_children {
-0 => try_reset(&queue.primary, lane, stat.next_sequence()).await,
-_ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail("they restart when the directory is empty; let workers take its items, and put again")),
-};
+            0 => try_reset(&queue.primary, lane, stat.next_sequence()).await,
+            _ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail(
+                "they restart when the directory is empty; \
+                 let workers take its items, and put again",
+            )),
+        };
         if stat.sequences_left() >= RESERVED_NUMBERS {
             return Ok(());
         }

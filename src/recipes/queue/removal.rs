@@ -20,6 +20,18 @@ pub(super) enum Removal {
 
 /// Removes the items of `claims` and applies `extra`, in one transaction.
 pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<()> {
+    // A transaction without a known outcome can arrive late, even after its receipt was found missing.
+    let mut was_in_doubt =
+        claims.iter().any(|claim| matches!(claim.guard.removal, Removal::InDoubt(_)));
+    let result = remove_with_retries(claims, extra, &mut was_in_doubt).await;
+    result.map_err(|err| err.after_write_if(was_in_doubt))
+}
+
+async fn remove_with_retries(
+    claims: &mut [Claim],
+    extra: Vec<MultiOp>,
+    was_in_doubt: &mut bool,
+) -> Result<()> {
     for claim in claims.iter_mut() {
         settle(std::slice::from_mut(claim)).await?;
         if matches!(claim.guard.removal, Removal::Done) {
@@ -47,6 +59,7 @@ pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<
             claims.iter_mut().for_each(mark_removed);
             return Ok(());
         };
+        *was_in_doubt |= err.may_have_applied();
         match err.kind() {
             ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
             ErrorKind::OutcomeUnknown if settle(claims).await? => return Ok(()),

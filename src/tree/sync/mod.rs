@@ -82,7 +82,7 @@ pub enum Step {
 /// - Sequence counters are raised to the source's values, by creating and deleting a child once for
 ///   each missing number.
 /// - [Versions](super::Versions) are raised to the source's values, by one write for each missing number.
-/// - A live source is read while it changes. For a state that it really had, pass an `archive::Cut`.
+/// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].

@@ -326,7 +326,7 @@ impl<'a> SyncWriter<'a> {
     fn send(&mut self) {
         let ops = std::mem::take(&mut self.batch).ops;
         if !ops.is_empty() {
-            self.has_written |= !ops.is_empty();
+            self.has_written = true;
             self.sent.push_back((send_batch(self.conn, ops), std::mem::take(&mut self.steps)));
         }
     }

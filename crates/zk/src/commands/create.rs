@@ -48,8 +48,11 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         context.conn.create(&path, data, options).await
     };
     let (path, stat) = created.map_err(|err| match err.kind() {
-        ErrorKind::NodeExists if node.sequential => err.with_detail("the next sequence number is taken, as it is after 2^31 creates; delete that node, or create the parent again"),
-ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
+        ErrorKind::NodeExists if node.sequential => err.with_detail(
+            "the next sequence number is taken, as it is after 2^31 creates; \
+             delete that node, or create the parent again",
+        ),
+        ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
         _ => with_parent_hint(err, &path),
     })?;
     let lease = if ephemeral { Some(context.conn.lease_seen(&path, &stat).await?) } else { None };

@@ -1,6 +1,6 @@
 //! `zk quota`: shows and changes subtree quotas.
 //!
-//! Quotas are stored below `/zookeeper/quota`, outside every chroot. `wire::quota` describes their nodes.
+//! Quotas are stored below `/zookeeper/quota`, outside every chroot. `zkcells_wire::quota` describes their nodes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

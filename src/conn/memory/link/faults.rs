@@ -120,6 +120,7 @@ impl MemoryConn {
     /// assert_eq!(read.await?.data, "hello");
     /// # Ok(()) }
     /// ```
+    #[doc(alias = "reconnect")]
     pub fn accept(&self) {
         self.link.update(|link, state| {
             state.faults.refusing = false;

@@ -8,10 +8,10 @@
 //! | reconnects by itself: with unbounded backoff, late execution of old requests, no recursive watches, and at most 128 KiB of watched paths | each client serves one connection; its task is caught when it is spawned, and aborted when the connection breaks | `transport` |
 //! | does not fail a request that it has not sent when the connection breaks | the commit after a dial races with the break | `transport` |
 //! | may report a session as closed without asking a server | `close` gives up before that can happen | `transport` |
-//! | does not set `TCP_NODELAY`, so two concurrent requests take two round trips | its socket is found by descriptor number | `sys::net` |
+//! | does not set `TCP_NODELAY`, so two concurrent requests take two round trips | its socket is found by descriptor number | `zkcells_os::net` |
 //! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |
 //! | cannot verify a TLS name other than the host, and hides why a handshake failed | it connects to a local port that forwards to our own TLS connection | `tunnel` |
-//! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user or process | `sys::net` |
+//! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of the same user or process | `zkcells_os::net` |
 //! | hides why Kerberos failed, and blocks its thread while it waits for the KDC | the ticket is fetched first; both that and the handshake run on other threads | `sasl`, `transport` |
 //! | reports success if a server ignores SASL | `whoAmI` must show a SASL identity | `transport` |
 //! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
