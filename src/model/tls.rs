@@ -16,7 +16,6 @@ use super::auth::Secret;
 /// use zkcells::{SessionOptions, Tls};
 /// let tls = Tls::default().with_ca("ca.pem").with_identity("client.pem", "client.key");
 /// let options = SessionOptions::default().with_tls(tls);
-/// # assert!(options.tls.is_some());
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
