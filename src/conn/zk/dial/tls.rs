@@ -20,6 +20,7 @@ use tokio_rustls::rustls::{
 use super::key_store::read_trusted;
 pub use super::key_store::{Unlock, read_identity};
 use super::verifier::TrustStore;
+#[cfg(feature = "unstable")]
 pub use super::verifier::check_own_certificate;
 pub use super::verifier::explain_certificate;
 use crate::model::Tls;
