@@ -3,7 +3,7 @@
 //! `cargo bench --bench routing [-- EARLIER]`
 //!
 //! `EARLIER` is the executable of this benchmark from another build, whose `MetaConn` is then measured too. The server
-//! is that of the cell `nyc` in `ZK_CLIENT_CONFIG`, or else a local ZooKeeper.
+//! is the cell `nyc` in `ZK_CLIENT_CONFIG`, or else a local ZooKeeper.
 //!
 //! Short rounds of the clients alternate, because the speed of the machine may change. Each round has a new process,
 //! and counts the CPU time of all its threads. One connection would not do: chance decides for each whether the client

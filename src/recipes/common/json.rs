@@ -56,7 +56,7 @@ fn describe<T>(err: &serde_json::Error) -> String {
         _ if text.starts_with("missing field `") => format!(": {text}"),
         _ => String::new(),
     };
-    // Serde has no position for errors in buffered data, such as that of a tagged enum.
+    // Serde has no position for errors in buffered data, for example in a tagged enum.
     let position = if err.line() == 0 { "" } else { &position };
     format!("the data is not a valid {}{position}{reason}", type_name::<T>())
 }

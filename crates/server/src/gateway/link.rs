@@ -21,7 +21,7 @@ use crate::socket::{HANDSHAKE_BYTES, Socket};
 /// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
 pub(super) const MAX_REPLY: usize = 64 << 20;
 
-/// How long to look for a better server than that of a silent link.
+/// How long to look for a better server when a link is silent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The buffer size of a link to a cell in memory.

@@ -122,7 +122,7 @@ async fn ephemeral_children(
     read_members(conn, paths.collect()).await
 }
 
-/// Reads those of `paths` that are ephemeral.
+/// Reads the ephemeral nodes among `paths`.
 pub(super) async fn read_members(
     conn: &dyn Conn,
     paths: Vec<ZkPath>,
