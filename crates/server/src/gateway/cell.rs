@@ -55,9 +55,23 @@ pub(super) struct GatewaySettings {
     /// The number of links that belong to one client.
     pub(super) dedicated: AtomicUsize,
     pub(super) warnings: Warnings,
+    /// The simulated process in which the gateway runs.
+    #[cfg(test)]
+    pub(super) process: Option<Arc<super::simulation::Process>>,
 }
 
 impl GatewaySettings {
+    pub(super) fn spawn(
+        &self,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> tokio::task::AbortHandle {
+        #[cfg(test)]
+        if let Some(process) = &self.process {
+            return process.spawn(task);
+        }
+        tokio::spawn(task).abort_handle()
+    }
+
     /// Whether the gateway follows `rule`. A rule is turned off only to show that the tests detect it.
     pub(super) fn keeps(&self, rule: GatewayRule) -> bool {
         self.broken_rule != Some(rule as u8)
@@ -179,6 +193,11 @@ impl Upstream {
                 let err = Error::new("serve", config.name.as_str(), zkcells::ErrorKind::Config);
                 return Err(err.with_detail("a gateway cannot relay to this kind of address"));
             }
+        };
+        #[cfg(test)]
+        let dialer = match settings.process.clone() {
+            Some(process) => LinkDialer::Simulated(process, config.address.to_string()),
+            None => dialer,
         };
         let chroot = chroot.trim_end_matches('/').to_string();
         let root = format!("{chroot}{}", config.mount().to());

@@ -46,6 +46,8 @@ pub(super) enum LinkDialer {
     Memory(Arc<ServerState>),
     /// A replicated cell whose primary is not known yet.
     NoPrimary,
+    #[cfg(test)]
+    Simulated(Arc<super::simulation::Process>, String),
 }
 
 /// Why no link could be opened.
@@ -146,6 +148,16 @@ impl LinkDialer {
                     .map_err(|err| refusal(err.to_string()))
             }
             LinkDialer::NoPrimary => Err(refusal("its primary is not known".into())),
+            #[cfg(test)]
+            LinkDialer::Simulated(process, hosts) => {
+                let opening = async {
+                    ServerLink::open(Box::new(process.connect(hosts).await?), request).await
+                };
+                let opened = timeout(deadline.remaining(), opening).await;
+                opened
+                    .unwrap_or_else(|late| Err(late.into()))
+                    .map_err(|err| refusal(err.to_string()))
+            }
         }
     }
 
@@ -165,6 +177,8 @@ impl LinkDialer {
             LinkDialer::Servers(all) => !all.survey(Moment::now(), wait).await.servers.is_empty(),
             LinkDialer::Memory(_) => true,
             LinkDialer::NoPrimary => false,
+            #[cfg(test)]
+            LinkDialer::Simulated(..) => true,
         }
     }
 }

@@ -41,6 +41,8 @@ mod record;
 mod relay;
 mod running_cell;
 mod shared_link;
+#[cfg(test)]
+mod simulation;
 mod state;
 mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]

@@ -49,6 +49,8 @@ pub struct GatewayBuilder {
     pub(super) rate_limit: Option<NonZeroU32>,
     pub(super) has_top: bool,
     pub(super) broken_rule: Option<u8>,
+    #[cfg(test)]
+    pub(super) process: Option<std::sync::Arc<super::simulation::Process>>,
 }
 
 impl GatewayBuilder {
@@ -79,6 +81,8 @@ impl GatewayBuilder {
             rate_limit: None,
             has_top: true,
             broken_rule: None,
+            #[cfg(test)]
+            process: None,
         }
     }
 

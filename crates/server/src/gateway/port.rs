@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use zkcells::Moment;
+use zkcells_wire::ConnectRequest;
 
 use super::peer::Peer;
 use super::state::{Core, PortKind};
@@ -112,7 +113,18 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
             Box::pin(tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY))).await;
         }
     }
-    let peer = Arc::new(Peer::new(admission.key, address));
+    serve_session(core, (admission.key, address), socket, request, port).await;
+}
+
+/// Serves the connection with the number `key`, which has sent the handshake `request`.
+pub(super) async fn serve_session(
+    core: Arc<Core>,
+    (key, address): (i64, SocketAddr),
+    socket: Socket<ClientStream>,
+    request: ConnectRequest,
+    port: PortKind,
+) {
+    let peer = Arc::new(Peer::new(key, address));
     core.clients.lock().peers.insert(peer.key, peer.clone());
     if core.is_draining() {
         return;

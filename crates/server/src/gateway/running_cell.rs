@@ -49,10 +49,11 @@ impl RunningCell {
             _ => None,
         };
         let task = match global.clone() {
-            Some(global) => tokio::spawn(follow_primary(global, current.clone(), settings.clone())),
-            None => tokio::spawn(async move { first.run().await }),
+            Some(global) => {
+                settings.spawn(follow_primary(global, current.clone(), settings.clone()))
+            }
+            None => settings.spawn(async move { first.run().await }),
         };
-        let task = task.abort_handle();
         let monitor = OnceLock::new();
         Ok(RunningCell { config, current, task, global, monitor })
     }

@@ -115,6 +115,8 @@ impl Core {
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
             broken_rule: options.broken_rule,
+            #[cfg(test)]
+            process: options.process.clone(),
             tls: tls.transpose()?.map(Arc::new),
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),

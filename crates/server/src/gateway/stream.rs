@@ -32,6 +32,8 @@ pub(super) enum ClientStream {
     Handshaking(BoxFuture<'static, io::Result<Encrypted>>),
     Encrypted(Box<WriteThrough<Encrypted>>),
     Refused,
+    #[cfg(test)]
+    Simulated(Box<super::simulation::Endpoint>),
 }
 
 impl ClientStream {
@@ -58,15 +60,19 @@ impl ClientStream {
         Poll::Ready(match self {
             ClientStream::Plain(stream) => Ok(Pin::new(stream)),
             ClientStream::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            #[cfg(test)]
+            ClientStream::Simulated(stream) => Ok(Pin::new(&mut **stream)),
             _ => Err(io::ErrorKind::ConnectionAborted.into()),
         })
     }
 
-    fn tcp(&self) -> Option<&TcpStream> {
+    fn has_peer_closed(&self) -> bool {
         match self {
-            ClientStream::Plain(stream) => Some(stream),
-            ClientStream::Encrypted(stream) => Some(tcp_of(&stream.inner)),
-            ClientStream::Handshaking(_) | ClientStream::Refused => None,
+            ClientStream::Plain(stream) => net::has_peer_closed(stream),
+            ClientStream::Encrypted(stream) => net::has_peer_closed(tcp_of(&stream.inner)),
+            ClientStream::Handshaking(_) | ClientStream::Refused => true,
+            #[cfg(test)]
+            ClientStream::Simulated(stream) => stream.has_peer_closed(),
         }
     }
 }
@@ -92,7 +98,7 @@ impl SecurePort {
 
 /// Whether the client has closed its side, even if requests are still unread.
 pub(super) fn has_left(socket: &Socket<ClientStream>) -> bool {
-    socket.stream().tcp().is_none_or(net::has_peer_closed)
+    socket.stream().has_peer_closed()
 }
 
 impl AsyncRead for ClientStream {

@@ -141,6 +141,28 @@ impl MemoryEnsemble {
         state.delete_nodes(&ephemerals);
     }
 
+    /// Uses up `count` zxids, as the writes of other applications do.
+    #[cfg(feature = "unstable")]
+    pub fn skip_zxids(&self, count: i64) {
+        self.state().zxid += count;
+    }
+
+    /// Like [`restore`](Self::restore), but network clients can resume their sessions, as on real servers.
+    #[cfg(feature = "unstable")]
+    pub fn restore_with_sessions(&self, snapshot: &MemorySnapshot) {
+        self.close_served_connections(None);
+        let mut state = self.state();
+        state.tree = snapshot.tree.clone();
+        state.zxid = snapshot.zxid;
+        let is_orphan = |node: &DataNode| {
+            let stat = node.stat();
+            stat.is_ephemeral() && !state.served.clients.contains_key(&stat.ephemeral_owner)
+        };
+        let orphans = state.tree.nodes.iter().filter(|(_, node)| is_orphan(node));
+        let orphans: Vec<ZkPath> = orphans.map(|(path, _)| path.clone()).collect();
+        state.delete_nodes(&orphans);
+    }
+
     fn change_node(
         &self,
         op: &'static str,

@@ -1,0 +1,268 @@
+//! A deterministic simulation of the main port, on Tokio's paused clock.
+//!
+//! A run lasts one virtual minute. It has up to three real gateways, three aged cells in memory, and six clients. Faults
+//! happen in its first half, and everything must have recovered at its end. The seed decides all of it.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `ZKCELLS_SEED` | the first seed; with `ZKCELLS_RUNS=1`, the history of the run is printed |
+//! | `ZKCELLS_RUNS` | the number of runs |
+
+mod client;
+mod fleet;
+mod history;
+mod network;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until};
+use zkcells::{ConnExt as _, Mode, Version};
+
+use self::client::{CONFIG, Client, FLAG, LOCK, Library, Role, own_node};
+use self::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
+use self::history::Violation;
+pub(super) use self::network::{Endpoint, Process};
+
+const CLIENTS: usize = 6;
+
+/// When the last fault ends.
+const HEALED: Duration = Duration::from_secs(32);
+
+/// When the last node changes without a gateway.
+const SETTLED: Duration = Duration::from_secs(54);
+
+const LENGTH: Duration = Duration::from_secs(60);
+
+/// Everything that a seed decides before a run starts.
+#[derive(Debug)]
+struct Plan {
+    gateways: Vec<Configuration>,
+    timeout: Duration,
+    roles: Vec<Role>,
+    /// Each fault with its start and its duration.
+    faults: Vec<(Duration, Fault, Duration)>,
+    /// The one cell that all faults hit, if there is one. Clients that do not write there must keep their sessions.
+    only_cell: Option<usize>,
+}
+
+fn millis(range: std::ops::Range<u64>) -> Duration {
+    Duration::from_millis(fastrand::u64(range))
+}
+
+fn one_in(count: u8) -> bool {
+    fastrand::u8(..count) == 0
+}
+
+fn any_name() -> &'static str {
+    fastrand::choice(["nyc", "nyc", "sjc", "lax", "local"]).unwrap()
+}
+
+impl Plan {
+    fn random() -> Plan {
+        let mut gateways = vec![Configuration::default(); fastrand::usize(1..=GATEWAYS)];
+        let only_cell = one_in(4).then(|| fastrand::usize(..CELLS.len()));
+        if only_cell.is_none() && one_in(4) {
+            gateways[0].local = 1;
+        }
+        let timeout = Duration::from_secs(fastrand::choice([6, 6, 8, 10]).unwrap());
+        let roles = (0..CLIENTS).map(|_| random_role(timeout)).collect();
+        let mut plan = Plan { gateways, timeout, roles, faults: Vec::new(), only_cell };
+        for _ in 0..fastrand::usize(1..6) {
+            plan.add_faults();
+        }
+        plan
+    }
+
+    /// Adds one fault, or several that begin together.
+    fn add_faults(&mut self) {
+        let start = millis(1000..25_000);
+        let longest = fastrand::choice([1000, 6000, 30_000]).unwrap();
+        let duration = millis(100..longest).min(HEALED - start);
+        let gateway = fastrand::usize(..self.gateways.len());
+        let host = gateway_host(gateway);
+        let all = (0..self.gateways.len()).map(gateway_host);
+        let cell = self.only_cell.unwrap_or_else(|| fastrand::usize(..CELLS.len()));
+        let client = client_host(fastrand::usize(..CLIENTS));
+        let is_restored = self.faults.iter().any(|it| matches!(it.1, Fault::Restore { .. }));
+        let mut later = Vec::new();
+        let faults = match fastrand::u8(..if self.only_cell.is_some() { 7 } else { 16 }) {
+            0 => vec![Fault::LoseQuorum { cell }],
+            1 => vec![Fault::Cut { from: host, to: cell }],
+            2 => vec![Fault::Cut { from: cell, to: host }],
+            3 => all
+                .flat_map(|it| [(it, cell), (cell, it)])
+                .map(|(from, to)| Fault::Cut { from, to })
+                .collect(),
+            4 => vec![Fault::Reset { told: host, other: cell }],
+            5 => vec![Fault::Slow { from: cell, to: host }],
+            6 => all.map(|from| Fault::Block { from, to: cell }).collect(),
+            7 => vec![Fault::Kill { gateway }],
+            8 => vec![Fault::Freeze { gateway }],
+            9 => vec![Fault::Cut { from: client, to: host }],
+            10 => vec![Fault::Cut { from: host, to: client }],
+            11 => vec![Fault::RemoveCell { gateway, cell: 2 }],
+            12 if !is_restored => vec![Fault::Restore { cell }],
+            // Clients move on while their gateway waits for the cell.
+            12..=14 => {
+                later.extend(self.resets(host));
+                vec![Fault::Cut { from: host, to: cell }]
+            }
+            // Clients must resume while no gateway can open a link to the cell.
+            _ => {
+                later.extend(all.clone().flat_map(|host| self.resets(host)));
+                all.map(|from| Fault::Block { from, to: cell }).collect()
+            }
+        };
+        let then = start + millis(0..800).min(duration);
+        self.faults.extend(faults.into_iter().map(|fault| (start, fault, duration)));
+        self.faults.extend(later.into_iter().map(|fault| (then, fault, Duration::ZERO)));
+    }
+
+    fn resets(&self, other: usize) -> impl Iterator<Item = Fault> {
+        (0..self.roles.len()).map(move |client| Fault::Reset { told: client_host(client), other })
+    }
+}
+
+fn random_role(timeout: Duration) -> Role {
+    let libraries =
+        [Library::Curator, Library::Curator, Library::Kazoo, Library::Kazoo, Library::ZkConn];
+    let writes = one_in(3).then(any_name);
+    let locks = one_in(2).then(any_name);
+    Role {
+        library: fastrand::choice(libraries).unwrap(),
+        watches: (0..fastrand::usize(..3)).map(|_| any_name()).collect(),
+        polls: one_in(2),
+        has_credentials: one_in(6),
+        is_short_lived: writes.or(locks).is_some() && one_in(3),
+        ignores_disconnects: false,
+        timeout,
+        writes,
+        locks,
+    }
+}
+
+/// Runs `simulation` on a paused clock, with all random choices made by `seed`.
+fn simulate<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
+    fastrand::seed(seed);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time().start_paused(true).build().unwrap().block_on(simulation)
+}
+
+/// The violations of a run, and its history.
+type Outcome = (Vec<Violation>, Vec<String>);
+
+/// Runs the plan of `seed`, after `adjust` has changed it.
+fn run(seed: u64, adjust: impl FnOnce(&mut Plan)) -> Outcome {
+    simulate(seed, async {
+        let mut plan = Plan::random();
+        adjust(&mut plan);
+        execute(plan).await
+    })
+}
+
+async fn execute(plan: Plan) -> Outcome {
+    let nodes: Vec<_> = (0..CLIENTS).map(own_node).chain([CONFIG.into()]).collect();
+    let fleet = Fleet::start(&nodes, &plan.gateways).await;
+    let start = Instant::now();
+    fleet.history.lock().note(format_args!("{:?}", plan.gateways));
+    for gateway in (0..plan.gateways.len()).map(gateway_host) {
+        (0..CELLS.len()).for_each(|cell| fleet.set_latency(gateway, cell, millis(1..40)));
+        (0..CLIENTS).for_each(|it| fleet.set_latency(gateway, client_host(it), millis(1..5)));
+    }
+    for (after, fault, duration) in plan.faults {
+        let fleet = fleet.clone();
+        tokio::spawn(async move {
+            sleep(after).await;
+            fleet.suffer(fault, duration).await;
+        });
+    }
+    tokio::spawn(change_nodes(fleet.clone(), start + SETTLED));
+    tokio::spawn(check_locks(fleet.clone(), plan.timeout));
+    let mut clients = Vec::new();
+    for (id, role) in plan.roles.into_iter().enumerate() {
+        fleet.history.lock().note(format_args!("client {id}: {role:?}"));
+        let keeps_sessions = plan.only_cell.is_some_and(|cell| !role.may_write_to(cell));
+        let client = Client::new(&fleet, (id, CLIENTS), role, keeps_sessions);
+        clients.push(tokio::spawn(client.run(start + LENGTH)));
+    }
+    join_all(clients).await.into_iter().for_each(Result::unwrap);
+    fleet.stop();
+    let mut history = fleet.history.lock();
+    (history.violations.clone(), std::mem::take(&mut history.lines))
+}
+
+/// Changes the watched nodes until `end`, as the direct clients of the cells do.
+async fn change_nodes(fleet: Arc<Fleet>, end: Instant) {
+    let changed = |index, node: &str| {
+        let mut history = fleet.history.lock();
+        let value = history.next_number();
+        history.changed((index, node.into()), value);
+        value.to_string()
+    };
+    while Instant::now() < end {
+        let index = fastrand::usize(..CELLS.len());
+        let cell = &fleet.cells[index];
+        if !cell.has_quorum() {
+            // Nothing changes there.
+        } else if one_in(4) {
+            // A restore may have brought the node back.
+            let _ =
+                cell.direct.create(cell.path(FLAG), changed(index, FLAG), Mode::Persistent).await;
+            cell.direct.delete(cell.path(FLAG), Version::Any).await.unwrap();
+        } else {
+            cell.direct.set(cell.path(CONFIG), changed(index, CONFIG), Version::Any).await.unwrap();
+        }
+        sleep_until(end.min(Instant::now() + millis(50..2000))).await;
+    }
+}
+
+/// Checks that the lock of a client without a connection is freed.
+async fn check_locks(fleet: Arc<Fleet>, timeout: Duration) {
+    loop {
+        sleep(Duration::from_secs(2)).await;
+        for (index, cell) in fleet.cells.iter().enumerate().filter(|it| it.1.has_quorum()) {
+            let Some((session, _)) = cell.read(LOCK).await else { continue };
+            let mut history = fleet.history.lock();
+            if history.absence(session, index) > timeout * 3 {
+                let detail = format_args!("session {session} in {}", CELLS[index]);
+                history.violated(Violation::LockNotFreed, detail);
+            }
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// Runs the seeds that the environment names, and returns the seeds of each violation.
+fn survey(default_runs: u64) -> BTreeMap<Violation, Vec<u64>> {
+    let first = variable("ZKCELLS_SEED").unwrap_or_default();
+    let runs = variable("ZKCELLS_RUNS").unwrap_or(default_runs);
+    let start = std::time::Instant::now();
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for seed in first..first + runs {
+        let (violations, lines) = run(seed, |_| {});
+        if runs == 1 {
+            println!("{}", lines.join("\n"));
+        }
+        for violation in violations {
+            found.entry(violation).or_default().push(seed);
+        }
+    }
+    println!("{runs} runs, {:.0} a second", runs as f64 / start.elapsed().as_secs_f64());
+    for (violation, seeds) in &found {
+        println!("{violation:?} in {} runs: seeds {:?}", seeds.len(), &seeds[..seeds.len().min(8)]);
+    }
+    found
+}
+
+/// The main port does not keep its promises yet.
+#[test]
+fn the_known_faults_are_found() {
+    let found = survey(40);
+    assert!(found.contains_key(&Violation::DeafWatcher));
+}
