@@ -1,6 +1,7 @@
 //! Running a gateway: its limits, its health checks, its shutdown, and cells that are secured or replicated.
 
 mod limits;
+mod proxy_protocol;
 mod special_cells;
 mod traffic;
 
@@ -70,10 +71,14 @@ impl Running {
     }
 
     async fn metric(&self, name: &str) -> u64 {
-        let page = fetch(&self.http, "/metrics").await;
-        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value.unwrap().parse().unwrap()
+        metric_at(&self.http, name).await
     }
+}
+
+async fn metric_at(address: &str, name: &str) -> u64 {
+    let page = fetch(address, "/metrics").await;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap().parse().unwrap()
 }
 
 /// Returns the whole reply to a `GET`.

@@ -44,6 +44,10 @@ fn open_to_all(pki: &Pki) -> Tls {
 
 /// Connects without SNI and without a client certificate.
 async fn connect(pki: &Pki, address: SocketAddr) -> std::io::Result<TlsStream<TcpStream>> {
+    encrypt(pki, TcpStream::connect(address).await?).await
+}
+
+async fn encrypt(pki: &Pki, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.file("site.pem")).unwrap()).unwrap();
     #[expect(deprecated, reason = "the client uses this provider, too")]
@@ -51,7 +55,7 @@ async fn connect(pki: &Pki, address: SocketAddr) -> std::io::Result<TlsStream<Tc
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
-    let stream = TcpStream::connect(address).await?;
+    let address = stream.peer_addr()?;
     TlsConnector::from(Arc::new(config)).connect(address.ip().into(), stream).await
 }
 
@@ -81,6 +85,24 @@ async fn all_ports_speak_tls_while_another_handshake_is_stalled() {
     let err = ZkConn::connect(&main.to_string(), SessionOptions::default()).await.unwrap_err();
     assert!(err.to_string().contains("this port is for TLS"), "{err}");
     assert!(crate::support::servers::ask(&http.to_string(), get).await.ends_with("Use https://\n"));
+}
+
+#[tokio::test]
+async fn the_proxy_protocol_header_comes_before_tls() {
+    let pki = Pki::new();
+    let options = in_memory().with_proxy_protocol_from("127.0.0.1/32".parse().unwrap());
+    let (mut gateway, _) = start(options, open_to_all(&pki)).await;
+    let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
+    let get = "GET /healthz HTTP/1.0\r\n\r\n";
+    for (port, request, expected) in [(gateway.address(), "ruok", "imok"), (http, get, " 200 ")] {
+        let mut stream = TcpStream::connect(port).await.unwrap();
+        stream.write_all(b"PROXY TCP4 192.0.2.1 192.0.2.99 4000 2181\r\n").await.unwrap();
+        let mut stream = encrypt(&pki, stream).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut reply = String::new();
+        soon("a reply", stream.read_to_string(&mut reply)).await.unwrap();
+        assert!(reply.contains(expected), "{reply}");
+    }
 }
 
 /// Kazoo 2.11.0 waits for its socket after each frame, so it misses the rest of a record that is decrypted already.

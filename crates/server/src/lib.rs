@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+pub use ipnet::IpNet;
 use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;

@@ -5,6 +5,7 @@
 //! | module | question |
 //! |---|---|
 //! | `port`, `state`, `peer` | Who is connected, and is the gateway healthy? |
+//! | `proxy_protocol` | Which client is behind a load balancer's connection? |
 //! | `stream`, `tls` | How are the connections of clients encrypted? |
 //! | `cell`, `link` | How is a cell reached? |
 //! | `shared_link`, `cache` | How do readers share one session with a cell? |
@@ -36,6 +37,7 @@ mod options;
 mod paths;
 mod peer;
 mod port;
+mod proxy_protocol;
 mod rate_limit;
 mod record;
 mod relay;

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
 use zkcells_wire::frame;
@@ -44,6 +45,7 @@ pub struct GatewayBuilder {
     pub(super) allowed_hosts: Vec<String>,
     pub(super) login: LoginOptions,
     pub(super) max_per_address: usize,
+    pub(super) proxy_protocol_sources: Vec<IpNet>,
     pub(super) audit_log: Option<PathBuf>,
     pub(super) slow_request: Duration,
     pub(super) rate_limit: Option<NonZeroU32>,
@@ -76,6 +78,7 @@ impl GatewayBuilder {
             allowed_hosts: Vec::new(),
             login: LoginOptions::default(),
             max_per_address: 20_000,
+            proxy_protocol_sources: Vec::new(),
             audit_log: None,
             slow_request: Duration::from_secs(1),
             rate_limit: None,
@@ -121,9 +124,22 @@ impl GatewayBuilder {
 
     /// Sets how many connections one IP address may have, over all ports; by default 20,000.
     ///
-    /// Behind a load balancer, all clients may have its address.
+    /// Behind a load balancer, all clients have its address unless it sends the
+    /// [PROXY protocol](Self::with_proxy_protocol_from).
     pub fn with_max_per_address(mut self, connections: usize) -> Self {
         self.max_per_address = connections;
+        self
+    }
+
+    /// Requires a PROXY protocol header (version 1 or 2) on connections from `network`; may be called repeatedly.
+    ///
+    /// Limits, logs and statistics then use the client address in the header. This applies to all ports except the
+    /// [metrics port](super::Gateway::bind_metrics), and the header comes before TLS. Every process in `network` can
+    /// claim any address. A header from another source is never interpreted.
+    ///
+    /// [`with_http_user_header`](Self::with_http_user_header) still checks the address of the socket.
+    pub fn with_proxy_protocol_from(mut self, network: IpNet) -> Self {
+        self.proxy_protocol_sources.push(network);
         self
     }
 

@@ -15,7 +15,7 @@ use super::peer::Peer;
 use super::state::{Core, PortKind};
 use super::stream::{ClientStream, Service};
 use super::top::Usage;
-use super::{cell_port, client};
+use super::{cell_port, client, proxy_protocol};
 use crate::four_letter_words::{Health, ServerConfig};
 use crate::socket::Socket;
 use crate::{four_letter_words, socket};
@@ -26,14 +26,15 @@ const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
 /// Counts a connection against the limits, and lists it once it has a `Peer`.
 struct Admission {
     core: Arc<Core>,
-    address: IpAddr,
+    /// The client's address, once the connection counts against its limit.
+    address: Option<IpAddr>,
     key: i64,
     _file: OwnedSemaphorePermit,
 }
 
 impl Admission {
-    /// Admits a connection from `address`. The error names the limit that was reached.
-    fn new(core: &Arc<Core>, address: IpAddr) -> Result<Admission, String> {
+    /// Counts a connection against the total limits. The error names the limit that was reached.
+    fn new(core: &Arc<Core>) -> Result<Admission, String> {
         let file = core.settings.files.clone().try_acquire_owned();
         let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;
         let options = &core.options;
@@ -41,14 +42,21 @@ impl Admission {
         if clients.open >= options.limits.connections {
             return Err(format!("{} connections are open; raise --max-connections", clients.open));
         }
+        clients.open += 1;
+        clients.last_key += 1;
+        Ok(Admission { core: core.clone(), address: None, key: clients.last_key, _file })
+    }
+
+    /// Counts the connection against the limit of `address`.
+    fn count_for(&mut self, address: IpAddr) -> Result<(), String> {
+        let mut clients = self.core.clients.lock();
         let count = clients.by_address.entry(address).or_default();
-        if *count >= options.max_per_address {
+        if *count >= self.core.options.max_per_address {
             return Err(format!("{address} has {count} connections; raise --max-per-address"));
         }
         *count += 1;
-        clients.open += 1;
-        clients.last_key += 1;
-        Ok(Admission { core: core.clone(), address, key: clients.last_key, _file })
+        self.address = Some(address);
+        Ok(())
     }
 }
 
@@ -57,7 +65,9 @@ impl Drop for Admission {
         let mut clients = self.core.clients.lock();
         clients.open -= 1;
         clients.peers.remove(&self.key);
-        if let Entry::Occupied(mut count) = clients.by_address.entry(self.address) {
+        if let Some(address) = self.address
+            && let Entry::Occupied(mut count) = clients.by_address.entry(address)
+        {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -70,11 +80,36 @@ impl Drop for Admission {
 pub(super) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKind) {
     loop {
         let (stream, address) = socket::accept(&listener).await;
-        match Admission::new(&core, address.ip()) {
-            // The task ends when the gateway cuts its peer.
-            Ok(admission) => drop(tokio::spawn(serve(stream, address, admission, port.clone()))),
-            Err(why) => core.refuse(address, why),
+        let mut admission = match Admission::new(&core) {
+            Ok(admission) => admission,
+            Err(why) => {
+                core.refuse(address, why);
+                continue;
+            }
+        };
+        // The task ends when the gateway cuts its peer.
+        if proxy_protocol::is_required(&core.options.proxy_protocol_sources, address.ip()) {
+            tokio::spawn(serve_proxied(stream, address, admission, port.clone()));
+        } else if let Err(why) = admission.count_for(address.ip()) {
+            core.refuse(address, why);
+        } else {
+            tokio::spawn(serve(stream, address, admission, port.clone()));
         }
+    }
+}
+
+/// Serves a connection from the load balancer at `balancer`, whose header names the client.
+async fn serve_proxied(
+    mut stream: TcpStream,
+    balancer: SocketAddr,
+    mut admission: Admission,
+    port: PortKind,
+) {
+    let client = proxy_protocol::read_client(&mut stream, balancer, &admission.core.log).await;
+    let Some(client) = client else { return };
+    match admission.count_for(client.ip()) {
+        Ok(()) => serve(stream, client, admission, port).await,
+        Err(why) => admission.core.refuse(client, why),
     }
 }
 
@@ -93,7 +128,9 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
             secure_address: tls.map(|_| own),
             ..ServerConfig::new(own)
         };
-        four_letter_words::answer(word, core.port_health(&port), &config, || core.status())
+        four_letter_words::answer(word, core.port_health(&port), &config, || {
+            core.status()
+        })
     };
     let Some(request) = Box::pin(socket.handshake(answer)).await else {
         if !is_command && socket.unread() > 0 {

@@ -1,12 +1,13 @@
 //! The options of `zk serve` that record and limit what a gateway's clients do.
 
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use zkcells_server::GatewayBuilder;
+use zkcells_server::{GatewayBuilder, IpNet};
 
-/// The options for the audit log, slow requests, `zk top` and the rate limit.
+/// The options for the audit log, slow requests, `zk top`, the rate limit and the PROXY protocol.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Traffic of a gateway")]
 pub(crate) struct TrafficArgs {
@@ -24,6 +25,17 @@ pub(crate) struct TrafficArgs {
     /// Keep no statistics for `zk top`, which show all clients' paths to the users of --http
     #[arg(long, conflicts_with = "memory")]
     no_top: bool,
+    /// Require a PROXY protocol header (v1 or v2) from this load balancer or network, and use its client
+    /// address for limits and logs; may be repeated. It applies to --port and --http
+    #[arg(long, value_name = "IP[/BITS]", conflicts_with = "memory", value_parser = parse_network)]
+    proxy_protocol_from: Vec<IpNet>,
+}
+
+fn parse_network(text: &str) -> Result<IpNet, &'static str> {
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Ok(IpNet::from(address.to_canonical()));
+    }
+    text.parse().map_err(|_| "expected an IP address or a network, such as 10.0.0.0/24")
 }
 
 fn parse_rate(text: &str) -> Result<NonZeroU32, &'static str> {
@@ -40,6 +52,8 @@ impl TrafficArgs {
         let options = options.with_slow_request(self.slow_request);
         let options = self.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
         let options = self.rate_limit.into_iter().fold(options, GatewayBuilder::with_rate_limit);
+        let sources = self.proxy_protocol_from.iter().copied();
+        let options = sources.fold(options, GatewayBuilder::with_proxy_protocol_from);
         if self.no_top { options.without_top() } else { options }
     }
 }

@@ -10,6 +10,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
+use super::listener::Addresses;
 use crate::allowed_hosts::name_of;
 use crate::gateway::state::Core;
 
@@ -18,7 +19,7 @@ use crate::gateway::state::Core;
 pub(super) struct HttpUser {
     /// `None` without a login, and for a token without a name.
     pub(super) name: Option<String>,
-    /// The other end of the connection, which may be a proxy.
+    /// The address from the PROXY protocol header, or else the other end of the connection, which may be a proxy.
     pub(super) address: SocketAddr,
 }
 
@@ -41,11 +42,11 @@ fn is_cross_site(headers: &HeaderMap, own_names: &[String]) -> bool {
 /// Middleware that refuses requests without a valid login, and cross-site writes. It adds the [`HttpUser`].
 pub(super) async fn check(
     State(core): State<Arc<Core>>,
-    ConnectInfo(address): ConnectInfo<SocketAddr>,
+    ConnectInfo(Addresses { peer, client }): ConnectInfo<Addresses>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let log = |reason| core.log.refused(address, format!("HTTP: {reason}"));
+    let log = |reason| core.log.refused(client, format!("HTTP: {reason}"));
     if !request.method().is_safe() && is_cross_site(request.headers(), &core.options.allowed_hosts)
     {
         let reason = "a page of another site sent it";
@@ -53,9 +54,9 @@ pub(super) async fn check(
         let error = format!("{reason}; if that site is this gateway, add --allow-host NAME");
         return (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response();
     }
-    match core.login.identify(request.headers(), address.ip()) {
+    match core.login.identify(request.headers(), peer.ip()) {
         Ok(name) => {
-            request.extensions_mut().insert(HttpUser { name, address });
+            request.extensions_mut().insert(HttpUser { name, address: client });
             next.run(request).await
         }
         Err(reason) => {
@@ -147,7 +148,7 @@ mod tests {
 
     async fn send(routes: Router, line: &str, headers: &[(&str, &str)]) -> Response {
         let (method, target) = line.split_once(' ').unwrap();
-        let client = ConnectInfo(SocketAddr::new(CLIENT.parse().unwrap(), 4000));
+        let client = ConnectInfo(Addresses::direct(SocketAddr::new(CLIENT.parse().unwrap(), 4000)));
         let request = Request::builder().method(method).uri(target).extension(client);
         let headers = headers.iter().chain(&[("host", "localhost:8080")]);
         let request = headers.fold(request, |request, (name, value)| request.header(*name, *value));

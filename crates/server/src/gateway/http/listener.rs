@@ -8,11 +8,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::gateway::cell::GatewaySettings;
+use crate::gateway::log::ClientLog;
+use crate::gateway::proxy_protocol;
+use crate::gateway::state::Core;
 use crate::gateway::stream::{ClientStream, Service};
 use crate::socket;
 
@@ -23,45 +26,104 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How many connections a metrics port may have. They are among the file descriptors that clients cannot take.
 const MAX_MONITORING_CONNECTIONS: usize = 32;
 
+/// The addresses behind an HTTP connection. They differ only with the PROXY protocol.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Addresses {
+    /// The other end of the socket. Only this address can be a trusted proxy.
+    pub(super) peer: SocketAddr,
+    /// The address for limits and logs.
+    pub(super) client: SocketAddr,
+}
+
+impl Addresses {
+    pub(super) fn direct(peer: SocketAddr) -> Self {
+        Addresses { peer, client: peer }
+    }
+}
+
+/// A socket that counts against the limit of its port.
+struct Accepted {
+    stream: TcpStream,
+    addresses: Addresses,
+    file: Option<OwnedSemaphorePermit>,
+}
+
+impl Accepted {
+    /// Takes the client's address from the PROXY protocol header. Returns `None` without a valid header.
+    async fn read_proxy_header(mut self, log: Arc<ClientLog>) -> Option<Self> {
+        let peer = self.addresses.peer;
+        self.addresses.client = proxy_protocol::read_client(&mut self.stream, peer, &log).await?;
+        Some(self)
+    }
+}
+
 pub(super) struct Bounded {
     listener: TcpListener,
     files: Arc<Semaphore>,
-    settings: Arc<GatewaySettings>,
+    core: Arc<Core>,
     service: Service,
+    /// The connections whose PROXY protocol header has not arrived yet.
+    awaiting_header: JoinSet<Option<Accepted>>,
 }
 
 impl Bounded {
-    pub(super) fn new(
-        listener: TcpListener,
-        settings: Arc<GatewaySettings>,
-        service: Service,
-    ) -> Self {
+    pub(super) fn new(listener: TcpListener, core: Arc<Core>, service: Service) -> Self {
         // Probes must get through while the HTTP port is full.
         let files = match service {
             Service::Monitoring => Arc::new(Semaphore::new(MAX_MONITORING_CONNECTIONS)),
-            Service::ZooKeeper | Service::Http => settings.http_files.clone(),
+            Service::ZooKeeper | Service::Http => core.settings.http_files.clone(),
         };
-        Bounded { listener, files, settings, service }
+        Bounded { listener, files, core, service, awaiting_header: JoinSet::new() }
     }
+
+    fn requires_proxy_header(&self, peer: SocketAddr) -> bool {
+        let sources = &self.core.options.proxy_protocol_sources;
+        self.service != Service::Monitoring && proxy_protocol::is_required(sources, peer.ip())
+    }
+
+    /// Waits for the next connection whose client is known.
+    async fn next_client(&mut self) -> Accepted {
+        loop {
+            if self.files.available_permits() == 0 {
+                self.core.settings.warnings.emit("too many HTTP connections; new ones wait".into());
+            }
+            tokio::select! {
+                accepted = accept_within(&self.listener, &self.files) => {
+                    if !self.requires_proxy_header(accepted.addresses.peer) {
+                        return accepted;
+                    }
+                    self.awaiting_header.spawn(accepted.read_proxy_header(self.core.log.clone()));
+                }
+                Some(finished) = self.awaiting_header.join_next() => {
+                    if let Ok(Some(accepted)) = finished {
+                        return accepted;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Waits for one of `files`, and then for a connection. Cancel-safe.
+async fn accept_within(listener: &TcpListener, files: &Arc<Semaphore>) -> Accepted {
+    let file = files.clone().acquire_owned().await.ok();
+    let (stream, peer) = socket::accept(listener).await;
+    Accepted { stream, addresses: Addresses::direct(peer), file }
 }
 
 impl axum::serve::Listener for Bounded {
     type Io = HttpConnection;
-    type Addr = SocketAddr;
+    type Addr = Addresses;
 
-    async fn accept(&mut self) -> (HttpConnection, SocketAddr) {
-        if self.files.available_permits() == 0 {
-            self.settings.warnings.emit("too many HTTP connections; new ones wait".into());
-        }
-        let _file = self.files.clone().acquire_owned().await.ok();
-        let (stream, address) = socket::accept(&self.listener).await;
-        let tls = self.settings.tls.as_ref();
-        let stream = ClientStream::new(stream, address, tls, self.service);
-        (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file }, address)
+    async fn accept(&mut self) -> (HttpConnection, Addresses) {
+        let Accepted { stream, addresses, file } = self.next_client().await;
+        let tls = self.core.settings.tls.as_ref();
+        let stream = ClientStream::new(stream, addresses.client, tls, self.service);
+        (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file: file }, addresses)
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+    fn local_addr(&self) -> io::Result<Addresses> {
+        self.listener.local_addr().map(Addresses::direct)
     }
 }
 

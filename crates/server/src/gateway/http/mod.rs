@@ -16,7 +16,6 @@ mod slots;
 mod streams;
 mod writes;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -95,9 +94,9 @@ type Reply<T> = Result<T, Failure>;
 
 /// Serves `routes` for as long as the gateway exists.
 pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, routes: Router, kind: Service) {
-    let listener = listener::Bounded::new(listener, core.settings.clone(), kind);
+    let listener = listener::Bounded::new(listener, core, kind);
     // axum passes on the client's address only for its own listeners, such as the result of `tap_io`.
-    let service = routes.into_make_service_with_connect_info::<SocketAddr>();
+    let service = routes.into_make_service_with_connect_info::<listener::Addresses>();
     // `axum::serve` never returns; dropping the gateway aborts this task.
     let _ = axum::serve(listener.tap_io(|_| {}), service).await;
 }
