@@ -39,16 +39,17 @@ groups:
         annotations:
           summary: "1 % of the {{ $labels.kind }} requests at {{ $labels.instance }} take more than 0.5 s."
 
-      # NoNode, NodeExists and BadVersion are part of normal operation.
+      # NoNode, NodeExists and BadVersion are part of normal operation. Reads and writes are judged separately, because
+      # cached reads would hide failing writes.
       - alert: ZkcellsRequestsFail
         expr: >-
-          sum by (instance) (rate(zkcells_gateway_errors_total{
-            code=~"ConnectionLoss|SystemError|OperationTimeout|MarshallingError|ThrottledOp"}[5m]))
-          / sum by (instance) (rate(zkcells_gateway_request_duration_seconds_count[5m])) > 0.01
+          sum by (instance, kind) (rate(zkcells_gateway_errors_total{kind=~"read|write",
+            code=~"ConnectionLoss|OperationTimeout|MarshallingError|ThrottledOp"}[5m]))
+          / sum by (instance, kind) (rate(zkcells_gateway_request_duration_seconds_count[5m])) > 0.01
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "More than 1 % of the requests at {{ $labels.instance }} fail."
+          summary: "More than 1 % of the {{ $labels.kind }} requests at {{ $labels.instance }} fail."
 
       - alert: ZkcellsConnectionsRefused
         expr: rate(zkcells_gateway_refused_connections_total[5m]) > 0

@@ -157,6 +157,28 @@ async fn mntr_leaves_out_what_a_gateway_does_not_measure() {
 }
 
 #[tokio::test]
+async fn srst_does_not_reset_prometheus_counters() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call(create("/a")).await.unwrap();
+    let before = running.metric("packets_received").await;
+    ask(&running.main, "srst").await;
+    assert!(ask(&running.main, "srvr").await.contains("\nReceived: 0\n"));
+    assert_eq!(running.metric("packets_received").await, before);
+}
+
+#[tokio::test]
+async fn unsupported_commands_are_reported_as_not_in_the_whitelist() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    for port in [&running.main, &running.cell_port] {
+        for word in ["dump", "wchc", "wchp", "dirs"] {
+            let expected = format!("{word} is not executed because it is not in the whitelist.\n");
+            assert_eq!(ask(port, word).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_changed_cell_disconnects_only_its_own_clients() {
     let (_server, proxy, _direct) = cell().await;
     let file = std::env::temp_dir().join(zkcells_testkit::cells::fresh_root());

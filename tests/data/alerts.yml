@@ -10,7 +10,7 @@ tests:
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="+Inf"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="read"}', values: 0+600x30 }
-      - { series: 'zkcells_gateway_errors_total{instance="a",code="NoNode"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",kind="read",code="NoNode"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0x30 }
@@ -28,7 +28,7 @@ tests:
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="+Inf"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="read"}', values: 0+600x30 }
-      - { series: 'zkcells_gateway_errors_total{instance="a",code="ConnectionLoss"}', values: 0+60x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",kind="read",code="ConnectionLoss"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0+60x30 }
@@ -68,8 +68,8 @@ tests:
       - alertname: ZkcellsRequestsFail
         eval_time: 25m
         exp_alerts:
-          - exp_labels: { instance: a, severity: critical }
-            exp_annotations: { summary: "More than 1 % of the requests at a fail." }
+          - exp_labels: { instance: a, kind: read, severity: critical }
+            exp_annotations: { summary: "More than 1 % of the read requests at a fail." }
       - alertname: ZkcellsConnectionsRefused
         eval_time: 25m
         exp_alerts:
@@ -90,3 +90,17 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
             exp_annotations: { summary: "A restart of a would expire sessions; run zk serve --check." }
+
+  # No write gets a reply, while the cache serves a thousand times as many reads.
+  - interval: 1m
+    input_series:
+      - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="read"}', values: 0+60000x30 }
+      - { series: 'zkcells_gateway_request_duration_seconds_count{instance="a",kind="write"}', values: 0x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",kind="read",code="ConnectionLoss"}', values: 0x30 }
+      - { series: 'zkcells_gateway_errors_total{instance="a",kind="write",code="ConnectionLoss"}', values: 0+60x30 }
+    alert_rule_test:
+      - alertname: ZkcellsRequestsFail
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: a, kind: write, severity: critical }
+            exp_annotations: { summary: "More than 1 % of the write requests at a fail." }

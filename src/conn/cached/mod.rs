@@ -178,6 +178,14 @@ impl CachedConn {
         self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
 
+    /// Returns the size of the cached entries, as [`CacheOptions::with_max_bytes`] counts it.
+    #[cfg(feature = "unstable")]
+    pub fn cached_bytes(&self) -> u64 {
+        // `moka` updates its total lazily.
+        self.0.entries.run_pending_tasks();
+        self.0.entries.weighted_size()
+    }
+
     /// Reads a node, and says where the reply comes from.
     ///
     /// # Errors

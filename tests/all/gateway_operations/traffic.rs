@@ -217,7 +217,7 @@ async fn metrics_count_what_clients_see() {
     expect(&[
         (r#"request_duration_seconds_count{kind="read"}"#, 6),
         (r#"request_duration_seconds_bucket{kind="write",le="+Inf"}"#, 2),
-        (r#"errors_total{code="NoNode"}"#, 3),
+        (r#"errors_total{kind="read",code="NoNode"}"#, 3),
         (r#"cache_hits_total{cell="nyc"}"#, 2),
         (r#"cache_misses_total{cell="nyc"}"#, 4),
         (r#"stale_replies_total{cell="nyc"}"#, 0),
@@ -230,6 +230,35 @@ async fn metrics_count_what_clients_see() {
     running.until_isro("ro").await;
     reader.call(get("/a")).await.unwrap();
     expect(&[(r#"stale_replies_total{cell="nyc"}"#, 1)]).await;
+}
+
+#[tokio::test]
+async fn a_write_without_a_reply_counts_as_a_failed_write() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let name = r#"zkcells_gateway_errors_total{kind="write",code="ConnectionLoss"}"#;
+    assert_eq!(running.metric(name).await, 0);
+    let mut client = RawClient::connect(&running.cell_port).await;
+    proxy.swallow_reply(zkcells::fault::OpKind::Write);
+    client.send(&[set("/a", "2")]).await;
+    assert_eq!(client.reply().await, None);
+    until("the failed write", || async { running.metric(name).await == 1 }).await;
+}
+
+#[tokio::test]
+async fn cache_bytes_counts_what_the_http_cache_holds() {
+    const SIZE: u64 = 100_000;
+    let (_server, proxy, direct) = cell().await;
+    direct.create("/large", vec![b'x'; SIZE as usize], Mode::Persistent).await.unwrap();
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let cache_bytes = async || running.metric("zkcells_gateway_cache_bytes").await;
+    until("the cached node", || async {
+        fetch(&running.http, "/v1/zk/nyc/large").await;
+        cache_bytes().await >= SIZE
+    })
+    .await;
+    let bytes = cache_bytes().await;
+    assert!(bytes < 3 * SIZE, "{bytes}");
 }
 
 #[tokio::test]

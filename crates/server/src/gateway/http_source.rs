@@ -130,6 +130,11 @@ impl HttpSources {
         }
     }
 
+    /// Returns how many bytes all caches hold, which may be far less than they reserve.
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.0.lock().values().map(|it| it.source.conn.cached_bytes()).sum()
+    }
+
     /// Closes the connections that have not been used for a while. Their watches cost a frame for each write.
     pub(super) fn close_if_idle(&self) {
         self.0.lock().retain(|_, it| it.is_in_use() || it.used.elapsed() <= IDLE_TIMEOUT);

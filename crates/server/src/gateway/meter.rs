@@ -240,10 +240,12 @@ impl Meter {
             let xid = number_at(payload, 0);
             let code = ErrorCode(number_at(payload, OFFSETS.0));
             let mut usage = Usage { bytes: 4 + payload.len() as u64, ..Usage::default() };
+            let request = take_request(&mut self.pending, xid);
             if code != ErrorCode::OK {
-                traffic.replies.add_errors(code, 1);
+                let kind = request.as_ref().map_or(RequestKind::Other, |request| request.kind);
+                traffic.replies.add_errors(kind, code, 1);
             }
-            let Some(request) = take_request(&mut self.pending, xid) else {
+            let Some(request) = request else {
                 if let Some(top) = &mut top {
                     let path = payload.get(OFFSETS.1..).filter(|_| xid == xid::EVENT);
                     let path = String::from_utf8_lossy(path.unwrap_or_default());
@@ -292,8 +294,10 @@ impl Drop for Meter {
     /// Counts the requests without a reply, as their client sees them.
     fn drop(&mut self) {
         if !self.pending.is_empty() {
-            let lost = self.pending.len() as u64;
-            self.core.traffic.lock().replies.add_errors(ErrorCode::CONNECTION_LOSS, lost);
+            let mut traffic = self.core.traffic.lock();
+            for request in &self.pending {
+                traffic.replies.add_errors(request.kind, ErrorCode::CONNECTION_LOSS, 1);
+            }
         }
     }
 }

@@ -16,12 +16,24 @@ const BUCKETS: [u64; 15] = [
     2_500_000, 10_000_000,
 ];
 
-/// The label of a request in the latency histogram.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The label of a request in the latency histogram and the error counter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RequestKind {
     Read,
     Write,
     Other,
+}
+
+impl RequestKind {
+    const ALL: [RequestKind; 3] = [RequestKind::Read, RequestKind::Write, RequestKind::Other];
+
+    fn label(self) -> &'static str {
+        match self {
+            RequestKind::Read => "read",
+            RequestKind::Write => "write",
+            RequestKind::Other => "other",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -41,7 +53,7 @@ pub(super) struct Traffic {
 #[derive(Clone, Default)]
 pub(super) struct ReplyCounts {
     latencies: [Histogram; 3],
-    errors: BTreeMap<&'static str, u64>,
+    errors: BTreeMap<(RequestKind, &'static str), u64>,
 }
 
 impl ReplyCounts {
@@ -52,8 +64,8 @@ impl ReplyCounts {
         histogram.micros += micros;
     }
 
-    pub(super) fn add_errors(&mut self, code: ErrorCode, count: u64) {
-        *self.errors.entry(code.name().unwrap_or("Unknown")).or_default() += count;
+    pub(super) fn add_errors(&mut self, kind: RequestKind, code: ErrorCode, count: u64) {
+        *self.errors.entry((kind, code.name().unwrap_or("Unknown"))).or_default() += count;
     }
 }
 
@@ -112,11 +124,22 @@ impl Page {
         }
     }
 
+    fn errors(&mut self, errors: &BTreeMap<(RequestKind, &str), u64>) {
+        let name = "zkcells_gateway_errors_total";
+        self.line(format_args!("# TYPE {name} counter"));
+        for ((kind, code), count) in errors {
+            let kind = kind.label();
+            self.line(format_args!("{name}{{kind=\"{kind}\",code=\"{code}\"}} {count}"));
+        }
+    }
+
     fn latencies(&mut self, histograms: &[Histogram; 3]) {
         let name = "zkcells_gateway_request_duration_seconds";
         let seconds = |micros: u64| micros as f64 / 1e6;
         self.line(format_args!("# TYPE {name} histogram"));
-        for (kind, histogram) in ["read", "write", "other"].into_iter().zip(histograms) {
+        for (kind, histogram) in
+            RequestKind::ALL.map(RequestKind::label).into_iter().zip(histograms)
+        {
             let bounds = BUCKETS.iter().map(|bound| seconds(*bound).to_string());
             let mut total = 0;
             for (bound, count) in bounds.chain(["+Inf".into()]).zip(histogram.counts) {
@@ -141,7 +164,7 @@ pub(super) fn render(core: &Core) -> String {
         ("watch_count", status.watches as u64),
         ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
         ("zkcells_gateway_unmovable_sessions", core.unmovable_sessions() as u64),
-        ("zkcells_gateway_cache_bytes", load(&settings.cached_bytes)),
+        ("zkcells_gateway_cache_bytes", core.cache_bytes_in_use()),
         (
             "zkcells_gateway_certificate_expiry_seconds",
             settings.tls.as_ref().map_or(0, |it| it.expiry()),
@@ -150,7 +173,7 @@ pub(super) fn render(core: &Core) -> String {
         page.single("gauge", name, value);
     }
     for (name, value) in [
-        ("packets_received", status.received),
+        ("packets_received", load(&core.received)),
         ("zkcells_gateway_unsent_requests_total", load(&core.unsent)),
         ("zkcells_gateway_refused_connections_total", load(&core.log.refused_connections)),
         ("zkcells_gateway_throttled_requests_total", load(&core.throttled)),
@@ -170,11 +193,12 @@ pub(super) fn render(core: &Core) -> String {
 
     let mut replies = core.traffic.lock().replies.clone();
     // Prometheus misses the first increase of a counter that was absent before, and alerts depend on these.
-    for code in [ErrorCode::CONNECTION_LOSS, ErrorCode::SYSTEM, ErrorCode::NO_AUTH] {
-        replies.add_errors(code, 0);
+    for kind in RequestKind::ALL {
+        replies.add_errors(kind, ErrorCode::CONNECTION_LOSS, 0);
+        replies.add_errors(kind, ErrorCode::NO_AUTH, 0);
     }
     page.latencies(&replies.latencies);
-    page.labelled(("counter", "zkcells_gateway_errors_total", "code"), replies.errors);
+    page.errors(&replies.errors);
 
     let upstreams = core.upstreams();
     let is_up = upstreams

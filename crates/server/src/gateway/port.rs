@@ -128,7 +128,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
             secure_address: tls.map(|_| own),
             ..ServerConfig::new(own)
         };
-        four_letter_words::answer(word, core.port_health(&port), &config, || {
+        four_letter_words::answer_as_gateway(word, core.port_health(&port), &config, || {
             core.status()
         })
     };

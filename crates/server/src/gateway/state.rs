@@ -44,7 +44,10 @@ pub(super) struct Core {
     kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Moment)>>,
     /// The first and the last time that a session could not resume because one of its cells is down.
     refused: Mutex<HashMap<i64, (Moment, Moment)>>,
+    /// The number of requests since the start. It never decreases, because Prometheus reads it.
     pub(super) received: AtomicU64,
+    /// The value of `received` at the last `srst`.
+    received_at_reset: AtomicU64,
     pub(super) sent: AtomicU64,
     /// The number of requests that failed because their cell was down or full.
     pub(super) unsent: AtomicU64,
@@ -131,6 +134,7 @@ impl Core {
             kept: Mutex::default(),
             refused: Mutex::default(),
             received: AtomicU64::new(0),
+            received_at_reset: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             unsent: AtomicU64::new(0),
             throttled: AtomicU64::new(0),
@@ -187,6 +191,13 @@ impl Core {
         client: HttpClient,
     ) -> Option<Arc<HttpSource>> {
         self.http.get_or_open(auth, client, self.cells(), &self.settings)
+    }
+
+    /// Returns how many bytes the caches of the main port and the HTTP port hold.
+    pub(super) fn cache_bytes_in_use(&self) -> u64 {
+        let upstreams = self.upstreams();
+        let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.bytes()));
+        shared.sum::<u64>() + self.http.cached_bytes()
     }
 
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
@@ -264,7 +275,8 @@ impl Core {
             let status = ConnectionStatus::new(session, peer.address, timeout, peer.established);
             ConnectionStatus { received, sent: peer.sent.load(Ordering::Relaxed), ..status }
         });
-        let received = self.received.load(Ordering::Relaxed);
+        let at_reset = self.received_at_reset.load(Ordering::Relaxed);
+        let received = self.received.load(Ordering::Relaxed).saturating_sub(at_reset);
         let granted = |millis| self.grant(millis).as_millis().try_into().unwrap_or(i64::MAX);
         ServerStatus {
             version: self.options.version.map(|part| part.to_string()).join("."),
@@ -283,7 +295,8 @@ impl Core {
     pub(super) fn reset_status(&self, word: &str) {
         match word {
             "srst" => {
-                self.received.store(0, Ordering::Relaxed);
+                let received = self.received.load(Ordering::Relaxed);
+                self.received_at_reset.store(received, Ordering::Relaxed);
                 self.sent.store(0, Ordering::Relaxed);
             }
             "crst" => {
