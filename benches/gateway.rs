@@ -1,7 +1,7 @@
 //! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
-//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates tls`. The parts are `rates`, `writes`,
-//! `readers`, `takeover`, `tls`, `top` and `flood`.
+//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates tls`. The parts are
+//! `rates`, `writes`, `misses`, `far`, `resume`, `readers`, `takeover`, `tls`, `top` and `flood`.
 //!
 //! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
 //! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
@@ -15,28 +15,39 @@ mod crowd;
 mod flood;
 #[path = "support/load.rs"]
 mod load;
+#[path = "support/reader.rs"]
+mod reader;
 #[path = "support/tls.rs"]
 mod tls;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crowd::{Crowd, create};
 use load::{
     CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate_after, rate_with,
     request, success, text,
 };
+use reader::{Reader, Session};
 use zkcells::Cells;
+use zkcells_testkit::proxy::FaultProxy;
 
-const PARTS: [&str; 7] = ["rates", "writes", "readers", "takeover", "tls", "top", "flood"];
+const PARTS: [&str; 10] =
+    ["rates", "writes", "misses", "far", "resume", "readers", "takeover", "tls", "top", "flood"];
 
 const READERS: usize = 10_000;
 /// The number of clients with an ephemeral node.
 const OWNERS: usize = 1000;
 /// The number of writes to a node that no client reads.
 const UNREAD_WRITES: usize = 5000;
+/// The number of nodes for `misses`, `far` and `resume`.
+const MANY_NODES: usize = 20_000;
+/// How long a gateway gets to send the requests that it has deferred, such as removals of watches.
+const DEFERRED_WORK: Duration = Duration::from_secs(10);
+/// The round trip to a far cell.
+const ROUND_TRIP: Duration = Duration::from_millis(10);
 /// The rounds in which a new server compiles its code.
 const WARM_UP_ROUNDS: usize = 8;
 /// The unit of CPU times in `/proc`, in microseconds.
@@ -122,6 +133,14 @@ fn set(path: &str) -> Vec<u8> {
     request(5, &[text(path), text("another value"), ANY_VERSION.into()])
 }
 
+fn delete(path: &str) -> Vec<u8> {
+    request(2, &[text(path), ANY_VERSION.into()])
+}
+
+fn get_acl(path: &str) -> Vec<u8> {
+    request(6, &[text(path)])
+}
+
 fn sync(path: &str) -> Vec<u8> {
     request(9, &[text(path)])
 }
@@ -135,6 +154,33 @@ fn multi_read(paths: &[String]) -> Vec<u8> {
 /// Returns how `value` compares with the figure of the older build, if there is one.
 fn versus_older(value: f64, older: Option<f64>) -> String {
     older.map_or(String::new(), |older| format!(" ({:.2} × older)", value / older))
+}
+
+/// One measurement of reads.
+struct Reads {
+    per_second: f64,
+    /// The requests that the server received for each read.
+    requests_per_read: f64,
+}
+
+/// One measurement of a resume.
+struct Resume {
+    milliseconds: f64,
+    /// The requests that the server received.
+    requests: f64,
+    /// The watches that fired, although no node had changed.
+    events: f64,
+}
+
+/// Returns the median of one figure of `rounds`.
+fn median_of<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> f64 {
+    median(rounds.iter().map(figure).collect())
+}
+
+/// Returns the median ratio of one figure in `rounds` to the same figure in the same round of `direct`.
+fn median_ratio<T>(rounds: &[T], direct: &[T], figure: impl Fn(&T) -> f64) -> f64 {
+    let pairs = rounds.iter().zip(direct);
+    median(pairs.map(|(round, direct)| figure(round) / figure(direct)).collect())
 }
 
 /// A server with some nodes, and the builds to measure: the older one first, if there is one.
@@ -240,6 +286,195 @@ impl Bench {
         Ok(())
     }
 
+    /// Runs `part` with the paths of [`MANY_NODES`] nodes that exist only meanwhile.
+    fn with_many_nodes(
+        &self,
+        part: fn(&Bench, &[String]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let path = |number| format!("{}/many-{number:05}", self.root);
+        let paths: Vec<_> = (0..MANY_NODES).map(path).collect();
+        let creates: Vec<_> = paths.iter().map(|path| create(path, false)).collect();
+        self.pipeline(&creates)?;
+        // A new server compiles its code for reads.
+        let gets: Vec<_> = paths.iter().map(|path| get(path, false)).collect();
+        self.pipeline(&gets)?;
+        part(self, &paths)?;
+        let deletes: Vec<_> = paths.iter().map(|path| delete(path)).collect();
+        self.pipeline(&deletes)
+    }
+
+    /// Like [`Bench::send`], with several requests in flight.
+    fn pipeline(&self, requests: &[Vec<u8>]) -> Result<(), Failure> {
+        let mut client = Reader::connect(&self.server)?;
+        client.pipeline(requests)?;
+        client.close()
+    }
+
+    /// Opens a session whose first read is answered, so a gateway at `address` has reached the server.
+    fn ready_reader(&self, address: &str) -> Result<Reader, Failure> {
+        let mut reader = Reader::connect(address)?;
+        reader.pipeline([&get(&self.root, false)])?;
+        Ok(reader)
+    }
+
+    /// Returns the number of requests that the server receives during `work`, and the result of `work`.
+    fn count_requests<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<(f64, T), Failure> {
+        let before = self.figure("Received")?;
+        let result = work()?;
+        // The server counts the second `srvr`, too.
+        Ok((self.figure("Received")? - before - 1.0, result))
+    }
+
+    /// Measures one client of `address` that sends `requests`.
+    fn measure_reads<'a>(
+        &self,
+        address: &str,
+        requests: impl IntoIterator<Item = &'a Vec<u8>>,
+    ) -> Result<Reads, Failure> {
+        let mut reader = self.ready_reader(address)?;
+        let (received, (reads, time)) = self.count_requests(|| {
+            let begin = Instant::now();
+            let reads = reader.pipeline(requests)?;
+            Ok((reads as f64, begin.elapsed()))
+        })?;
+        reader.close()?;
+        Ok(Reads { per_second: reads / time.as_secs_f64(), requests_per_read: received / reads })
+    }
+
+    /// Prints the results of `measure` for `server` and for a gateway to it, in alternating rounds.
+    ///
+    /// Each round has a new gateway, so its cache is empty.
+    fn compare_reads(
+        &self,
+        server: &str,
+        measure: impl Fn(&str) -> Result<Reads, Failure>,
+    ) -> Result<(), Failure> {
+        let mut direct = Vec::new();
+        let mut rounds: Vec<_> = self.builds.iter().map(|_| Vec::new()).collect();
+        for _ in 0..ROUNDS {
+            direct.push(measure(server)?);
+            for (build, rounds) in self.builds.iter().zip(&mut rounds) {
+                let gateway = Gateway::start(build, server, &[])?;
+                rounds.push(measure(gateway.address(Port::Main))?);
+            }
+        }
+        let print = |name: &str, rounds: &[Reads]| {
+            println!(
+                "  {name}: {:.0} a second ({:.2} × direct), {:.2} requests at the server for each",
+                median_of(rounds, |round| round.per_second),
+                median_ratio(rounds, &direct, |round| round.per_second),
+                median_of(rounds, |round| round.requests_per_read),
+            );
+        };
+        print("direct", &direct);
+        for (build, rounds) in self.builds.iter().zip(&rounds) {
+            print(build.name, rounds);
+        }
+        Ok(())
+    }
+
+    fn misses(&self, paths: &[String]) -> Result<(), Failure> {
+        println!("gets that miss the cache, {WINDOW} in flight (goal: 0.8 × direct, 1 request)");
+        let gets: Vec<_> = paths.iter().map(|path| get(path, false)).collect();
+        self.compare_reads(&self.server, |address| self.measure_reads(address, &gets))?;
+        for build in &self.builds {
+            let gateway = Gateway::start(build, &self.server, &[])?;
+            let (received, ()) = self.count_requests(|| {
+                self.measure_reads(gateway.address(Port::Main), &gets)?;
+                std::thread::sleep(DEFERRED_WORK);
+                Ok(())
+            })?;
+            println!(
+                "  {}, including the next {DEFERRED_WORK:?}: {:.2} requests at the server for each",
+                build.name,
+                received / gets.len() as f64,
+            );
+        }
+        Ok(())
+    }
+
+    fn far(&self, paths: &[String]) -> Result<(), Failure> {
+        let runtime = tokio::runtime::Runtime::new()?;
+        let proxy = runtime.block_on(FaultProxy::start(&self.server))?;
+        proxy.round_trip(ROUND_TRIP);
+        let multi_reads: Vec<_> = paths.chunks(8).map(multi_read).collect();
+        let get_acls: Vec<_> = paths.iter().map(|path| get_acl(path)).collect();
+        for (title, requests) in [("multi-reads of 8 nodes", multi_reads), ("getACL", get_acls)] {
+            println!("{title}, {WINDOW} in flight, {ROUND_TRIP:?} away (goal: 0.8 × direct)");
+            self.compare_reads(&proxy.addr(), |address| {
+                proxy.clear_log();
+                let end = Instant::now() + ROUND;
+                self.measure_reads(address, requests.iter().take_while(|_| Instant::now() < end))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the session of a reader that has watched all `paths` at `address`, and has disconnected.
+    fn watch_all(&self, address: &str, paths: &[String]) -> Result<Session, Failure> {
+        let gets: Vec<_> = paths.iter().map(|path| get(path, true)).collect();
+        let mut reader = self.ready_reader(address)?;
+        reader.pipeline(&gets)?;
+        Ok(reader.disconnect())
+    }
+
+    /// Measures how `session` resumes at `address`, restores its watches on `paths`, and reads a node.
+    fn measure_resume(
+        &self,
+        address: &str,
+        session: &Session,
+        paths: &[String],
+    ) -> Result<Resume, Failure> {
+        self.ready_reader(address)?.close()?;
+        let mut burst = session.set_watches(paths);
+        burst.push(get(&self.nodes[0], false));
+        let (requests, (reader, events, time)) = self.count_requests(|| {
+            let begin = Instant::now();
+            let mut reader = Reader::resume(address, session)?;
+            let events = reader.burst(&burst)?;
+            Ok((reader, events, begin.elapsed()))
+        })?;
+        reader.close()?;
+        Ok(Resume { milliseconds: time.as_secs_f64() * 1000.0, requests, events: events as f64 })
+    }
+
+    fn resume(&self, paths: &[String]) -> Result<(), Failure> {
+        println!("resume of a reader with {MANY_NODES} watches (goal: 3 × direct)");
+        let mut direct = Vec::new();
+        let mut rounds: Vec<_> = self.builds.iter().map(|_| Vec::new()).collect();
+        for _ in 0..ROUNDS {
+            let session = self.watch_all(&self.server, paths)?;
+            // The server removes the watches of the old connection first.
+            std::thread::sleep(Duration::from_secs(1));
+            direct.push(self.measure_resume(&self.server, &session, paths)?);
+            for (build, rounds) in self.builds.iter().zip(&mut rounds) {
+                let first = Gateway::start(build, &self.server, &[])?;
+                let second = Gateway::start(build, &self.server, &[])?;
+                let session = self.watch_all(first.address(Port::Main), paths)?;
+                drop(first);
+                std::thread::sleep(Duration::from_secs(1));
+                rounds.push(self.measure_resume(second.address(Port::Main), &session, paths)?);
+            }
+        }
+        let print = |name: &str, rounds: &[Resume]| {
+            println!(
+                "  {name}: {:.0} ms ({:.2} × direct), {:.0} requests at the server, {:.0} events",
+                median_of(rounds, |round| round.milliseconds),
+                median_ratio(rounds, &direct, |round| round.milliseconds),
+                median_of(rounds, |round| round.requests),
+                median_of(rounds, |round| round.events),
+            );
+        };
+        print("direct", &direct);
+        for (build, rounds) in self.builds.iter().zip(&rounds) {
+            print(build.name, rounds);
+        }
+        Ok(())
+    }
+
     /// Returns the median time from a write until all `readers` have their events, in milliseconds.
     fn until_all(&self, readers: &mut Crowd) -> Result<f64, Failure> {
         let mut writer = connect(&self.server)?;
@@ -266,7 +501,7 @@ impl Bench {
         let mut older: Option<(f64, f64)> = None;
         for build in &self.builds {
             // The server needs a moment to notice that the previous gateway is gone.
-            std::thread::sleep(std::time::Duration::from_secs(1));
+            std::thread::sleep(Duration::from_secs(1));
             let connections = self.figure("Connections")?;
             let gateway = Gateway::start(build, &self.server, &[])?;
             let address = gateway.address(Port::Main);
@@ -463,6 +698,9 @@ fn run() -> Result<(), Failure> {
         match &*part {
             "rates" => bench.rates()?,
             "writes" => bench.writes()?,
+            "misses" => bench.with_many_nodes(Bench::misses)?,
+            "far" => bench.with_many_nodes(Bench::far)?,
+            "resume" => bench.with_many_nodes(Bench::resume)?,
             "readers" => bench.readers()?,
             "takeover" => bench.takeover()?,
             "tls" => bench.tls()?,
@@ -471,5 +709,5 @@ fn run() -> Result<(), Failure> {
             _ => return Err(format!("{part} is not one of {}", PARTS.join(", ")).into()),
         }
     }
-    bench.send(all().rev().map(|path| request(2, &[text(path), ANY_VERSION.into()])))
+    bench.send(all().rev().map(|path| delete(path)))
 }

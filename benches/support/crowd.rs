@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::load::{Failure, code, field, framed, handshake, payload, request, success, text};
 
 /// How often clients ping. A gateway disconnects a client that it has sent nothing for half its timeout.
-const PING_INTERVAL: Duration = Duration::from_secs(4);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The time limit for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ pub(crate) fn create(path: &str, is_ephemeral: bool) -> Vec<u8> {
     request(1, &[text(path), text("a value of some bytes"), acl, flags])
 }
 
-fn ping() -> Vec<u8> {
+pub(crate) fn ping() -> Vec<u8> {
     framed(&[-2, 11].map(i32::to_be_bytes).concat())
 }
 

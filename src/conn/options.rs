@@ -26,6 +26,8 @@ pub struct SessionOptions {
     pub(crate) tick: Option<Duration>,
     pub(crate) null_data: bool,
     pub(crate) allow_read_only: bool,
+    /// Whether each handshake allows read-only mode. Only then does a gateway serve the cache of a cell that is down.
+    pub(crate) accepts_stale_reads: bool,
 }
 
 impl Default for SessionOptions {
@@ -41,6 +43,7 @@ impl Default for SessionOptions {
             tick: None,
             null_data: false,
             allow_read_only: false,
+            accepts_stale_reads: false,
         }
     }
 }

@@ -66,9 +66,7 @@ async fn clients_see_all_cells_as_one_tree() {
         let err = conn.create(path, "", Mode::Persistent).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NodeExists, "{err}");
     }
-    for path in ["/other", "/zk/lax"] {
-        assert_eq!(conn.exists(path).await.unwrap(), None, "{path}");
-    }
+    assert_eq!(conn.exists("/other").await.unwrap(), None);
     for path in ["/zookeeper/config", "/zk/nyc/zookeeper/config"] {
         assert_eq!(conn.get(path).await.unwrap().data, "", "{path}");
     }
@@ -113,25 +111,24 @@ async fn readers_share_sessions_and_reads() {
 }
 
 #[tokio::test]
-async fn readers_continue_while_a_cell_is_down() {
+async fn a_watcher_uses_other_cells_while_its_cell_is_down_and_then_gets_its_event() {
     let (gateway, proxy, direct, root) = rig().await;
     let path = format!("/zk/nyc{root}");
     let conn = client(&gateway).await;
     let (_, watch) = conn.get_watch(&path).await.unwrap();
+    let session = conn.session("/").await.unwrap();
     proxy.down();
     direct.set(&root, "2", Version::Any).await.unwrap();
-    assert_eq!(conn.get(&path).await.unwrap().data, "1");
-    conn.create("/zk/sjc/a", "", Mode::Persistent).await.unwrap();
-    // Other requests end in time, and a client that needs the newest state learns that it has none.
-    assert!(soon("an error", conn.sync(&path)).await.is_err());
-    let failed = soon("an error", conn.set(&path, "3", Version::Any)).await.unwrap_err();
+    // Each retry of the first read reconnects, and must not take the second one with it.
+    let down = conn.get(&path);
+    until("the other cell", || async {
+        conn.get("/zk/sjc").await.is_err_and(|it| it.kind() == ErrorKind::NoNode)
+    })
+    .await;
     proxy.accept();
-    // The event that was lost.
     assert_eq!(soon("the event", watch).await.kind, EventKind::DataChanged);
-    // The write may still have been waiting in the gateway when its deadline passed.
-    let data = conn.get(&path).await.unwrap().data;
-    let is_late_write = data == "3" && failed.kind() == ErrorKind::OutcomeUnknown;
-    assert!(data == "2" || is_late_write, "{data:?} after {failed}");
+    drop(down);
+    assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
 
 /// A client behind a proxy, whose requests for a cell that is down fail after two seconds.
@@ -148,9 +145,9 @@ async fn connect_with_home(front: &FaultProxy, options: SessionOptions) -> ZkCon
     conn
 }
 
-/// How many requests the gateway has failed for a client with a record.
+/// How many requests the gateway has failed.
 fn failures(front: &FaultProxy) -> usize {
-    front.log().iter().filter(|entry| entry.error == Some(ErrorCode::SYSTEM)).count()
+    front.log().iter().filter(|entry| entry.error == Some(ErrorCode::CONNECTION_LOSS)).count()
 }
 
 #[tokio::test]

@@ -105,16 +105,21 @@ fn sent(proxy: &FaultProxy, op: OpCode) -> usize {
 async fn a_gateway_without_its_cells_is_read_only_while_it_has_a_cache() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    let mut client = RawClient::connect(&running.main).await;
+    client.call_all([get("/a"), get("/a")]).await;
+    let mut fresh = client.session.clone();
+    fresh.session_id = 0;
     assert_eq!(ask(&running.cell_port, "isro").await, "rw");
     proxy.down();
     running.until_isro("ro").await;
     assert!(ask(&running.main, "srvr").await.contains("\nMode: read-only\n"));
     assert!(ask(&running.main, "mntr").await.contains("zk_server_state\tread-only\n"));
     let ready = fetch(&running.http, "/readyz").await;
-    assert!(ready.contains(" 200 ") && ready.contains("read-only"), "{ready}");
+    assert!(ready.contains(" 503 ") && ready.contains("read-only"), "{ready}");
     assert_eq!(ask(&running.cell_port, "isro").await, "null");
-    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    assert_eq!(RawClient::handshake(&running.main, &fresh).await.err(), Some(Refusal::Closed));
+    fresh.read_only = Some(true);
+    RawClient::handshake(&running.main, &fresh).await.unwrap().call(get("/a")).await.unwrap();
     proxy.accept();
     running.until_isro("rw").await;
 }
@@ -261,25 +266,32 @@ async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
     until("a second read", || async { sent(&proxy, OpCode::GetData) >= 2 }).await;
 }
 
-/// Reading each watched node first kept writers from resuming after an election, until they had expired.
 #[tokio::test]
-async fn a_new_shared_link_restores_all_watches_in_few_requests() {
-    let (_server, proxy, direct) = cell().await;
-    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let mut client = RawClient::connect(&running.main).await;
-    let watch = |number| Request::Exists { path: format!("/{number}"), watch: true };
-    client.send(&(0..500).map(watch).collect::<Vec<_>>()).await;
-    for _ in 0..500 {
-        client.reply().await.unwrap().unwrap_err();
+async fn the_watches_of_both_ports_are_counted() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
+    let mut clients =
+        [RawClient::connect(&running.main).await, RawClient::connect(&running.cell_port).await];
+    for client in &mut clients {
+        assert!(
+            client
+                .pipeline([watch("/a"), watch("/b"), watch("/b")])
+                .await
+                .iter()
+                .all(Result::is_err)
+        );
     }
-    proxy.down();
-    running.until_isro("ro").await;
-    direct.create("/7", "", Mode::Persistent).await.unwrap();
-    proxy.clear_log();
-    proxy.accept();
-    running.until_isro("rw").await;
-    client.call(crate::support::raw::sync("/")).await.unwrap();
-    assert_eq!((client.events.len(), sent(&proxy, OpCode::Exists)), (1, 0));
+    until("all watches", || async { running.metric("watch_count").await == 4 }).await;
+    clients[0].call(create("/a")).await.unwrap();
+    until("the events", || async { running.metric("watch_count").await == 2 }).await;
+}
+
+#[tokio::test]
+async fn pipelined_reads_of_one_node_are_not_all_misses() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    RawClient::connect(&running.main).await.call_all([(); 100].map(|()| get("/a"))).await;
+    assert_eq!(running.metric("zkcells_gateway_cache_misses_total{cell=\"nyc\"}").await, 2);
 }
 
 mod real_time {

@@ -1,4 +1,6 @@
-//! Each numbered rule of the gateway's design has a scenario. The gateway passes it, and fails it without the rule.
+//! Each of the rules 1 to 9 of the main port has a scenario on real sockets.
+//!
+//! `tests/long.d/simulation controls` breaks rules in a copy of the source, and shows that the tests notice.
 #![allow(unreachable_pub, reason = "tests")]
 
 mod clients;
@@ -12,52 +14,28 @@ use zkcells_testkit::proxy::{Direction, LogEntry};
 use zkcells_wire::{MultiRequest, Request};
 
 use self::rig::{
-    Cell, FOREVER, Rig, TICK, create_ephemeral, next_event, node, until_up, watch_data,
+    Cell, FOREVER, Rig, TICK, create_ephemeral, next_event, node, until_up, watch_data, watch_for,
 };
-use crate::support::raw::{CHANGED, RawClient, create, get, set, sync};
+use crate::support::raw::{RawClient, create, get, set, sync};
 use crate::support::soon;
 
-/// The violation that a scenario has seen, if any.
-type Verdict = Result<(), &'static str>;
-
-fn require(holds: bool, violation: &'static str) -> Verdict {
-    if holds { Ok(()) } else { Err(violation) }
-}
-
-/// Defines a test that runs `$scenario`, and its control, which must see `$violation` without rule `$rule`.
-macro_rules! rule {
-    ($rule:literal, $promise:ident, $scenario:ident, $violation:literal) => {
-        mod $promise {
-            #[tokio::test]
-            async fn with_all_rules() {
-                assert_eq!(super::$scenario(None).await, Ok(()));
-            }
-
-            #[tokio::test]
-            async fn and_its_control_is_caught() {
-                assert_eq!(super::$scenario(Some($rule)).await, Err($violation));
-            }
-        }
-    };
-}
-
-rule!(1, a_client_reads_its_own_writes, read_after_write, "stale read");
-
-async fn read_after_write(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 1.
+#[tokio::test]
+async fn a_client_reads_its_own_writes() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
-    client.call(get("/zk/nyc/a")).await.unwrap();
+    client.call_all([get("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     // The shared link lags: it does not learn of the write.
     rig.nyc.proxy.late_event(FOREVER);
     let [written, read] = client.pipeline([set("/zk/nyc/a", "new"), get("/zk/nyc/a")]).await;
     written.unwrap();
-    require(node(read).0 == "new", "stale read")
+    assert!(node(read).0 == "new", "stale read");
 }
 
-rule!(2, writes_to_two_cells_keep_their_order, slow_first_cell, "the second write came first");
-
-async fn slow_first_cell(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 2.
+#[tokio::test]
+async fn writes_to_two_cells_keep_their_order() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
     for path in ["/zk/nyc/b", "/zk/sjc/b"] {
         client.call(set(path, "new")).await.unwrap();
@@ -65,33 +43,33 @@ async fn slow_first_cell(broken_rule: Option<u8>) -> Verdict {
     let mut watcher = rig.sjc.watcher("/a").await;
     rig.nyc.proxy.black_hole(Direction::ToServer);
     client.send(&[set("/zk/nyc/a", "new"), set("/zk/sjc/a", "new")]).await;
-    let early = rig.watch_for(next_event(&mut watcher)).await;
-    require(early.is_none(), "the second write came first")?;
+    let early = watch_for(next_event(&mut watcher)).await;
+    assert!(early.is_none(), "the second write came first");
     rig.nyc.proxy.heal();
     next_event(&mut watcher).await;
-    require(node(rig.nyc.call(get("/a")).await).0 == "new", "the first write is missing")
+    assert!(node(rig.nyc.call(get("/a")).await).0 == "new", "the first write is missing");
 }
 
-rule!(3, a_session_outlives_its_connection, broken_connection, "the ephemeral node is gone");
-
-async fn broken_connection(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 3.
+#[tokio::test]
+async fn a_session_outlives_its_connection() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
     client.call(create_ephemeral("/zk/nyc/lock")).await.unwrap();
     let mut watcher = rig.nyc.watcher("/lock").await;
     let session = client.session.clone();
     drop(client);
-    let deleted = rig.watch_for(next_event(&mut watcher)).await;
-    require(deleted.is_none(), "the ephemeral node is gone")?;
+    let deleted = watch_for(next_event(&mut watcher)).await;
+    assert!(deleted.is_none(), "the ephemeral node is gone");
     let mut client = RawClient::resume(&rig.addr(), &session).await.unwrap();
     let (_, stat) = node(client.call(get("/zk/nyc/lock")).await);
-    require(stat.ephemeral_owner == session.session_id, "the node has another owner")
+    assert!(stat.ephemeral_owner == session.session_id, "the node has another owner");
 }
 
-rule!(4, a_client_hears_nothing_while_its_session_is_in_doubt, silent_cell, "a frame came");
-
-async fn silent_cell(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 4.
+#[tokio::test]
+async fn a_client_hears_nothing_while_its_session_is_in_doubt() {
+    let rig = Rig::new().await;
     let mut client = rig.impatient_client().await;
     client.call(create_ephemeral("/zk/nyc/lock")).await.unwrap();
     client.call(get("/zk/sjc/a")).await.unwrap();
@@ -99,82 +77,76 @@ async fn silent_cell(broken_rule: Option<u8>) -> Verdict {
     // The last reply of the cell counts as proof for this long.
     sleep(client.timeout() / 6).await;
     client.send(&[Request::Ping {}, get("/zk/sjc/a")]).await;
-    require(rig.watch_for(client.receive()).await.flatten().is_none(), "a frame came")
+    assert!(watch_for(client.receive()).await.flatten().is_none(), "a frame came");
 }
 
-rule!(5, no_timeout_is_longer_than_a_cell_grants, strict_cell, "the timeout is too long");
-
-async fn strict_cell(broken_rule: Option<u8>) -> Verdict {
+/// Rule 5.
+#[tokio::test]
+async fn no_timeout_is_longer_than_a_cell_grants() {
     let nyc = Cell::start(TICK).await;
     let sjc = Cell::start(Duration::from_secs(2)).await;
-    let rig = Rig::of(nyc, sjc, broken_rule).await;
-    require(rig.client().await.timeout() == Duration::from_secs(40), "the timeout is too long")
+    let rig = Rig::of(nyc, sjc).await;
+    assert!(rig.client().await.timeout() == Duration::from_secs(40), "the timeout is too long");
 }
 
-rule!(5, a_client_with_too_long_a_timeout_cannot_write, lowered_timeout, "the write was applied");
-
-async fn lowered_timeout(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 5.
+#[tokio::test]
+async fn a_client_with_too_long_a_timeout_cannot_write() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
     rig.nyc.proxy.shorten_session_timeout(client.timeout() / 2);
     until_up(&rig.addr()).await;
     client.send(&[create_ephemeral("/zk/nyc/lock")]).await;
     let reply = client.reply().await;
-    require(rig.nyc.call(get("/lock")).await.is_err(), "the write was applied")?;
-    require(reply.is_none(), "the client is still connected")
+    assert!(rig.nyc.call(get("/lock")).await.is_err(), "the write was applied");
+    assert!(reply.is_none(), "the client is still connected");
 }
 
-rule!(6, a_cached_stat_follows_the_children, new_child, "stale stat");
-
-async fn new_child(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 6.
+#[tokio::test]
+async fn a_cached_stat_follows_the_children() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
-    client.call(get("/zk/nyc/a")).await.unwrap();
+    client.call_all([get("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     rig.nyc.call(create("/a/child")).await.unwrap();
     let [child, parent] = client.pipeline([get("/zk/nyc/a/child"), get("/zk/nyc/a")]).await;
     child.unwrap();
-    require(node(parent).1.num_children == 1, "stale stat")
+    assert!(node(parent).1.num_children == 1, "stale stat");
 }
 
-rule!(7, a_read_behind_a_sync_is_fresh, pipelined_sync, "stale read");
-
-async fn pipelined_sync(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 7.
+#[tokio::test]
+async fn a_read_behind_a_sync_is_fresh() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
-    client.call(get("/zk/nyc/a")).await.unwrap();
+    client.call_all([get("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     rig.nyc.proxy.late_event(FOREVER);
     rig.nyc.call(set("/a", "new")).await.unwrap();
     let [synced, read] = client.pipeline([sync("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     synced.unwrap();
-    require(node(read).0 == "new", "stale read")
+    assert!(node(read).0 == "new", "stale read");
 }
 
-rule!(8, a_multi_is_never_seen_in_part, interrupted_events, "half of the multi");
-
-async fn interrupted_events(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 8.
+#[tokio::test]
+async fn a_multi_is_never_seen_in_part() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
     let proxy = &rig.nyc.proxy;
-    client.call_all([watch_data("/zk/nyc/a"), get("/zk/nyc/b")]).await;
+    client.call_all([watch_data("/zk/nyc/a"), watch_data("/zk/nyc/b")]).await;
     // The link gets the first event of the multi, and nothing after it.
     proxy.black_hole(Direction::ToServer);
     proxy.late_event(Duration::from_millis(100));
     proxy.late_event(FOREVER);
     let ops = MultiRequest(vec![set("/a", "new"), set("/b", "new")]);
     rig.nyc.call(Request::Multi { ops }).await.unwrap();
-    let early = rig.watch_for(next_event(&mut client)).await;
-    if early.is_none() {
-        proxy.cut();
-        proxy.heal();
-        assert_eq!(next_event(&mut client).await, (CHANGED, "/zk/nyc/a".into()));
-    }
-    require(node(client.call(get("/zk/nyc/b")).await).0 == "new", "half of the multi")
+    assert!(watch_for(next_event(&mut client)).await.is_none(), "half of the multi");
 }
 
-rule!(9, the_first_write_of_a_client_that_has_left_is_dropped, slow_record, "a late write");
-
-async fn slow_record(broken_rule: Option<u8>) -> Verdict {
-    let rig = Rig::without(broken_rule).await;
+/// Rule 9.
+#[tokio::test]
+async fn the_first_write_of_a_client_that_has_left_is_dropped() {
+    let rig = Rig::new().await;
     let mut client = rig.client().await;
     let proxy = &rig.nyc.proxy;
     rig.client().await.call(set("/zk/nyc/b", "creates the directory of records")).await.unwrap();
@@ -198,7 +170,7 @@ async fn slow_record(broken_rule: Option<u8>) -> Verdict {
     soon("the record", stepping).await;
     drop(client);
     proxy.heal();
-    require(rig.watch_for(next_event(&mut watcher)).await.is_none(), "a late write")
+    assert!(watch_for(next_event(&mut watcher)).await.is_none(), "a late write");
 }
 
 /// These need sessions that expire within seconds.
@@ -211,9 +183,9 @@ mod real_time {
     const TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Returns a client with the ephemeral node `/lock` in both cells. Its home is `sjc`.
-    async fn holder(broken_rule: Option<u8>) -> (Rig, RawClient) {
+    async fn holder() -> (Rig, RawClient) {
         let tick = Duration::from_millis(500);
-        let rig = Rig::of(Cell::start(tick).await, Cell::start(tick).await, broken_rule).await;
+        let rig = Rig::of(Cell::start(tick).await, Cell::start(tick).await).await;
         let mut client = RawClient::connect_with_timeout(&rig.addr(), TIMEOUT).await;
         for path in ["/zk/sjc/lock", "/zk/nyc/lock"] {
             client.call(create_ephemeral(path)).await.unwrap();
@@ -233,10 +205,10 @@ mod real_time {
         }
     }
 
-    rule!(4, a_holder_is_warned_before_its_node_expires, cut_off_holder, "two holders");
-
-    async fn cut_off_holder(broken_rule: Option<u8>) -> Verdict {
-        let (rig, mut client) = holder(broken_rule).await;
+    /// Rule 4.
+    #[tokio::test]
+    async fn a_holder_is_warned_before_its_node_expires() {
+        let (rig, mut client) = holder().await;
         let mut rival = rig.nyc.watcher("/lock").await;
         let mut last_frame = Instant::now();
         rig.nyc.proxy.black_hole(Direction::Both);
@@ -245,12 +217,12 @@ mod real_time {
             () = keep_pinging(&mut client, &mut last_frame) => {}
         }
         // Client libraries report a disconnect after this much silence.
-        require(last_frame.elapsed() > TIMEOUT * 2 / 3, "two holders")
+        assert!(last_frame.elapsed() > TIMEOUT * 2 / 3, "two holders");
     }
 
     #[tokio::test]
     async fn the_session_of_a_silent_client_expires() {
-        let (rig, client) = holder(None).await;
+        let (rig, client) = holder().await;
         for mut watcher in [rig.nyc.watcher("/lock").await, rig.sjc.watcher("/lock").await] {
             assert_eq!(next_event(&mut watcher).await.0, DELETED);
         }
@@ -260,7 +232,7 @@ mod real_time {
 
     #[tokio::test]
     async fn pings_keep_the_sessions_in_all_cells_alive() {
-        let (rig, mut client) = holder(None).await;
+        let (rig, mut client) = holder().await;
         let mut last_frame = Instant::now();
         let pinging = keep_pinging(&mut client, &mut last_frame);
         tokio::time::timeout(TIMEOUT * 2, pinging).await.unwrap_err();
@@ -272,7 +244,7 @@ mod real_time {
     /// Each attempt renews the session at home, so undecided handshakes would keep its nodes forever.
     #[tokio::test]
     async fn a_session_expires_everywhere_if_one_of_its_cells_stays_down() {
-        let (rig, client) = holder(None).await;
+        let (rig, client) = holder().await;
         let mut watcher = rig.sjc.watcher("/lock").await;
         rig.nyc.proxy.down();
         let addr = rig.addr();

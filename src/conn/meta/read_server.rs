@@ -69,6 +69,8 @@ impl ReadServer {
         // Credentials that the cell gets encrypted must not reach its read server as plain text.
         let mut options = dialer::options(config, Some(Duration::ZERO));
         options.label = Some(format!("{}:_zkocc", config.name));
+        options.allow_read_only = true;
+        options.accepts_stale_reads = true;
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let server = ZkConn::new(address, options)?;
         Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, target })))

@@ -1,6 +1,6 @@
 //! No client can exhaust a gateway, or crowd out the others.
 
-use zkcells::{Conn as _, ErrorKind};
+use zkcells::ErrorKind;
 use zkcells_server::Limits;
 
 use super::*;
@@ -35,7 +35,7 @@ async fn eviction_removes_the_watches_that_no_client_needs() {
     let (server, proxy, _direct) = cell().await;
     let cache = CacheOptions::default().with_max_bytes(0).with_acl_bound(LIMIT * 10);
     let running = Running::start(gateway_to(whole(&proxy.addr())).with_cache(cache)).await;
-    RawClient::connect(&running.main).await.call(get("/a")).await.unwrap();
+    RawClient::connect(&running.main).await.call_all([get("/a"), get("/a")]).await;
     let address = server.address().to_string();
     until("no watches", || async { ask(&address, "mntr").await.contains("zk_watch_count\t0\n") })
         .await;
@@ -133,8 +133,7 @@ async fn small_server(connections: usize) -> Server {
 }
 
 /// Connects clients that write, until the cell is full. Returns those that have a connection to it.
-async fn fill(running: &Running, direct: &MemoryConn) -> Vec<RawClient> {
-    zkcells::tree::create_all(direct, "/zkcells/sessions", "", Mode::Persistent).await.unwrap();
+async fn fill(running: &Running) -> Vec<RawClient> {
     let mut writers = Vec::new();
     while writers.len() < 3 {
         let mut writer = RawClient::connect(&running.main).await;
@@ -151,15 +150,28 @@ async fn a_full_server_fails_new_writers_and_is_named_by_the_check() {
     let server = small_server(4).await;
     let options = gateway_to(whole(&server.address().to_string()));
     let running = Running::start(options.clone()).await;
-    let direct = server.ensemble().connect();
-    let _writers = soon("three writers", fill(&running, &direct)).await;
+    let _writers = soon("three writers", fill(&running)).await;
     let [write, read] =
         RawClient::connect(&running.main).await.pipeline([set("/", ""), get("/")]).await;
     assert_eq!((write, read.is_ok()), (Err(ErrorCode::CONNECTION_LOSS), true));
     let problems = options.check().await;
     assert!(problems[0].to_string().contains("maxClientCnxns"), "{problems:?}");
     assert_eq!(problems[0].kind(), ErrorKind::NotSent);
-    direct.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_herd_of_first_writes_cannot_keep_the_directory_of_records_from_being_created() {
+    let server = small_server(8).await;
+    let nyc = json!({ "addrs": server.address().to_string(), "root": "/app" });
+    let running = Running::start(gateway_to(nyc)).await;
+    let write = async |number| {
+        let mut client = RawClient::connect(&running.main).await;
+        client.send(&[create(&format!("/{number}"))]).await;
+        (client.reply().await, client)
+    };
+    let results = futures::future::join_all((0..20).map(write)).await;
+    assert!(results.iter().any(|(reply, _)| matches!(reply, Some(Ok(_)))));
+    assert_eq!(running.metric("zkcells_gateway_unmovable_sessions").await, 0);
 }
 
 #[tokio::test]
@@ -180,9 +192,8 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     let address = server.address().to_string();
     let proxy = FaultProxy::start(&address).await.unwrap();
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let direct = server.ensemble().connect();
     let shared = *proxy.sessions().last().unwrap();
-    let _writers = soon("three writers", fill(&running, &direct)).await;
+    let _writers = soon("three writers", fill(&running)).await;
     // Another process takes the place of the shared link.
     proxy.refuse();
     assert!(server.expire(shared));
@@ -218,14 +229,14 @@ mod real_time {
     #[tokio::test]
     async fn a_reply_above_the_limit_fails_only_its_own_request() {
         let (_server, proxy, direct) = cell().await;
-        for number in 0..5 {
+        for number in 0..17 {
             let name = format!("/a/{number}{}", "x".repeat(1_000_000));
             direct.create(name, "", Mode::Persistent).await.unwrap();
         }
         let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
         let opened = proxy.sessions();
         let list = Request::GetChildren { path: "/a".into(), watch: false };
-        let many = Request::MultiRead { ops: zkcells_wire::MultiRequest(vec![list; 16]) };
+        let many = Request::MultiRead { ops: zkcells_wire::MultiRequest(vec![list; 4]) };
         let [large, next] =
             RawClient::connect(&running.main).await.pipeline([many, get("/a")]).await;
         assert_eq!((large, next.is_ok()), (Err(ErrorCode::MARSHALLING), true));

@@ -82,13 +82,15 @@ async fn the_audit_log_has_the_proxied_address_on_all_ports() {
     running.gateway.shutdown().await;
 
     let lines = || std::fs::read_to_string(&file).unwrap();
-    until("three lines", || async { lines().matches('\n').count() == 3 }).await;
+    until("the last line", || async { lines().contains("/http") }).await;
     let mut clients = Vec::new();
     for line in lines().lines() {
         let line: Value = serde_json::from_str(line).unwrap();
         clients.push(line["client"].as_str().unwrap().to_string());
     }
     clients.sort();
+    // The first write also creates the root of the cell.
+    clients.dedup();
     assert_eq!(clients, ["192.0.2.1:4000", "192.0.2.3:4000", "[2001:db8::7]:4000"]);
 }
 

@@ -41,10 +41,9 @@ async fn configured_credentials_create_the_directory_and_serve_no_client() {
         let replies = client.pipeline([get("/private"), create("/b"), get("/private")]).await;
         assert_eq!(replies, [const { Err(ErrorCode::NO_AUTH) }; 3]);
     }
-    assert_eq!(
-        direct.acl("/zkcells/sessions").await.unwrap().0,
-        [Acl::world(Perms::READ | Perms::CREATE)]
-    );
+    let (acl, _) = direct.acl("/zkcells/sessions").await.unwrap();
+    let perms: Vec<_> = acl.iter().map(|entry| (entry.scheme.as_str(), entry.perms)).collect();
+    assert_eq!(perms, [("world", Perms::READ | Perms::CREATE), ("digest", Perms::ALL)]);
     let records = direct.children("/zkcells/sessions").await.unwrap().names;
     let err =
         direct.delete(format!("/zkcells/sessions/{}", records[0]), Version::Any).await.unwrap_err();
@@ -184,6 +183,10 @@ struct Replicated {
 
 impl Replicated {
     async fn start() -> Replicated {
+        Self::start_with(|options| options).await
+    }
+
+    async fn start_with(adjust: impl FnOnce(GatewayBuilder) -> GatewayBuilder) -> Replicated {
         let empty = async || {
             let (server, proxy, direct) = cell().await;
             direct.delete("/a", Version::Any).await.unwrap();
@@ -203,7 +206,7 @@ impl Replicated {
         let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
         let options =
             Gateway::builder(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
-        Replicated { servers, admin, running: Running::start(options).await }
+        Replicated { servers, admin, running: Running::start(adjust(options)).await }
     }
 }
 
@@ -256,4 +259,95 @@ async fn a_promotion_expires_writers_and_moves_readers() {
     let mut reader = RawClient::resume(&running.main, &reader.session).await.unwrap();
     reader.call_all([get("/b"), ephemeral("/e")]).await;
     assert!(servers[1].2.exists("/e").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn the_audit_log_does_not_call_an_unconfirmed_write_ok() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let log = dir.path().join("audit");
+    let Replicated { servers: [(_primary, _proxy, direct), (_replica, proxy, _)], running, .. } =
+        Replicated::start_with(|options| options.with_audit_log(&log)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call(create("/a")).await.unwrap();
+    proxy.down();
+    client.send(&[create("/b")]).await;
+    until("the write", || async { direct.exists("/b").await.unwrap().is_some() }).await;
+    assert_eq!(client.reply().await, None);
+    running.gateway.shutdown().await;
+    let lines = std::fs::read_to_string(log).unwrap();
+    let result = |line| serde_json::from_str::<Value>(line).unwrap()["result"].clone();
+    assert_eq!(lines.lines().map(result).collect::<Vec<_>>(), ["Ok", "OutcomeUnknown"]);
+}
+
+#[tokio::test]
+async fn a_closed_ensemble_stays_closed_and_its_administrator_can_delete_everything() {
+    let (server, proxy, direct) = cell().await;
+    let own = Acl::digest(Perms::ALL, "alice", "secret");
+    direct.delete("/a", Version::Any).await.unwrap();
+    direct.set_acl("/", vec![own.clone(), Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let admin = server.ensemble().connect_with(SessionOptions::default().with_auth(alice()));
+    let nyc = json!({ "addrs": proxy.addr(), "root": "/app/prod", "acl": "creator" });
+    let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
+    let options =
+        Gateway::builder(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
+    let first = Running::start(options.clone()).await;
+    let second = Running::start(options).await;
+
+    let mut client = RawClient::connect(&first.main).await;
+    client.call(add_auth(ALICE)).await.unwrap();
+    assert_eq!(client.call(delete("/none")).await, Err(ErrorCode::NO_NODE));
+    RawClient::connect(&first.cell_port).await.call(create("/b")).await.unwrap_err();
+    assert_eq!(admin.exists("/app").await.unwrap(), None);
+    client.call(create_private("/b")).await.unwrap();
+    for path in ["/app", "/app/prod", "/zkcells", "/zkcells/sessions"] {
+        assert_eq!(admin.acl(path).await.unwrap().0, std::slice::from_ref(&own), "{path}");
+    }
+    let record = admin.children("/zkcells/sessions").await.unwrap().names.remove(0);
+    let err = direct.get(format!("/zkcells/sessions/{record}")).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth);
+
+    RawClient::resume(&second.main, &client.session).await.unwrap();
+    zkcells::tree::remove_all(&admin, "/zkcells").await.unwrap();
+}
+
+#[tokio::test]
+async fn an_ephemeral_directory_of_records_fails_the_check() {
+    let (_server, proxy, direct) = cell().await;
+    direct.create("/zkcells", "", Mode::Persistent).await.unwrap();
+    let options = gateway_to(whole(&proxy.addr()));
+    assert!(options.check().await.is_empty());
+    direct.create("/zkcells/sessions", "", Mode::Ephemeral).await.unwrap();
+    assert!(options.check().await[0].to_string().contains("is ephemeral"));
+}
+
+#[tokio::test]
+async fn both_ports_serve_read_only_clients_from_read_only_servers() {
+    let server =
+        Server::memory().with_tree(r#"{"/a": "1"}"#).unwrap().with_members(3).with_read_only_mode();
+    let server = server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap();
+    let running = Running::start(gateway_to(whole(&server.connect_string()))).await;
+    let mut plain = RawClient::connect(&running.main).await.session;
+    plain.session_id = 0;
+    let lenient = zkcells_wire::ConnectRequest { read_only: Some(true), ..plain.clone() };
+    server.lose_quorum();
+    until("read-only mode", || async { ask(&running.cell_port, "isro").await == "ro" }).await;
+    for port in [&running.main, &running.cell_port] {
+        assert_eq!(RawClient::handshake(port, &plain).await.err(), Some(Refusal::Closed));
+        let mut client = RawClient::resume(port, &lenient).await.unwrap();
+        client.call(get("/a")).await.unwrap();
+        assert_eq!(client.call(set("/a", "2")).await, Err(ErrorCode::NOT_READ_ONLY));
+    }
+}
+
+#[tokio::test]
+async fn a_client_reads_its_own_write_under_another_name_of_the_ensemble() {
+    let (_server, proxy, _direct) = cell().await;
+    let config = json!({ "nyc": whole(&proxy.addr()), "twin": whole(&proxy.addr()) });
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let running = Running::start(Gateway::builder(cells).with_tick(LIMIT / 10)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call_all([get("/zk/twin/a"), get("/zk/twin/a")]).await;
+    proxy.late_event(LIMIT * 10);
+    let [_, read] = client.pipeline([set("/zk/nyc/a", "2"), get("/zk/twin/a")]).await;
+    assert!(matches!(read, Ok(Response::GetData { data: Some(data), .. }) if data == "2"));
 }

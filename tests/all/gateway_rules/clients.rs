@@ -222,7 +222,7 @@ async fn a_sync_outside_the_cells_covers_all_of_them() {
     let rig = Rig::new().await;
     let mut client = rig.client().await;
     let paths = ["/zk/nyc/a", "/zk/sjc/a"];
-    client.call_all(paths.map(get)).await;
+    client.call_all(paths.map(watch_data)).await;
     for cell in [&rig.nyc, &rig.sjc] {
         cell.proxy.late_event(FOREVER);
         cell.call(set("/a", "new")).await.unwrap();

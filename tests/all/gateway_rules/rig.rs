@@ -10,7 +10,7 @@ use zkcells_testkit::proxy::FaultProxy;
 use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 
 use crate::support::raw::{RawClient, Reply, acl, create, set, sync};
-use crate::support::{LIMIT, until};
+use crate::support::until;
 
 /// Longer than any test.
 pub const FOREVER: Duration = Duration::from_secs(3600);
@@ -61,27 +61,22 @@ pub struct Rig {
     pub nyc: Cell,
     pub sjc: Cell,
     pub gateway: Gateway,
-    broken_rule: Option<u8>,
 }
 
 impl Rig {
     pub async fn new() -> Rig {
-        Self::without(None).await
-    }
-
-    pub async fn without(broken_rule: Option<u8>) -> Rig {
-        Self::of(Cell::start(TICK).await, Cell::start(TICK).await, broken_rule).await
+        Self::of(Cell::start(TICK).await, Cell::start(TICK).await).await
     }
 
     /// The gateway gets the tick of `nyc`.
-    pub async fn of(nyc: Cell, sjc: Cell, broken_rule: Option<u8>) -> Rig {
-        let gateway = start(options(&nyc, &sjc, broken_rule)).await;
-        Rig { nyc, sjc, gateway, broken_rule }
+    pub async fn of(nyc: Cell, sjc: Cell) -> Rig {
+        let gateway = start(options(&nyc, &sjc)).await;
+        Rig { nyc, sjc, gateway }
     }
 
     /// Drops the gateway, which is like `kill -9`, and starts another one.
     pub async fn replace_gateway(&mut self) {
-        self.gateway = start(options(&self.nyc, &self.sjc, self.broken_rule)).await;
+        self.gateway = start(options(&self.nyc, &self.sjc)).await;
     }
 
     pub fn addr(&self) -> String {
@@ -96,28 +91,20 @@ impl Rig {
     pub async fn impatient_client(&self) -> RawClient {
         RawClient::connect_with_timeout(&self.addr(), Duration::from_secs(18)).await
     }
-
-    /// Returns the output of `violation` if it comes.
-    ///
-    /// No event says that it will not come. A control waits as long as a busy machine needs, and a gateway
-    /// with all rules is watched for a moment.
-    pub async fn watch_for<T>(&self, violation: impl Future<Output = T>) -> Option<T> {
-        let moment = Duration::from_millis(300);
-        timeout(if self.broken_rule.is_some() { LIMIT / 2 } else { moment }, violation).await.ok()
-    }
 }
 
-fn options(nyc: &Cell, sjc: &Cell, broken_rule: Option<u8>) -> GatewayBuilder {
+/// Returns the output of `violation` if it comes within a moment. No event says that it will not come.
+pub async fn watch_for<T>(violation: impl Future<Output = T>) -> Option<T> {
+    timeout(Duration::from_millis(300), violation).await.ok()
+}
+
+fn options(nyc: &Cell, sjc: &Cell) -> GatewayBuilder {
     let entry = |cell: &Cell| json!({ "addrs": cell.proxy.addr(), "root": "/" });
     let config = json!({ "nyc": entry(nyc), "sjc": entry(sjc) });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc").build().unwrap();
     // Entries that expire would hide missing events.
     let cache = CacheOptions::default().with_max_stale(FOREVER).with_acl_bound(FOREVER);
-    let options = Gateway::builder(cells).with_cache(cache).with_tick(nyc.tick);
-    match broken_rule {
-        Some(rule) => options.without_rule(rule),
-        None => options,
-    }
+    Gateway::builder(cells).with_cache(cache).with_tick(nyc.tick)
 }
 
 /// Starts a gateway, and waits until it has reached both cells.

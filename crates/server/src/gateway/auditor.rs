@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use zkcells::Cells;
+use zkcells_data::inspect::item::Item;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
@@ -12,9 +13,13 @@ use super::audit::{AuditLog, new_line};
 use super::cell::Upstream;
 use super::meter::truncated;
 use super::paths::CONFIG;
+use super::relay::created_path;
 use super::state::Core;
 
-/// The result of a write whose reply did not arrive.
+/// The result of a write that has succeeded, as far as its client was told.
+const OK: &str = "Ok";
+
+/// The result of a write whose client got no reply.
 pub(super) const OUTCOME_UNKNOWN: &str = "OutcomeUnknown";
 
 /// How many bytes of one identity are logged, and of all that a client claims. Each line repeats them.
@@ -33,6 +38,7 @@ const MAX_PATH: usize = 4096;
 const UNNAMED_SASL: &str = "sasl";
 
 /// One operation that changes a node.
+#[derive(Clone)]
 pub(super) struct AuditedOp {
     op: OpCode,
     /// The path as `/zk/<cell>/…`.
@@ -54,6 +60,46 @@ struct SentWrite {
     parts: Vec<AuditedOp>,
     /// How many identities the client had when it sent the write.
     identities: usize,
+}
+
+/// The lines for one write, which wait until its client has the reply. Dropping it logs a success as unknown.
+pub(super) struct Receipt {
+    log: Arc<AuditLog>,
+    /// The fields that all lines have.
+    common: Item,
+    op: OpCode,
+    parts: Vec<AuditedOp>,
+    /// What the cell has replied.
+    result: &'static str,
+}
+
+impl Receipt {
+    /// Logs that the client has been sent the reply.
+    pub(super) fn told(mut self) {
+        self.write(self.result);
+    }
+
+    /// Logs one line for each operation that changes a node.
+    fn write(&mut self, result: &str) {
+        let may_be_applied = result == OK || result == OUTCOME_UNKNOWN;
+        let limit = if may_be_applied { usize::MAX } else { MAX_FAILED_PARTS };
+        for part in self.parts.drain(..).filter(|part| part.op != OpCode::Check).take(limit) {
+            let line = self
+                .common
+                .clone()
+                .with("op", part.op.name())
+                .with("path", &part.path)
+                .with("multi", self.op == OpCode::Multi)
+                .with("result", result);
+            self.log.append(&line);
+        }
+    }
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        self.write(if self.result == OK { OUTCOME_UNKNOWN } else { self.result });
+    }
 }
 
 /// The writer of one client's lines. Dropping it logs the writes that have no reply.
@@ -195,13 +241,13 @@ impl Auditor {
         self.in_flight.push_back(SentWrite { xid, op: request.op(), parts, identities });
     }
 
-    pub(super) fn on_reply(&mut self, reply: &RawReply) {
-        if self.in_flight.front().is_none_or(|write| write.xid != reply.xid) {
-            return;
+    /// Returns the lines for the write that `reply` answers. Its client may never learn of it, and the replicas of its
+    /// cell may never get it.
+    pub(super) fn on_reply(&mut self, reply: &RawReply) -> Option<Receipt> {
+        if self.in_flight.front()?.xid != reply.xid {
+            return None;
         }
-        let Some(SentWrite { op, mut parts, identities, .. }) = self.in_flight.pop_front() else {
-            return;
-        };
+        let SentWrite { op, mut parts, identities, .. } = self.in_flight.pop_front()?;
         let result = reply.decode(op);
         let responses: Vec<&Response> = match &result {
             Ok(Response::Multi { results }) => {
@@ -211,16 +257,13 @@ impl Auditor {
         };
         // The name of a sequential node is known only now.
         for (part, response) in parts.iter_mut().zip(responses) {
-            if let Response::Create { path }
-            | Response::Create2 { path, .. }
-            | Response::CreateContainer { path, .. }
-            | Response::CreateTtl { path, .. } = response
-                && let Some(path) = self.in_tree(path)
-            {
+            if let Some(path) = created_path(response).and_then(|path| self.in_tree(path)) {
                 *part = AuditedOp::new(part.op, &path);
             }
         }
-        self.write_as(identities, op, &parts, name_of(&result));
+        let mut receipt = self.receipt(identities, op, parts);
+        receipt.result = name_of(&result);
+        Some(receipt)
     }
 
     /// Logs a write that the gateway has answered itself. `root` is the cell that the port shows as `/`.
@@ -241,11 +284,11 @@ impl Auditor {
 
     /// Logs one line for each of the `parts` of a request for `op` that changes a node.
     pub(super) fn write(&self, op: OpCode, parts: &[AuditedOp], result: &str) {
-        self.write_as(self.identities.len(), op, parts, result);
+        self.receipt(self.identities.len(), op, parts.to_vec()).write(result);
     }
 
-    /// Like [`write`](Self::write), with only the first `identities` of the client.
-    fn write_as(&self, identities: usize, op: OpCode, parts: &[AuditedOp], result: &str) {
+    /// Returns the lines for a write, with only the first `identities` of the client.
+    fn receipt(&self, identities: usize, op: OpCode, parts: Vec<AuditedOp>) -> Receipt {
         let id = |session: i64| format!("{session:#x}");
         let common = new_line()
             .with("client", self.client)
@@ -253,17 +296,7 @@ impl Auditor {
             .with("session", self.session.map(id))
             .with("cell", self.upstream.as_ref().map(|upstream| upstream.name()))
             .with("cell_session", self.cell_session.map(id));
-        let may_be_applied = result == "Ok" || result == OUTCOME_UNKNOWN;
-        let limit = if may_be_applied { usize::MAX } else { MAX_FAILED_PARTS };
-        for part in parts.iter().filter(|part| part.op != OpCode::Check).take(limit) {
-            let line = common
-                .clone()
-                .with("op", part.op.name())
-                .with("path", &part.path)
-                .with("multi", op == OpCode::Multi)
-                .with("result", result);
-            self.log.append(&line);
-        }
+        Receipt { log: self.log.clone(), common, op, parts, result: OUTCOME_UNKNOWN }
     }
 }
 
@@ -282,8 +315,8 @@ fn name_of(result: &Result<Response, ErrorCode>) -> &'static str {
 
 impl Drop for Auditor {
     fn drop(&mut self) {
-        for write in &self.in_flight {
-            self.write_as(write.identities, write.op, &write.parts, OUTCOME_UNKNOWN);
+        for write in std::mem::take(&mut self.in_flight) {
+            self.receipt(write.identities, write.op, write.parts).write(OUTCOME_UNKNOWN);
         }
     }
 }

@@ -1,21 +1,28 @@
 //! The cache of a shared link, and the watches of the clients that use it.
 //!
-//! Rule 6 of `etc/docs/gateway.md`: an entry is kept only while the link has a data watch and a child watch on its
-//! node, so any change invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
+//! Rule 6: an entry is kept only while the link has a data watch and a child watch on its node, so any change
+//! invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use zkcells::{EventKind, Moment, Stat, ZkPath};
 use zkcells_wire::ErrorCode;
-use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
+use zkcells_wire::server::watch_table::{Kinds, List, WatchTable};
 
 use super::peer::{Mail, Peer};
+use super::written::hash_of;
 
 /// The memory overhead of a node, in bytes, excluding its path and data.
 const NODE_OVERHEAD: usize = 400;
+
+/// The bytes that a child is expected to take in a list.
+const CHILD_BYTES: usize = 100;
+
+/// How many paths one period of [`RecentReads`] holds.
+const MAX_RECENT_READS: usize = 200_000;
 
 /// What a read returns besides the stat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +33,7 @@ pub(super) enum Part {
 }
 
 /// The watch that a read sets.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WantedWatch {
     NoWatch,
     Watch,
@@ -64,12 +71,71 @@ pub(super) struct ReadResult {
     pub(super) result: Result<(Bytes, Stat), ErrorCode>,
 }
 
-/// Which entries are new enough for a read.
+/// How new a fetch is, or has to be for a read.
 #[derive(Clone, Copy)]
 pub(super) struct Freshness {
-    pub(super) after: Moment,
-    /// The sequence number of the link's reply to the client's last `sync`.
-    pub(super) after_reply: u64,
+    pub(super) at: Moment,
+    /// The sequence number of a reply of the link.
+    pub(super) reply: u64,
+    pub(super) zxid: i64,
+}
+
+/// How many paths a client watches, and their size in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct WatchUsage {
+    pub(super) paths: usize,
+    pub(super) bytes: usize,
+}
+
+impl WatchUsage {
+    pub(super) fn of(table: &WatchTable, session: i64) -> WatchUsage {
+        WatchUsage { paths: table.count_of(session), bytes: table.bytes_of(session) }
+    }
+}
+
+impl std::iter::Sum for WatchUsage {
+    fn sum<I: Iterator<Item = WatchUsage>>(parts: I) -> WatchUsage {
+        parts.fold(WatchUsage::default(), |sum, part| WatchUsage {
+            paths: sum.paths + part.paths,
+            bytes: sum.bytes + part.bytes,
+        })
+    }
+}
+
+/// Rule 13: the paths that were read a short while ago, and are worth caching at their next read.
+#[derive(Default)]
+pub(super) struct RecentReads {
+    current: HashSet<u64>,
+    previous: HashSet<u64>,
+}
+
+impl RecentReads {
+    pub(super) fn contains(&self, path: &str) -> bool {
+        let hash = hash_of(path);
+        self.current.contains(&hash) || self.previous.contains(&hash)
+    }
+
+    /// Notes a read. Returns whether `path` was read before.
+    pub(super) fn note(&mut self, path: &str) -> bool {
+        if self.current.len() >= MAX_RECENT_READS {
+            self.start_period();
+        }
+        let hash = hash_of(path);
+        !self.current.insert(hash) || self.previous.contains(&hash)
+    }
+
+    /// Forgets the reads before the current period.
+    pub(super) fn start_period(&mut self) {
+        self.previous = std::mem::take(&mut self.current);
+    }
+}
+
+/// A read of a node that the link has sent.
+struct Fetch {
+    part: Part,
+    /// Its reply shows all writes up to this zxid.
+    covers: i64,
+    waiters: Vec<(CacheReader, WantedWatch)>,
 }
 
 /// A node that clients read or watch.
@@ -77,14 +143,15 @@ struct CachedNode {
     /// The stat at the last fetch, which is what watchers have seen. `None` if the node was missing.
     stat: Option<Stat>,
     entry: Option<CachedParts>,
-    /// The time and the sequence number of the last fetch's reply.
-    fetched: (Moment, u64),
+    fetched: Freshness,
     /// The link's own watches on the node.
     armed: Kinds,
-    /// For each `Part` that is being fetched, the clients that wait for it.
-    fetches: [Option<Vec<(CacheReader, WantedWatch)>>; 3],
+    /// The fetches in flight, oldest first.
+    fetches: VecDeque<Fetch>,
     /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
     kept: Kinds,
+    /// Whether the entry has answered a read.
+    was_hit: bool,
     /// The node's size in the cache budget; 0 if it is not in `LinkCache::by_age`.
     weight: usize,
 }
@@ -94,21 +161,6 @@ struct CachedNode {
 struct CachedParts {
     data: Option<Bytes>,
     children: Option<Bytes>,
-}
-
-impl CachedNode {
-    fn fetch(&mut self, part: Part) -> &mut Option<Vec<(CacheReader, WantedWatch)>> {
-        let [stat, data, children] = &mut self.fetches;
-        match part {
-            Part::Stat => stat,
-            Part::Data => data,
-            Part::Children => children,
-        }
-    }
-
-    fn is_fetching(&self) -> bool {
-        self.fetches.iter().any(Option::is_some)
-    }
 }
 
 /// A client that uses the cell.
@@ -124,8 +176,9 @@ pub(super) struct LinkCache {
     nodes: HashMap<Arc<str>, CachedNode>,
     /// The nodes that count in the budget, by the sequence number of their last fetch's reply.
     by_age: BTreeMap<u64, Arc<str>>,
+    pub(super) recent: RecentReads,
     watches: WatchTable,
-    subscribers: HashMap<i64, Subscriber>,
+    subscribers: BTreeMap<i64, Subscriber>,
     bytes: u64,
     /// The total size of the gateway's caches, in bytes.
     total: Arc<AtomicU64>,
@@ -133,25 +186,37 @@ pub(super) struct LinkCache {
 
 impl LinkCache {
     pub(super) fn new(total: Arc<AtomicU64>) -> Self {
-        let (nodes, by_age, watches, subscribers) = Default::default();
-        LinkCache { nodes, by_age, watches, subscribers, bytes: 0, total }
+        let (nodes, by_age, recent, watches, subscribers) = Default::default();
+        LinkCache { nodes, by_age, recent, watches, subscribers, bytes: 0, total }
     }
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the cached result of a read, if there is a fresh one.
+    /// Whether the cache has the node at `path`, even if its entry is old.
+    pub(super) fn has_node(&self, path: &str) -> bool {
+        self.nodes.contains_key(path)
+    }
+
+    /// Whether a read of `path` without a watch is worth an entry.
+    pub(super) fn admits(&self, path: &str) -> bool {
+        self.has_node(path) || self.recent.contains(path)
+    }
+
+    /// Returns the cached result of a read, if it is newer than `least`.
     pub(super) fn get(
-        &self,
+        &mut self,
         path: &str,
         part: Part,
-        fresh: Freshness,
+        least: Freshness,
     ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
-        let node = self.nodes.get(path)?;
-        let (at, number) = node.fetched;
-        let entry =
-            node.entry.as_ref().filter(|_| at > fresh.after && number > fresh.after_reply)?;
+        let node = self.nodes.get_mut(path)?;
+        let fetched = node.fetched;
+        let is_fresh =
+            fetched.at > least.at && fetched.reply > least.reply && fetched.zxid >= least.zxid;
+        let entry = node.entry.as_ref().filter(|_| is_fresh)?;
+        node.was_hit = true;
         let Some(stat) = node.stat else { return Some(Err(ErrorCode::NO_NODE)) };
         let body = match part {
             Part::Stat => Bytes::new(),
@@ -159,6 +224,17 @@ impl LinkCache {
             Part::Children => entry.children.clone()?,
         };
         Some(Ok((body, stat)))
+    }
+
+    /// Returns about how many bytes a fetch of `part` transfers, if the current stat of the node tells.
+    pub(super) fn expected_bytes(&self, path: &str, part: Part) -> Option<usize> {
+        let node = self.nodes.get(path).filter(|node| node.entry.is_some())?;
+        let stat = node.stat.unwrap_or_default();
+        Some(match part {
+            Part::Stat => 0,
+            Part::Data => stat.data_length.unsigned_abs() as usize,
+            Part::Children => stat.num_children.unsigned_abs() as usize * CHILD_BYTES,
+        })
     }
 
     /// Registers the watch that a read with `result` sets, as a server does.
@@ -207,26 +283,42 @@ impl LinkCache {
         }
     }
 
-    /// Records that `waiter` needs a fetch. If none is in flight, returns the path, which the caller must fetch.
+    /// Adds `waiter` to a fetch in flight that shows all writes up to `zxid`. Returns `false` if there is none.
+    pub(super) fn join_fetch(
+        &mut self,
+        (path, part): (&str, Part),
+        zxid: i64,
+        waiter: Option<(CacheReader, WantedWatch)>,
+    ) -> bool {
+        let mut fetches = self.nodes.get_mut(path).into_iter().flat_map(|node| &mut node.fetches);
+        let Some(fetch) = fetches.find(|it| it.part == part && it.covers >= zxid) else {
+            return false;
+        };
+        fetch.waiters.extend(waiter);
+        true
+    }
+
+    /// Records a fetch that the caller sends. Returns its path, and the watches that the link has on an existing node.
     pub(super) fn begin_fetch(
         &mut self,
-        path: &str,
-        part: Part,
+        (path, part): (&str, Part),
+        sent: Freshness,
         waiter: Option<(CacheReader, WantedWatch)>,
-    ) -> Option<Arc<str>> {
+    ) -> (Arc<str>, Kinds) {
         let path = self.nodes.get_key_value(path).map_or_else(|| path.into(), |it| it.0.clone());
         let node = self.nodes.entry(path.clone()).or_insert_with(|| CachedNode {
             stat: None,
             entry: None,
-            fetched: (Moment::now(), 0),
+            fetched: sent,
             armed: Kinds::NONE,
-            fetches: Default::default(),
+            fetches: VecDeque::new(),
             kept: Kinds::NONE,
+            was_hit: false,
             weight: 0,
         });
-        let is_new = node.fetch(part).is_none();
-        node.fetch(part).get_or_insert_default().extend(waiter);
-        is_new.then_some(path)
+        node.fetches.reserve_exact(1);
+        node.fetches.push_back(Fetch { part, covers: sent.zxid, waiters: Vec::from_iter(waiter) });
+        (path, if node.stat.is_some() { node.armed } else { Kinds::NONE })
     }
 
     /// Records that the link has set watches on `path`.
@@ -236,20 +328,15 @@ impl LinkCache {
         }
     }
 
-    /// Stores the result of a fetch, which came in the link's reply `number`. Waiters get it even if it is not cached.
-    pub(super) fn finish_fetch(
-        &mut self,
-        path: &Arc<str>,
-        part: Part,
-        found: &ReadResult,
-        number: u64,
-    ) {
+    /// Stores the result of the oldest fetch of `path`. Waiters get it even if it is not cached.
+    pub(super) fn finish_fetch(&mut self, path: &Arc<str>, found: &ReadResult, fetched: Freshness) {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return };
-        let waiters = node.fetch(part).take().unwrap_or_default();
+        let Some(Fetch { part, covers, waiters }) = node.fetches.pop_front() else { return };
+        node.fetches.shrink_to_fit();
         let seen = node.stat;
         let mut entry = node.entry.take();
-        node.fetched = (Moment::now(), number);
+        node.fetched = Freshness { zxid: fetched.zxid.max(covers), ..fetched };
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
             node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
             entry = entry.filter(|_| node.stat == seen).or_else(|| Some(CachedParts::default()));
@@ -270,14 +357,15 @@ impl LinkCache {
         node.weight = NODE_OVERHEAD + path.len() + parts.map(Bytes::len).sum::<usize>();
         let now = node.stat;
         let weight = node.weight as u64;
-        self.by_age.insert(number, path.clone());
+        self.by_age.insert(fetched.reply, path.clone());
         self.bytes += weight;
         self.total.fetch_add(weight, Ordering::Relaxed);
         self.fire_missed(path, seen, now);
+        let bytes = found.result.as_ref().map_or(0, |(body, _)| body.len()) / waiters.len().max(1);
         for waiter in waiters {
             if let Some(peer) = self.subscribers.get(&waiter.0.key).map(|it| it.peer.clone()) {
                 self.watch(waiter, (path, part), &found.result);
-                peer.post(Mail::Found(found.clone()));
+                peer.post(Mail::Found { found: found.clone(), bytes });
             }
         }
     }
@@ -293,16 +381,21 @@ impl LinkCache {
         (node.kept.has(Kinds::CHILDREN) && lacks_children).then_some(Part::Children)
     }
 
-    /// Renews a node whose stat is still `stat`, as of the link's reply `number`. Returns `false` if it is not.
-    pub(super) fn renew(&mut self, path: &Arc<str>, stat: Option<Stat>, number: u64) -> bool {
+    /// Renews a node whose stat is still `stat`. Returns `false` if it is not.
+    pub(super) fn renew(
+        &mut self,
+        path: &Arc<str>,
+        stat: Option<Stat>,
+        fetched: Freshness,
+    ) -> bool {
         let Some(node) = self.nodes.get_mut(path) else { return true };
         if node.stat != stat {
             return false;
         }
-        let (_, before) = std::mem::replace(&mut node.fetched, (Moment::now(), number));
+        let before = std::mem::replace(&mut node.fetched, fetched);
         if node.weight > 0 {
-            self.by_age.remove(&before);
-            self.by_age.insert(number, path.clone());
+            self.by_age.remove(&before.reply);
+            self.by_age.insert(fetched.reply, path.clone());
         }
         true
     }
@@ -359,7 +452,7 @@ impl LinkCache {
     fn unweigh(&mut self, path: &str) {
         let Some(node) = self.nodes.get_mut(path).filter(|node| node.weight > 0) else { return };
         let weight = std::mem::take(&mut node.weight) as u64;
-        self.by_age.remove(&node.fetched.1);
+        self.by_age.remove(&node.fetched.reply);
         self.bytes -= weight;
         self.total.fetch_sub(weight, Ordering::Relaxed);
     }
@@ -371,8 +464,11 @@ impl LinkCache {
         let Some(node) = self.nodes.get_mut(path) else { return false };
         node.entry = None;
         node.kept = Kinds::NONE;
-        if node.is_fetching() || self.watches.is_watched(path) {
+        if !node.fetches.is_empty() || self.watches.is_watched(path) {
             return false;
+        }
+        if node.was_hit {
+            self.recent.note(path);
         }
         self.nodes.remove(path).is_some_and(|node| node.armed != Kinds::NONE)
     }
@@ -382,40 +478,32 @@ impl LinkCache {
     }
 
     /// Returns the watched nodes that were fetched before `refresh`, and the unwatched nodes that are unused as of
-    /// `expiry`.
+    /// `expiry`. Both lists start with the newest.
     pub(super) fn due(&self, refresh: Moment, expiry: Moment) -> [Vec<Arc<str>>; 2] {
         let mut watched = Vec::new();
         let mut unused = Vec::new();
         for (path, node) in &self.nodes {
-            let at = node.fetched.0;
-            if (at > refresh.max(expiry) && node.weight > 0) || node.is_fetching() {
+            let Freshness { at, reply, .. } = node.fetched;
+            if (at > refresh.max(expiry) && node.weight > 0) || !node.fetches.is_empty() {
                 continue;
             }
             if self.watches.is_watched(path) {
-                watched.extend((at <= refresh).then(|| path.clone()));
+                watched.extend((at <= refresh).then(|| (reply, path.clone())));
             } else if at <= expiry || node.weight == 0 {
-                unused.push(path.clone());
+                unused.push((reply, path.clone()));
             }
         }
-        [watched, unused]
+        [watched, unused].map(|mut nodes| {
+            nodes.sort_unstable_by_key(|(reply, _)| std::cmp::Reverse(*reply));
+            nodes.into_iter().map(|(_, path)| path).collect()
+        })
     }
 
-    /// Drops all state that depends on the old link. Returns the watches that the new link must set.
-    pub(super) fn clear(&mut self) -> WatchLists {
+    /// Drops all nodes. There must be no watches.
+    pub(super) fn clear(&mut self) {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();
-        self.nodes.retain(|path, _| self.watches.is_watched(path));
-        let mut needed = Vec::new();
-        for (path, node) in &mut self.nodes {
-            let lists: &[List] =
-                if node.stat.is_some() { &[List::Data, List::Child] } else { &[List::Exist] };
-            needed.extend(lists.iter().map(|list| (*list, path.to_string())));
-            node.armed = lists.iter().fold(Kinds::NONE, |armed, list| armed.with(list.kinds()));
-            node.entry = None;
-            node.weight = 0;
-            node.fetches = Default::default();
-        }
-        needed.into_iter().collect()
+        self.nodes = HashMap::new();
     }
 
     pub(super) fn subscribe(&mut self, peer: &Arc<Peer>, route: usize) {
@@ -424,15 +512,20 @@ impl LinkCache {
     }
 
     pub(super) fn unsubscribe(&mut self, key: i64) {
-        self.detach(key);
+        for reader in CacheReader::all(key) {
+            self.watches.end(reader.id());
+        }
         self.subscribers.remove(&key);
     }
 
-    /// Removes and returns the watches of a client that has its own link from now on.
-    pub(super) fn detach(&mut self, key: i64) -> Vec<(usize, List, Arc<str>)> {
+    pub(super) fn set_has_own_link(&mut self, key: i64, has_own_link: bool) {
         if let Some(subscriber) = self.subscribers.get_mut(&key) {
-            subscriber.has_own_link = true;
+            subscriber.has_own_link = has_own_link;
         }
+    }
+
+    /// Removes and returns the watches of a client, each with its spelling.
+    pub(super) fn take_watches(&mut self, key: i64) -> Vec<(usize, List, Arc<str>)> {
         let mut taken = Vec::new();
         for reader in CacheReader::all(key) {
             for (path, kinds) in self.watches.end(reader.id()) {
@@ -442,6 +535,7 @@ impl LinkCache {
                 taken.extend(lists.map(|list| (reader.spelling, list, path.clone())));
             }
         }
+        taken.sort_by(|one, other| one.2.cmp(&other.2));
         taken
     }
 
@@ -458,24 +552,41 @@ impl LinkCache {
         has
     }
 
-    /// Returns the number of watched paths of one client, or of all.
-    pub(super) fn watch_count(&self, key: Option<i64>) -> usize {
-        let of = |key| CacheReader::all(key).iter().map(|it| self.watches.count_of(it.id())).sum();
-        key.map_or_else(|| self.watches.count(), of)
+    /// Returns the number of watched paths of all clients.
+    pub(super) fn watch_count(&self) -> usize {
+        self.watches.count()
+    }
+
+    pub(super) fn watch_usage(&self, key: i64) -> WatchUsage {
+        CacheReader::all(key).iter().map(|it| WatchUsage::of(&self.watches, it.id())).sum()
     }
 
     /// Returns the key and the number of watched paths of each client that has some.
     pub(super) fn watch_counts(&self) -> Vec<(i64, usize)> {
-        let counts = self.subscribers.keys().map(|key| (*key, self.watch_count(Some(*key))));
+        let counts = self.subscribers.keys().map(|key| (*key, self.watch_usage(*key).paths));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    pub(super) fn peer(&self, key: i64) -> Option<&Peer> {
-        self.subscribers.get(&key).map(|subscriber| &*subscriber.peer)
+    /// Sends the client `key` the mail that `mail` makes of the index of its route.
+    pub(super) fn post(&self, key: i64, mail: impl FnOnce(usize) -> Mail) {
+        if let Some(subscriber) = self.subscribers.get(&key) {
+            subscriber.peer.post(mail(subscriber.route));
+        }
     }
 
-    pub(super) fn announce_link_change(&self) {
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkChanged(it.route)));
+    /// Rule 10: drops all watches, because events may be lost from now on, and tells all clients.
+    pub(super) fn announce_break(&mut self) {
+        for (key, Subscriber { peer, route, .. }) in &self.subscribers {
+            if self.watch_usage(*key).paths > 0 {
+                peer.post(Mail::WatchesLost(*route));
+            }
+            peer.post(Mail::LinkDown(*route));
+        }
+        self.watches = WatchTable::default();
+    }
+
+    pub(super) fn announce_recovery(&self) {
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkUp(it.route)));
     }
 
     pub(super) fn cut_all(&self) {
@@ -484,8 +595,9 @@ impl LinkCache {
 
     /// Disconnects the newest client that has its own link.
     pub(super) fn cut_one_link(&self) {
-        let linked = self.subscribers.values().filter(|it| it.has_own_link && !it.peer.is_cut());
-        if let Some(newest) = linked.max_by_key(|subscriber| subscriber.peer.key) {
+        let mut linked =
+            self.subscribers.values().filter(|it| it.has_own_link && !it.peer.is_cut());
+        if let Some(newest) = linked.next_back() {
             newest.peer.cut();
         }
     }

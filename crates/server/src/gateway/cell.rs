@@ -1,49 +1,41 @@
-//! The cells behind a gateway. Each has an `Upstream`, and a task that keeps its shared link connected.
+//! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{Backoff, Primary, TopLevel, dialer, if_exists};
+use zkcells::unstable::{Backoff, Primary, dialer};
 use zkcells::{
-    Acl, Address, CacheOptions, CellConfig, CellName, Cells, Conn, ConnExt as _, CreateOptions,
-    DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Perms, ZkPath,
+    Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
+    Moment, ZkPath,
 };
-use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
+use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 
-use super::link::{LinkDialer, Refusal, ServerLink, handshake};
-use super::log::{OutageLog, Warnings};
-use super::options::GatewayRule;
+use super::directory::Directory;
+use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
+use super::log::Warnings;
 use super::paths::Mount;
 use super::peer::Peer;
-use super::record::{DIRECTORY, Tag};
-use super::shared_link::{Phase, SharedLink};
+use super::record::{Meaning, OWN_TOP};
+use super::shared_link::{Phase, SharedLink, SharedReply};
 use super::tls::ListenerTls;
+use super::written::WrittenPaths;
 use crate::connection::ServerState;
 use crate::limits::Limits;
-
-/// How often a cell that enforces authentication is probed, and how many probes pass before an anonymous
-/// session is tried again.
-const PROBES: (Duration, usize) = (Duration::from_secs(2), 30);
-
-/// If the shared link's server is silent this long, the other servers are probed. Resuming clients wait for the link.
-const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
-
-/// How long the result of an attempt to create the records' directory is reused.
-const DIRECTORY_RETRY: Duration = Duration::from_secs(2);
 
 /// The settings and resources that all cells of a gateway share.
 pub(super) struct GatewaySettings {
     pub(super) cache: CacheOptions,
-    /// The longest session timeout that the gateway grants.
+    /// The longest session timeout that the gateway grants: 20 ticks.
     pub(super) max_timeout: Duration,
     pub(super) local: Option<CellName>,
-    pub(super) broken_rule: Option<u8>,
     pub(super) tls: Option<Arc<ListenerTls>>,
     /// The total size of all caches, in bytes.
     pub(super) cached_bytes: Arc<AtomicU64>,
@@ -61,10 +53,8 @@ pub(super) struct GatewaySettings {
 }
 
 impl GatewaySettings {
-    pub(super) fn spawn(
-        &self,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) -> tokio::task::AbortHandle {
+    /// Starts a task of a cell.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         #[cfg(test)]
         if let Some(process) = &self.process {
             return process.spawn(task);
@@ -72,9 +62,16 @@ impl GatewaySettings {
         tokio::spawn(task).abort_handle()
     }
 
-    /// Whether the gateway follows `rule`. A rule is turned off only to show that the tests detect it.
-    pub(super) fn keeps(&self, rule: GatewayRule) -> bool {
-        self.broken_rule != Some(rule as u8)
+    /// Returns how long a shared link may be idle before it is pinged: half a tick.
+    pub(super) fn ping_interval(&self) -> Duration {
+        self.max_timeout / 40
+    }
+
+    /// Returns how long the server of a shared link may send nothing while a reply is due.
+    ///
+    /// With the ping interval, it is less than the shortest session timeout, which is two ticks.
+    pub(super) fn max_silence(&self) -> Duration {
+        (self.max_timeout / 16).max(Duration::from_secs(1))
     }
 
     /// Evicts entries from the largest cache until all caches fit their budget.
@@ -102,9 +99,6 @@ impl Drop for LinkPermit {
     }
 }
 
-/// How often a missing root is looked for.
-const ROOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// What the shared link has found out about the root of its cell.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RootState {
@@ -119,31 +113,28 @@ pub(super) enum RootState {
 /// The ensemble that serves a cell.
 pub(super) struct Upstream {
     pub(super) config: CellConfig,
-    pub(super) tag: Tag,
     /// The cell at `/zk/<cell>`.
     pub(super) in_tree: Arc<Mount>,
     /// The cell at `/`.
     pub(super) as_root: Arc<Mount>,
     pub(super) shared: SharedLink,
+    /// All cells with the same list of servers share it.
+    pub(super) written: Arc<WrittenPaths>,
+    pub(super) directory: Directory,
+    pub(super) dialer: LinkDialer,
+    pub(super) settings: Arc<GatewaySettings>,
     /// The chroot of the address; empty if there is none.
     chroot: String,
-    dialer: LinkDialer,
     primary: Option<Primary>,
-    settings: Arc<GatewaySettings>,
     /// The longest session timeout that the cell grants, in milliseconds.
     max_timeout: AtomicU64,
-    /// Set while the shared link finds all servers full. Clients then get no new links.
-    is_reserved: AtomicBool,
-    /// Since when opening a link for a client has failed.
-    refusing_since: Mutex<Option<Moment>>,
+    /// Why the last attempt to connect the shared link has failed.
+    obstacle: Mutex<Option<Obstacle>>,
+    is_started: AtomicBool,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
     root_state: Mutex<RootState>,
-    /// The last attempt to create the records' directory, and whether the cell was reachable.
-    directory: tokio::sync::Mutex<Option<(Moment, bool)>>,
-    /// A connection with the configured credentials. It reads records if the cell enforces authentication.
-    authenticated: OnceCell<Arc<dyn Conn>>,
 }
 
 /// Keeps a client on the list of a cell's clients.
@@ -156,14 +147,13 @@ impl Drop for Subscription {
 }
 
 /// The cell cannot be reached.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Unavailable;
 
-/// The result of looking for a record.
-#[derive(Default)]
-pub(super) struct RecordLookup {
-    pub(super) data: Option<Bytes>,
-    /// The number of the shared link's reply.
-    pub(super) number: u64,
+/// Whether two addresses list the same servers.
+fn has_same_servers(one: &Address, other: &Address) -> bool {
+    let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
+    one.hosts().iter().any(|host| other.hosts().contains(host))
 }
 
 impl Upstream {
@@ -203,15 +193,31 @@ impl Upstream {
         let root = format!("{chroot}{}", config.mount().to());
         let is_local = settings.local.as_ref() == Some(&config.name);
         let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
-        let names = names.map(|name| Cells::path_of(&name).as_str().to_string());
+        let names = names.map(|name| Cells::path_of(&name).as_str().to_string()).collect();
+        let meaning = |local: Option<&str>| Meaning {
+            cell: config.name.to_string(),
+            epoch: primary.as_ref().map_or(0, Primary::epoch),
+            root: root.trim_end_matches('/').into(),
+            local: local.map(String::from),
+        };
+        let own_top = [&chroot, OWN_TOP].concat();
+        let mut all = settings.upstreams.lock();
+        all.retain(|known| known.strong_count() > 0);
+        let mut others = all.iter().filter_map(Weak::upgrade);
+        let twin = others.find(|other| has_same_servers(&other.config.address, &config.address));
+        let written = twin.map(|twin| twin.written.clone()).unwrap_or_default();
         let upstream = Arc::new(Upstream {
-            tag: Tag::of(config.name.as_str(), primary.as_ref().map_or(0, Primary::epoch)),
-            in_tree: Mount::new(names.collect(), &root),
-            as_root: Mount::new(vec![String::new()], &root),
-            shared: SharedLink::new(settings.clone()),
+            in_tree: Mount::new(
+                names,
+                meaning(settings.local.as_ref().map(CellName::as_str)),
+                &own_top,
+            ),
+            as_root: Mount::new(vec![String::new()], meaning(Some("/")), &own_top),
+            shared: SharedLink::new(settings.clone(), written.clone(), Moment::now()),
+            directory: Directory::default(),
             max_timeout: AtomicU64::new(u64::MAX),
-            is_reserved: AtomicBool::new(false),
-            refusing_since: Mutex::default(),
+            obstacle: Mutex::default(),
+            is_started: AtomicBool::new(false),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
             root_state: Mutex::new(if primary.is_none() && config.may_lack_root() {
@@ -219,16 +225,13 @@ impl Upstream {
             } else {
                 RootState::Usable
             }),
-            directory: tokio::sync::Mutex::default(),
-            authenticated: OnceCell::new(),
             settings: settings.clone(),
+            written,
             chroot,
             dialer,
             primary,
             config,
         });
-        let mut all = settings.upstreams.lock();
-        all.retain(|known| known.strong_count() > 0);
         all.push(Arc::downgrade(&upstream));
         Ok(upstream)
     }
@@ -250,10 +253,26 @@ impl Upstream {
         self.shared.status().phase == Phase::Enforcing
     }
 
-    /// Returns how long the cell has been unavailable to clients that need their own link.
-    pub(super) fn down_for(&self) -> Duration {
-        let since = [self.shared.status().down_since(), *self.refusing_since.lock()];
-        since.into_iter().flatten().min().map(Moment::elapsed).unwrap_or_default()
+    pub(super) fn is_up(&self) -> bool {
+        self.shared.status().down_since().is_none()
+    }
+
+    /// Whether the first attempt to reach the cell, and to prepare it for clients, is over.
+    pub(super) fn is_started(&self) -> bool {
+        self.is_started.load(Ordering::Relaxed) || self.shared.status().phase == Phase::Down
+    }
+
+    pub(super) fn set_started(&self) {
+        self.is_started.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_obstacle(&self, obstacle: Option<Obstacle>) {
+        *self.obstacle.lock() = obstacle;
+    }
+
+    /// Whether the servers have no quorum, but serve read-only clients.
+    pub(super) fn is_read_only(&self) -> bool {
+        *self.obstacle.lock() == Some(Obstacle::ReadOnly)
     }
 
     pub(super) fn max_timeout(&self) -> Duration {
@@ -281,27 +300,23 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Moment,
     ) -> Result<(ServerLink, LinkPermit), Refusal> {
+        let full = |why: &str| Refusal { why: why.into(), obstacle: Obstacle::Full };
         if self.root_state() == RootState::Missing {
-            return Err(Refusal { why: ErrorKind::NoCellRoot.to_string(), is_full: false });
+            return Err(Refusal::new(ErrorKind::NoCellRoot.to_string()));
         }
-        let opened = match self.settings.files.clone().try_acquire_owned() {
-            Ok(file) if !self.is_reserved.load(Ordering::Relaxed) => {
-                self.dial(request, deadline).await.map(|link| (link, file))
-            }
-            Ok(_) => Err(Refusal { why: "the shared link goes first".into(), is_full: true }),
-            Err(_) => {
-                self.warn("too many open files for another link; raise the limit (ulimit -n)");
-                Err(Refusal { why: "too many open files".into(), is_full: true })
-            }
+        if *self.obstacle.lock() == Some(Obstacle::Full) {
+            return Err(full("the shared link goes first"));
+        }
+        let Ok(_file) = self.settings.files.clone().try_acquire_owned() else {
+            self.warn("too many open files for another link; raise the limit (ulimit -n)");
+            return Err(full("too many open files"));
         };
-        let mut since = self.refusing_since.lock();
-        *since = opened.is_err().then(|| since.unwrap_or_else(Moment::now));
-        let (link, _file) = opened?;
+        let link = self.dial(request, deadline).await?;
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
         Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
     }
 
-    async fn dial(
+    pub(super) async fn dial(
         &self,
         request: &ConnectRequest,
         deadline: Moment,
@@ -309,84 +324,44 @@ impl Upstream {
         self.dialer.open(request, deadline, |why| self.warn(why)).await
     }
 
-    /// Runs for as long as this ensemble serves the cell.
-    pub(super) async fn run(&self) {
-        match &self.dialer {
-            LinkDialer::Memory(shared) => tokio::select! {
-                () = self.keep_shared_link() => {}
-                () = shared.expire_sessions() => {}
-            },
-            _ => self.keep_shared_link().await,
-        }
-    }
-
-    async fn keep_shared_link(&self) {
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
-        let mut outage = OutageLog::new(self.name());
+    /// Sends `requests` on the shared link, and again if the link breaks or one is throttled. Returns their replies.
+    ///
+    /// Fails if the link is down at the deadline, or if the cell enforces authentication.
+    pub(super) async fn call(
+        &self,
+        requests: &[Request],
+        deadline: Moment,
+    ) -> Result<Vec<SharedReply>, Unavailable> {
+        let mut pauses = Backoff::THROTTLED;
+        let give_up = deadline.max(Moment::after(self.settings.max_silence()));
         loop {
-            let connected = self.connect_shared_link().await;
-            if connected.is_ok() {
-                outage.reached();
+            let changed = self.shared.status_changed.notified();
+            let Some(replies) = self.shared.submit(requests) else {
+                if self.is_enforcing() || timeout(deadline.remaining(), changed).await.is_err() {
+                    return Err(Unavailable);
+                }
+                continue;
+            };
+            let Ok(replies) = try_join_all(replies).await else { continue };
+            if replies.iter().all(|it| it.reply.code != ErrorCode::THROTTLED_OP) {
+                return Ok(replies);
             }
-            let is_full = connected.as_ref().is_err_and(|refusal| refusal.is_full);
-            self.is_reserved.store(is_full, Ordering::Relaxed);
-            match connected {
-                Ok(Some((link, zxid))) => {
-                    backoff.reset();
-                    *self.refusing_since.lock() = None;
-                    let frozen = self.until_frozen(link.server);
-                    let err = self.shared.serve(link, zxid, frozen).await;
-                    self.warn(format_args!("the shared link broke ({err}); reconnecting"));
-                }
-                Ok(None) => {
-                    // An anonymous link cannot check it. The check at the start does, with credentials.
-                    *self.root_state.lock() = RootState::Usable;
-                    self.shared.set_enforcing();
-                    if !self.stays_up().await {
-                        self.shared.set_down();
-                    }
-                }
-                Err(refusal) => {
-                    self.shared.set_down();
-                    let since = self.shared.status().down_since().unwrap_or_else(Moment::now);
-                    outage.unreachable(since, refusal.why);
-                    if is_full {
-                        self.shared.with_cache(|cache| cache.cut_one_link());
-                    }
-                }
+            if give_up.is_past() {
+                return Err(Unavailable);
             }
-            sleep(backoff.next_delay()).await;
+            sleep(pauses.next_delay()).await;
         }
     }
 
-    /// Waits until the shared link's `server` is silent while another one serves.
-    async fn until_frozen(&self, server: Option<std::net::SocketAddr>) {
-        let is_silent = || self.shared.silence() > SUSPICIOUS_SILENCE;
-        while !(is_silent() && self.dialer.has_better_than(server).await && is_silent()) {
-            sleep(SUSPICIOUS_SILENCE / 4).await;
-        }
-    }
-
-    /// Returns a link and its server's zxid after a `sync`, or `None` if the cell enforces authentication.
-    async fn connect_shared_link(&self) -> Result<Option<(ServerLink, i64)>, Refusal> {
-        let deadline = Moment::after(DEFAULT_TIMEOUT);
-        if self.has_certificate() {
-            *self.subjects.lock() = self.ask_subjects(deadline).await;
-        }
-        // Rule 5: requesting the longest timeout reveals what the cell grants.
-        let mut link = self.dial(&handshake(self.settings.max_timeout, None), deadline).await?;
-        let refusal = |why: &str| Refusal { why: why.into(), is_full: false };
-        if link.timeout().is_zero() {
-            return Err(refusal("the server refused a new session"));
-        }
-        self.set_max_timeout(link.timeout());
-        match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
-            Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => Ok(None),
-            Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
-                let zxid = self.await_root(&mut link, reply.zxid).await;
-                Ok(Some((link, zxid.ok_or_else(|| refusal("the server did not complete a read"))?)))
+    /// Waits until the shared link has been down for `patience`.
+    pub(super) async fn until_down_for(&self, patience: Duration) {
+        loop {
+            let changed = self.shared.status_changed.notified();
+            let down_since = self.shared.status().down_since();
+            let left = down_since.map_or(Duration::MAX, |since| since.plus(patience).remaining());
+            if timeout(left, changed).await.is_err() {
+                return;
             }
-            _ => Err(refusal("the server did not complete a sync")),
         }
     }
 
@@ -394,87 +369,29 @@ impl Upstream {
         *self.root_state.lock()
     }
 
-    /// Waits until the root is usable. Returns the last zxid of `link`, or `None` if the link fails.
-    async fn await_root(&self, link: &mut ServerLink, mut zxid: i64) -> Option<i64> {
-        let pause = ROOT_POLL_INTERVAL.min(link.timeout() / 3);
-        let on_servers = |path: &str| match path {
-            "/" if !self.chroot.is_empty() => self.chroot.clone(),
-            path => self.below_chroot(path),
-        };
-        let exists =
-            Request::Exists { path: on_servers(self.config.mount().to().as_str()), watch: false };
-        let list = Request::GetChildren { path: on_servers("/"), watch: false };
-        let zk_exists = Request::Exists { path: on_servers(Cells::PREFIX), watch: false };
-        while self.root_state() != RootState::Usable {
-            let found = timeout(DEFAULT_TIMEOUT, link.call(&exists)).await.ok()?.ok()?;
-            zxid = found.zxid;
-            match found.code {
-                ErrorCode::OK | ErrorCode::NO_AUTH => break,
-                ErrorCode::NO_NODE => {}
-                _ => return None,
-            }
-            let listed = timeout(DEFAULT_TIMEOUT, link.call(&list)).await.ok()?.ok()?;
-            let top_level = match listed.decode(OpCode::GetChildren) {
-                Ok(Response::GetChildren { children }) => TopLevel::Names(children),
-                Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
-                Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
-                _ => return None,
-            };
-            let zk = timeout(DEFAULT_TIMEOUT, link.call(&zk_exists)).await.ok()?.ok()?;
-            let top_level = match zk.decode(OpCode::Exists) {
-                Ok(Response::Exists { stat }) => top_level.without_empty_zk(Some(stat)),
-                Err(ErrorCode::NO_AUTH | ErrorCode::NO_NODE) => top_level,
-                _ => return None,
-            };
-            let Some(why) = self.config.explain_missing_root(&top_level) else { break };
-            *self.root_state.lock() = RootState::Missing;
-            self.shared.set_down();
-            self.warn(format_args!("{}, so it is not served: {why}", ErrorKind::NoCellRoot));
-            sleep(pause).await;
-        }
-        *self.root_state.lock() = RootState::Usable;
-        Some(zxid)
+    pub(super) fn set_root_state(&self, state: RootState) {
+        *self.root_state.lock() = state;
     }
 
-    /// Probes a cell without a shared link for a while. Returns whether it was up all the time.
-    async fn stays_up(&self) -> bool {
-        for _ in 0..PROBES.1 {
-            sleep(PROBES.0).await;
-            if !self.dialer.is_serving(PROBES.0 * 2).await {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Sends `requests` in a short anonymous session, and returns the result of the last one.
-    async fn call_once(
-        &self,
-        requests: &[Request],
-        deadline: Moment,
-    ) -> Option<Result<Response, ErrorCode>> {
-        let calls = async {
+    /// Asks the servers how they spell the subject of the gateway's certificate.
+    ///
+    /// This has its own session, because servers before 3.7 close the connection.
+    pub(super) async fn learn_subjects(&self, deadline: Moment) {
+        let ask = async {
             let mut link = self.dial(&handshake(DEFAULT_TIMEOUT, None), deadline).await.ok()?;
-            let mut last = None;
-            for request in requests {
-                last =
-                    link.call(request).await.ok().map(|reply| reply.decode(request.op())).or(last);
-            }
+            let request = Request::WhoAmI {};
+            let reply = link.call(&request).await.ok()?.decode(request.op());
             // Otherwise the session expires.
             let _ = link.call(&Request::CloseSession {}).await;
-            last
+            let Ok(Response::WhoAmI { identities }) = reply else { return None };
+            let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
+            Some(own.map(|identity| identity.user.unwrap_or_default()).collect())
         };
-        timeout(deadline.remaining(), calls).await.ok()?
+        let subjects = timeout(deadline.remaining(), ask).await.unwrap_or_default();
+        *self.subjects.lock() = subjects;
     }
 
-    async fn ask_subjects(&self, deadline: Moment) -> Option<Vec<String>> {
-        let reply = self.call_once(&[Request::WhoAmI {}], deadline).await?;
-        let Ok(Response::WhoAmI { identities }) = reply else { return None };
-        let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
-        Some(own.map(|identity| identity.user.unwrap_or_default()).collect())
-    }
-
-    /// Returns the requests that create the cell's root on an empty ensemble, the root last.
+    /// Returns the requests that create the cell's root on an empty ensemble, the root last. They use the cell's `acl`.
     ///
     /// A missing chroot is not created, because it may be a typo.
     pub(super) fn root_creates(&self) -> Vec<Request> {
@@ -482,24 +399,27 @@ impl Upstream {
         let mount = self.config.mount();
         let create = |name| {
             path = format!("{path}/{name}");
-            let acl = Some(Acl::open().into_iter().map(Into::into).collect());
+            let acl = self.config.acl.clone().unwrap_or_else(Acl::open);
+            let acl = Some(acl.into_iter().map(Into::into).collect());
             Request::Create { path: path.clone(), data: Some(Bytes::new()), acl, flags: 0 }
         };
         mount.to().components().map(create).collect()
     }
 
     /// Creates the cell's root once, if it is missing and anyone may create it. Clients of a cell port cannot.
-    pub(super) async fn ensure_root(&self, deadline: Moment) {
+    pub(super) async fn ensure_root(&self) {
         let ensure = async || {
             let creates = self.root_creates();
             let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
-            if self.is_enforcing() {
+            // The shared link has no identity but the certificate that all clients share.
+            let needs_identity = self.config.acl.iter().flatten().any(|it| it.scheme == "auth");
+            if self.is_enforcing() || needs_identity {
                 return Ok(());
             }
             let exists = Request::Exists { path: path.into(), watch: false };
-            let found = self.shared.call(&[exists], Moment::now()).await.ok_or(Unavailable)?;
-            if found.reply.code == ErrorCode::NO_NODE {
-                self.call_once(&creates, deadline).await.ok_or(Unavailable).map(drop)?;
+            let found = self.call(&[exists], Moment::now()).await?;
+            if found.iter().any(|it| it.reply.code == ErrorCode::NO_NODE) {
+                self.call(&creates, Moment::now()).await?;
             }
             Ok::<(), Unavailable>(())
         };
@@ -509,84 +429,10 @@ impl Upstream {
 
     /// Returns the path on the servers for a path below the chroot.
     pub(super) fn below_chroot(&self, path: &str) -> String {
+        if path == "/" && !self.chroot.is_empty() {
+            return self.chroot.clone();
+        }
         [&self.chroot, path].concat()
-    }
-
-    pub(super) fn is_record(&self, path: &str) -> bool {
-        let name = path.strip_prefix(&self.chroot).and_then(|path| path.strip_prefix(DIRECTORY));
-        name.is_some_and(|name| name.starts_with('/'))
-    }
-
-    /// Whether a gateway can read records here during a handshake, when it lacks the client's credentials.
-    pub(super) fn can_read_records(&self) -> bool {
-        !self.is_enforcing() || !self.config.auth.is_empty()
-    }
-
-    /// Syncs, and reads the record at `path` below the chroot.
-    pub(super) async fn find_record(
-        &self,
-        path: &str,
-        deadline: Moment,
-    ) -> Result<RecordLookup, Unavailable> {
-        let get = Request::GetData { path: self.below_chroot(path), watch: false };
-        let Some(found) =
-            self.shared.call(&[Request::Sync { path: "/".into() }, get], deadline).await
-        else {
-            return self.find_record_with_credentials(path).await;
-        };
-        match found.reply.decode(OpCode::GetData) {
-            Ok(Response::GetData { data, .. }) => Ok(RecordLookup { data, number: found.number }),
-            Err(ErrorCode::NO_NODE | ErrorCode::NO_AUTH) => {
-                Ok(RecordLookup { data: None, number: found.number })
-            }
-            _ => Err(Unavailable),
-        }
-    }
-
-    async fn find_record_with_credentials(&self, path: &str) -> Result<RecordLookup, Unavailable> {
-        if !self.is_enforcing() {
-            return Err(Unavailable);
-        }
-        if !self.can_read_records() {
-            return Ok(RecordLookup::default());
-        }
-        let read = async {
-            let conn =
-                self.authenticated.get_or_try_init(async || dialer::ensemble(&self.config)).await?;
-            conn.sync("/").await?;
-            if_exists(conn.get(path).await)
-        };
-        match read.await {
-            Ok(node) => Ok(RecordLookup { data: node.map(|node| node.data), number: 0 }),
-            Err(err) if err.is_unavailable() => Err(Unavailable),
-            Err(err) => {
-                self.warn(format_args!(
-                    "cannot read session records with the configured credentials: {err}"
-                ));
-                Ok(RecordLookup::default())
-            }
-        }
-    }
-
-    /// Creates the directory of the records with the configured credentials. A refusal is not an error here.
-    pub(super) async fn create_directory(&self) -> Result<(), Unavailable> {
-        let mut last = self.directory.lock().await;
-        if last.is_none_or(|(at, _)| at.elapsed() > DIRECTORY_RETRY) {
-            let created = async {
-                let conn = dialer::ensemble(&self.config)?;
-                // Without DELETE, nobody can remove the record of another client.
-                let acl = vec![Acl::world(Perms::READ | Perms::CREATE)];
-                let parent = conn.create("/zkcells", "", Mode::Persistent);
-                let directory = conn.create(DIRECTORY, "", CreateOptions::default().with_acl(acl));
-                let (_, directory) = tokio::join!(parent, directory);
-                // Otherwise the session expires.
-                let _ = conn.close().await;
-                directory
-            };
-            let is_reachable = !created.await.is_err_and(|err| err.is_unavailable());
-            *last = Some((Moment::now(), is_reachable));
-        }
-        last.filter(|(_, is_reachable)| *is_reachable).map(drop).ok_or(Unavailable)
     }
 
     pub(super) fn is_replicated(&self) -> bool {

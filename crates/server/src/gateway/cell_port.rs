@@ -1,22 +1,29 @@
 //! A connection to a cell port. The client's session is the cell's own, so the gateway keeps no state about it.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::BufMut as _;
 use zkcells::Moment;
+use zkcells_wire::server::watch_table::{Kinds, WatchLists};
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 
 use super::auditor::Auditor;
 use super::cell::Upstream;
+use super::ends::{Arrival, Batch, ClientEnd, ExcessShare, LinkEnd};
 use super::meter::Meter;
 use super::paths::Translation;
 use super::peer::{Peer, SessionKind};
 use super::relay::{Incoming, Relay};
 use super::state::Core;
 use super::stream::{ClientStream, has_left};
+use super::watch_change::WatchChange;
+use super::written::hash_of;
 use crate::socket::Socket;
 
 /// How long the servers may take for a handshake.
@@ -25,20 +32,41 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// What to do with a reply.
 enum PortPurpose {
     /// Relay it with this xid.
-    Relay(i32),
+    Relay(i32, WatchChange),
     /// The client's request could not be decoded. A placeholder request keeps its place among the replies.
     Refuse(i32, ErrorCode),
+}
+
+/// The client's watches, by the hashes of their paths. They are kept only to be counted.
+struct WatchCount {
+    kinds: HashMap<u64, Kinds>,
+    limit: usize,
+}
+
+impl WatchCount {
+    fn change(&mut self, path: &str, (added, removed): (Kinds, Kinds)) {
+        if added == Kinds::NONE && removed == Kinds::NONE {
+            return;
+        }
+        let hash = hash_of(path);
+        let kinds = self.kinds.remove(&hash).unwrap_or(Kinds::NONE).with(added).without(removed);
+        if kinds != Kinds::NONE && self.kinds.len() < self.limit {
+            self.kinds.insert(hash, kinds);
+        }
+    }
 }
 
 struct CellPortConnection {
     core: Arc<Core>,
     peer: Arc<Peer>,
-    socket: Socket<ClientStream>,
-    meter: Meter,
+    client: ClientEnd,
+    link: LinkEnd,
     translation: Translation,
     relay: Relay<PortPurpose>,
-    /// How many bytes of the output may be sent. The rest waits for the replicas of a replicated cell.
-    released: usize,
+    /// The frames that wait for the replicas of a replicated cell.
+    held: Batch,
+    watches: WatchCount,
+    excess: ExcessShare,
 }
 
 /// Relays the handshake `request` and all later frames, until one side closes its connection.
@@ -46,24 +74,22 @@ pub(super) async fn serve(
     core: Arc<Core>,
     upstream: Arc<Upstream>,
     peer: Arc<Peer>,
-    mut socket: Socket<ClientStream>,
+    socket: Socket<ClientStream>,
     mut request: ConnectRequest,
 ) {
     *peer.kind.lock() = SessionKind::CellPort;
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Moment::after(DIAL_TIMEOUT);
-    Box::pin(upstream.ensure_root(deadline)).await;
+    Box::pin(upstream.ensure_root()).await;
     if upstream.is_replicated() && request.last_zxid_seen > 0 {
         // After a promotion, servers would refuse a client that is ahead forever, and never report its session as
         // expired.
         let sync = [Request::Sync { path: "/".into() }];
-        let synced = Box::pin(upstream.shared.call(&sync, deadline)).await;
-        if synced.is_some_and(|synced| synced.reply.zxid < request.last_zxid_seen) {
+        let synced = Box::pin(upstream.call(&sync, deadline)).await;
+        if synced.iter().flatten().any(|synced| synced.reply.zxid < request.last_zxid_seen) {
             request.last_zxid_seen = 0;
         }
     }
-    // The server may have lost its quorum since the last probe, and a read-only session could never move.
-    request.read_only = request.read_only.map(|_| false);
     // After a pause of this process, the client may use another gateway, and must keep its session there.
     if has_left(&socket) {
         return;
@@ -76,22 +102,27 @@ pub(super) async fn serve(
         }
     };
     upstream.shared.detach(peer.key);
-    socket.put(&link.greeting);
+    let mut client = ClientEnd::new(socket, Meter::new(&core, &peer, Some(upstream.name())));
+    let mut greeting = Batch::default();
+    raw::put_frame(&mut greeting.frames, |to| to.put_slice(&link.greeting));
+    client.send(greeting);
     let Some(session) = link.session().filter(|session| session.timeout > 0) else {
-        return socket.close().await;
+        return client.close().await;
     };
     *peer.session.lock() = (session.session_id, session.timeout.into());
     // The servers close an idle link much sooner, unless they are frozen.
     let idle_limit = link.timeout() * 2;
     let auditor = Auditor::new(&core, peer.address, Some(session.session_id));
     let mut connection = CellPortConnection {
-        meter: Meter::new(&core, &peer, Some(upstream.name())),
+        translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
+        relay: Relay::new(&upstream, (session.session_id, link.has_who_am_i), auditor),
+        link: LinkEnd::new((link, permit), upstream),
+        held: Batch::default(),
+        watches: WatchCount { kinds: HashMap::new(), limit: core.options.max_watches },
+        excess: ExcessShare::new(core.excess_bytes.clone()),
         core,
         peer,
-        released: 0,
-        socket,
-        translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
-        relay: Relay::new(link, permit, &upstream, auditor),
+        client,
     };
     connection.run(idle_limit).await;
     if !connection.peer.is_cut() {
@@ -118,6 +149,10 @@ impl CellPortConnection {
         .await;
     }
 
+    fn unsent(&self) -> usize {
+        self.client.unsent() + self.held.frames.len()
+    }
+
     /// Moves frames in both directions. Returns whether there were any.
     fn step(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         self.peer.register(cx.waker());
@@ -126,19 +161,28 @@ impl CellPortConnection {
         if self.peer.is_cut() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        let mut is_active = self.forward_requests(cx)?;
-        is_active |= self.relay.drive(cx)?;
+        let forwarded = self.forward_requests(cx);
+        // Also the last requests of a client that has left must be sent, such as `closeSession`.
+        let mut is_active = self.link.flush(&mut self.relay, cx)?;
+        is_active |= forwarded?;
         self.release();
-        while self.socket.output.len() <= self.core.options.limits.unsent
-            && let Poll::Ready(incoming) = self.relay.poll_next(cx)?
+        while self.unsent() <= self.core.options.limits.unsent
+            && let Poll::Ready(arrival) = self.link.poll_next(cx)?
         {
             is_active = true;
-            self.receive(incoming)?;
+            if let Arrival::Frame(payload) = arrival
+                && let Some(incoming) = self.relay.receive(payload)?
+            {
+                self.receive(incoming)?;
+            }
+            let held = self.unsent() + self.link.unread();
+            self.excess.hold(held, &self.core, &self.peer)?;
         }
+        self.peer.watches.store(self.watches.kinds.len(), Ordering::Relaxed);
         self.release();
-        let written = self.socket.write(cx, self.released)?;
-        self.released -= written;
-        let is_quiet = self.socket.unread() == 0 && self.socket.output.is_empty();
+        let written = self.client.flush(cx)?;
+        self.excess.hold(self.unsent() + self.link.unread(), &self.core, &self.peer)?;
+        let is_quiet = self.client.socket.unread() == 0 && self.unsent() == 0;
         if self.core.is_draining() && self.relay.is_idle() && is_quiet {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
@@ -147,8 +191,7 @@ impl CellPortConnection {
 
     fn release(&mut self) {
         if !self.relay.is_unconfirmed() {
-            self.meter.on_output(self.socket.output.get(self.released..).unwrap_or_default());
-            self.released = self.socket.output.len();
+            self.client.send(std::mem::take(&mut self.held));
         }
     }
 
@@ -156,10 +199,11 @@ impl CellPortConnection {
         let now = Moment::now();
         let mut count = 0;
         let mut has_read = false;
-        while !self.relay.is_full() && !self.meter.is_paused(cx) {
-            let payload = self.socket.next_frame(self.core.options.limits.frame);
-            let Some(payload) = payload.inspect_err(|_| self.meter.on_invalid_frame())? else {
-                if self.socket.poll_fill(cx)?.is_pending() {
+        while !self.relay.is_full() && !self.client.meter.is_paused(cx) {
+            let payload = self.client.socket.next_frame(self.core.options.limits.frame);
+            let Some(payload) = payload.inspect_err(|_| self.client.meter.on_invalid_frame())?
+            else {
+                if self.client.socket.poll_fill(cx)?.is_pending() {
                     break;
                 }
                 has_read = true;
@@ -170,15 +214,21 @@ impl CellPortConnection {
             let decoded = OpCode::try_from(op)
                 .map_err(|_| ErrorCode::UNIMPLEMENTED)
                 .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
-            self.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
-            let (mut request, purpose) = match decoded {
-                Ok(ping @ Request::Ping {}) => (ping, PortPurpose::Relay(xid::PING)),
-                Ok(request) => (request, PortPurpose::Relay(xid)),
-                Err(code) => (
-                    Request::Exists { path: "/".into(), watch: false },
-                    PortPurpose::Refuse(xid, code),
-                ),
+            self.client.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
+            let purpose = match &decoded {
+                Ok(Request::Ping {}) => PortPurpose::Relay(xid::PING, WatchChange::None),
+                Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
+                Err(code) => PortPurpose::Refuse(xid, *code),
             };
+            let mut request =
+                decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
+            if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)
+                && let Some((lists, _)) = WatchLists::of(request.clone())
+            {
+                for (list, path) in lists.iter() {
+                    self.watches.change(path, (list.kinds(), Kinds::NONE));
+                }
+            }
             let paths = self.translation.outbound(&mut request);
             self.relay.send(request, paths, purpose, now);
             count += 1;
@@ -188,18 +238,24 @@ impl CellPortConnection {
     }
 
     fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {
-        let output = &mut self.socket.output;
+        let output = &mut self.held.frames;
         match incoming {
             Incoming::Event(zxid, mut event) => {
                 if let Some(path) = self.translation.mount.to_client(0, &event.path) {
+                    let ended = event.change().map_or(Kinds::NONE, Kinds::ended_by);
+                    self.watches.change(&path, (Kinds::NONE, ended));
                     event.path = path;
                     raw::put_event(output, zxid, &event);
                 }
             }
             Incoming::Reply(sent, reply) => match sent.purpose {
-                PortPurpose::Relay(xid) => {
+                PortPurpose::Relay(xid, change) => {
+                    if let Some(path) = sent.paths.first() {
+                        self.watches.change(path, change.effect(reply.code));
+                    }
                     let request = (sent.op, &sent.paths[..]);
                     self.translation.put_reply(output, (xid, reply.zxid), request, &reply);
+                    self.held.receipts.extend(sent.receipt);
                 }
                 PortPurpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
                     raw::put_reply(output, xid, -1, &Err(code));
@@ -216,7 +272,6 @@ impl CellPortConnection {
     /// Delivers the last frames of each side, such as `closeSession` and its reply.
     async fn close(&mut self) {
         self.release();
-        self.socket.output.truncate(self.released);
-        Box::pin(futures::future::join(self.socket.close(), self.relay.link.socket.close())).await;
+        Box::pin(futures::future::join(self.client.close(), self.link.close())).await;
     }
 }

@@ -16,8 +16,9 @@ use zkcells::{
 };
 use zkcells_wire::rules::in_network;
 
+use super::directory::directory_acl;
 use super::link::explain_full;
-use super::record::DIRECTORY;
+use super::record::{DIRECTORY, OWN_TOP};
 
 /// The maximum number of concurrent ACL reads per cell.
 const MAX_CONCURRENT_READS: usize = 1000;
@@ -76,7 +77,7 @@ async fn check_cell(
         config_of_one.address = address;
         config_of_one.replica = replica;
         let ensemble = dialer::ensemble(&config_of_one)?;
-        problems.extend(check_directory(&*ensemble, cell).await.err());
+        problems.extend(check_directory(&*ensemble, &config).await.err());
         problems.extend(check_ephemerals(&*ensemble, cell).await.err());
         // If the server is unreachable, the session expires.
         let _ = ensemble.close().await;
@@ -146,33 +147,42 @@ async fn check_ephemerals(ensemble: &dyn zkcells::Conn, cell: &CellName) -> Resu
     }
 }
 
-/// Fails unless anyone may create records and nobody may delete them, or the gateway can arrange that.
-async fn check_directory(ensemble: &dyn zkcells::Conn, cell: &CellName) -> Result<(), Error> {
+/// Fails unless the clients that the cell's `acl` admits can store records, or the gateway can arrange that.
+async fn check_directory(ensemble: &dyn zkcells::Conn, config: &CellConfig) -> Result<(), Error> {
+    let wanted = directory_acl(config);
     let problem = |why: &str| {
-        let advice = format!("create {DIRECTORY} on its servers with the ACL world:anyone:rc");
-        let err = Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config);
+        let wanted: Vec<_> = wanted.iter().map(ToString::to_string).collect();
+        let advice =
+            format!("create {DIRECTORY} on its servers with the ACL {}", wanted.join(", "));
+        let err = Error::new("serve", Cells::path_of(&config.name).as_str(), ErrorKind::Config);
         Err(err.with_detail(format!("{why}; {advice}")))
     };
     let anyone =
         |acl: &[Acl], perms| acl.iter().any(|it| it.scheme == "world" && it.perms.has(perms));
-    for path in [DIRECTORY, "/zkcells", "/"] {
-        let acl = match if_exists(ensemble.acl(path).await) {
-            Ok(Some((acl, _))) => acl,
+    let may_delete = |acl: &[Acl]| anyone(acl, Perms::DELETE) || anyone(acl, Perms::ADMIN);
+    for path in [DIRECTORY, OWN_TOP, "/"] {
+        let (acl, stat) = match if_exists(ensemble.acl(path).await) {
+            Ok(Some(found)) => found,
             Ok(None) => continue,
-            Err(err) if err.kind() == ErrorKind::NoAuth => Vec::new(),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Default::default(),
             Err(err) => return Err(err),
         };
-        return match (path, anyone(&acl, Perms::CREATE)) {
-            (DIRECTORY, _) if anyone(&acl, Perms::DELETE) || anyone(&acl, Perms::ADMIN) => {
-                problem("any client can delete the session records of others")
+        return if stat.is_ephemeral() {
+            problem(&format!("{path} is ephemeral, so it cannot hold session records"))
+        } else if path != DIRECTORY {
+            let may_create =
+                anyone(&acl, Perms::CREATE) || !(config.auth.is_empty() || acl.is_empty());
+            if may_create {
+                Ok(())
+            } else {
+                problem("the gateway cannot create the directory of session records")
             }
-            (_, true) => Ok(()),
-            (DIRECTORY, false) => {
-                problem("clients cannot store session records, so their sessions cannot move")
-            }
-            (_, false) => {
-                problem("the gateway may be unable to create the directory of session records")
-            }
+        } else if may_delete(&acl) && !may_delete(&wanted) {
+            problem("any client can delete the session records of others")
+        } else if anyone(&wanted, Perms::CREATE) && !anyone(&acl, Perms::CREATE) {
+            problem("clients cannot store session records, so their sessions cannot move")
+        } else {
+            Ok(())
         };
     }
     Ok(())

@@ -53,8 +53,23 @@ pub(super) enum LinkDialer {
 /// Why no link could be opened.
 pub(super) struct Refusal {
     pub(super) why: String,
-    /// Whether servers run, but accept no more connections from this machine.
-    pub(super) is_full: bool,
+    pub(super) obstacle: Obstacle,
+}
+
+/// The state of servers that have opened no link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    Down,
+    /// They run, but accept no more connections from this machine.
+    Full,
+    /// They have no quorum, and serve only clients that allow read-only mode.
+    ReadOnly,
+}
+
+impl Refusal {
+    pub(super) fn new(why: impl Into<String>) -> Refusal {
+        Refusal { why: why.into(), obstacle: Obstacle::Down }
+    }
 }
 
 /// Returns the handshake for a new session, or to resume `session` with its password.
@@ -130,12 +145,11 @@ impl LinkDialer {
         deadline: Moment,
         on_full: impl Fn(String),
     ) -> Result<ServerLink, Refusal> {
-        let refusal = |why: String| Refusal { why, is_full: false };
         match self {
             LinkDialer::Servers(servers) => {
                 let opening = open_any(servers, request, on_full);
                 let opened = timeout(deadline.remaining(), opening).await;
-                opened.unwrap_or_else(|_| Err(refusal("no server replied in time".into())))
+                opened.unwrap_or_else(|_| Err(Refusal::new("no server replied in time")))
             }
             LinkDialer::Memory(shared) => {
                 let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -145,9 +159,9 @@ impl LinkDialer {
                 tokio::spawn(connection::serve(far, address, shared, None));
                 ServerLink::open(Box::new(near), request)
                     .await
-                    .map_err(|err| refusal(err.to_string()))
+                    .map_err(|err| Refusal::new(err.to_string()))
             }
-            LinkDialer::NoPrimary => Err(refusal("its primary is not known".into())),
+            LinkDialer::NoPrimary => Err(Refusal::new("its primary is not known")),
             #[cfg(test)]
             LinkDialer::Simulated(process, hosts) => {
                 let opening = async {
@@ -156,14 +170,14 @@ impl LinkDialer {
                 let opened = timeout(deadline.remaining(), opening).await;
                 opened
                     .unwrap_or_else(|late| Err(late.into()))
-                    .map_err(|err| refusal(err.to_string()))
+                    .map_err(|err| Refusal::new(err.to_string()))
             }
         }
     }
 
     /// Whether `server` does not answer a probe that another server answers.
-    pub(super) async fn has_better_than(&self, server: Option<SocketAddr>) -> bool {
-        let (LinkDialer::Servers(all), Some(server)) = (self, server) else { return false };
+    pub(super) async fn has_better_than(&self, server: SocketAddr) -> bool {
+        let LinkDialer::Servers(all) = self else { return false };
         let survey = all.survey(Moment::now(), PROBE_TIMEOUT).await;
         // A full server closes probes, and still serves its links.
         let is_absent =
@@ -194,17 +208,33 @@ async fn open_any(
     request: &ConnectRequest,
     on_full: impl Fn(String),
 ) -> Result<ServerLink, Refusal> {
-    let mut is_full = false;
+    let mut obstacle = Obstacle::Down;
     let mut has_who_am_i = false;
     let on_survey = |survey: &ProbedEnsemble| {
         has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
-        is_full = !survey.full.is_empty();
-        if is_full {
+        obstacle = if !survey.full.is_empty() {
             on_full(explain_full(&survey.full));
-        }
+            Obstacle::Full
+        } else if survey.read_only.is_empty() {
+            Obstacle::Down
+        } else {
+            Obstacle::ReadOnly
+        };
     };
-    match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
-        Ok((link, address)) => Ok(ServerLink { server: Some(address), has_who_am_i, ..link }),
-        Err(why) => Err(Refusal { why, is_full }),
+    let why = match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
+        Ok((link, address)) => {
+            return Ok(ServerLink { server: Some(address), has_who_am_i, ..link });
+        }
+        Err(why) => why,
+    };
+    if obstacle == Obstacle::ReadOnly && request.read_only == Some(true) {
+        let survey = servers.survey(Moment::now().minus(PROBE_TIMEOUT), PROBE_TIMEOUT).await;
+        for server in &survey.read_only {
+            let opening = async { ServerLink::open(server.connect().await?, request).await };
+            if let Ok(Ok(link)) = timeout(PROBE_TIMEOUT, opening).await {
+                return Ok(ServerLink { server: Some(server.address()), has_who_am_i, ..link });
+            }
+        }
     }
+    Err(Refusal { why, obstacle })
 }

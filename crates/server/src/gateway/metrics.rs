@@ -74,7 +74,7 @@ impl ReplyCounts {
 pub(super) struct CacheCounts {
     hits: u64,
     misses: u64,
-    pub(super) stale: u64,
+    stale: u64,
     /// The reads that were counted as misses when they were fetched ahead, and are still to come.
     prefetched: u64,
 }
@@ -91,6 +91,16 @@ impl CacheCounts {
 
     pub(super) fn add_miss(&mut self) {
         self.misses += self.unless_prefetched();
+    }
+
+    pub(super) fn add_stale_hit(&mut self) {
+        self.hits += 1;
+        self.stale += 1;
+    }
+
+    /// Counts a read that the cache has not admitted.
+    pub(super) fn add_bypass(&mut self) {
+        self.misses += 1;
     }
 
     fn unless_prefetched(&mut self) -> u64 {
@@ -163,7 +173,7 @@ pub(super) fn render(core: &Core) -> String {
         ("num_alive_connections", status.connections.len() as u64),
         ("watch_count", status.watches as u64),
         ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
-        ("zkcells_gateway_unmovable_sessions", core.unmovable_sessions() as u64),
+        ("zkcells_gateway_unmovable_sessions", core.sessions.unmovable() as u64),
         ("zkcells_gateway_cache_bytes", core.cache_bytes_in_use()),
         (
             "zkcells_gateway_certificate_expiry_seconds",
@@ -201,9 +211,7 @@ pub(super) fn render(core: &Core) -> String {
     page.errors(&replies.errors);
 
     let upstreams = core.upstreams();
-    let is_up = upstreams
-        .iter()
-        .map(|it| (it.name(), u64::from(it.shared.status().down_since().is_none())));
+    let is_up = upstreams.iter().map(|it| (it.name(), u64::from(it.is_up())));
     page.labelled(("gauge", "zkcells_gateway_cell_up", "cell"), is_up);
     let counts: Vec<_> = upstreams.iter().map(|it| (it.name(), it.shared.counts())).collect();
     let mut by_cell = |name, value: fn(&CacheCounts) -> u64| {

@@ -1,18 +1,19 @@
 //! The gateway: a ZooKeeper proxy that relays frames, and lets the servers decide.
 //!
-//! `etc/docs/gateway.md` is the guide, and states the nine rules to which the comments here refer.
+//! `etc/docs/gateway.md` is the guide. `etc/docs/main-port.md` explains the design, and states the rules to which the
+//! comments here refer.
 //!
 //! | module | question |
 //! |---|---|
-//! | `port`, `state`, `peer` | Who is connected, and is the gateway healthy? |
-//! | `proxy_protocol` | Which client is behind a load balancer's connection? |
+//! | `port`, `state`, `peer`, `proxy_protocol` | Who is connected, and is the gateway healthy? |
 //! | `stream`, `tls` | How are the connections of clients encrypted? |
-//! | `cell`, `link` | How is a cell reached? |
-//! | `shared_link`, `cache` | How do readers share one session with a cell? |
-//! | `client` | How is a connection to the main port served? |
+//! | `cell`, `link`, `link_task` | How is a cell reached? |
+//! | `shared_link`, `cache`, `written` | How do readers share one session with a cell? |
+//! | `main_port` | How is a connection to the main port served? |
 //! | `cell_port` | How is a connection to a cell port served? |
-//! | `relay`, `paths` | How do a client's own frames get to a cell and back? |
-//! | `record` | How does another gateway find a client's sessions? |
+//! | `ends`, `relay`, `paths`, `watch_change` | How do a client's own frames get to a cell and back? |
+//! | `record`, `directory`, `known_sessions` | How does another gateway find a client's sessions? |
+//! | `simulation` | Does the main port keep its promises under faults? |
 //! | `meter`, `metrics`, `top`, `rate_limit` | What do the clients cost, and who must wait? |
 //! | `log`, `auditor`, `audit` | What has happened, and who wrote what? |
 //! | `check` | Is it safe to serve these cells? |
@@ -24,12 +25,16 @@ mod cache;
 mod cell;
 mod cell_port;
 mod check;
-mod client;
+mod directory;
+mod ends;
 mod http;
 mod http_source;
+mod known_sessions;
 mod link;
+mod link_task;
 mod log;
 mod login;
+mod main_port;
 mod meter;
 mod metrics;
 mod monitor;
@@ -50,6 +55,8 @@ mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
 mod top;
+mod watch_change;
+mod written;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,9 +68,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
-use self::cell::Upstream;
 pub use self::options::GatewayBuilder;
-use self::shared_link::Phase;
 use self::state::{Core, PortKind};
 pub(super) use self::stream::SecurePort;
 use self::stream::Service;
@@ -142,9 +147,8 @@ impl Gateway {
         }
         // The cells limit the session timeouts, which cannot change without a reconnect.
         let deadline = Moment::after(START_TIMEOUT);
-        let is_starting =
-            |upstream: &Arc<Upstream>| upstream.shared.status().phase == Phase::Starting;
-        while core.upstreams().iter().any(is_starting) && !deadline.is_past() {
+        while !core.upstreams().iter().all(|upstream| upstream.is_started()) && !deadline.is_past()
+        {
             sleep(POLL_INTERVAL).await;
         }
         gateway.ports.push(tokio::spawn(port::accept(listener, core, port)).abort_handle());

@@ -15,20 +15,6 @@ use super::login::{Login, LoginOptions};
 use super::tls::ListenerTls;
 use crate::limits::Limits;
 
-/// The rules of the guide `etc/docs/gateway.md`, by their numbers.
-#[derive(Clone, Copy)]
-pub(super) enum GatewayRule {
-    OneRoute = 1,
-    OneCellAtATime,
-    NeverKeepsAlive,
-    ProvedAlive,
-    GrantedTimeout,
-    BackedByWatches,
-    ReadWhenFirst,
-    EventsAtNextReply,
-    FirstWriteWhileConnected,
-}
-
 /// The options of a [`Gateway`](super::Gateway).
 #[derive(Clone, Debug)]
 #[must_use = "call `bind` to start the gateway"]
@@ -50,7 +36,7 @@ pub struct GatewayBuilder {
     pub(super) slow_request: Duration,
     pub(super) rate_limit: Option<NonZeroU32>,
     pub(super) has_top: bool,
-    pub(super) broken_rule: Option<u8>,
+    /// The simulated process in which the gateway runs.
     #[cfg(test)]
     pub(super) process: Option<std::sync::Arc<super::simulation::Process>>,
 }
@@ -83,7 +69,6 @@ impl GatewayBuilder {
             slow_request: Duration::from_secs(1),
             rate_limit: None,
             has_top: true,
-            broken_rule: None,
             #[cfg(test)]
             process: None,
         }
@@ -97,7 +82,8 @@ impl GatewayBuilder {
     /// Sets the cache size, and how stale replies may be; by default 64 MiB for all cells together,
     /// and 10 minutes while a cell is unreachable.
     ///
-    /// Only clients without a dedicated session read from the cache. `preload` applies to HTTP only.
+    /// Only clients without a dedicated session read from the cache, and only those that allow read-only mode get
+    /// stale replies. `preload` applies to HTTP only.
     pub fn with_cache(mut self, cache: CacheOptions) -> Self {
         self.cache = cache;
         self
@@ -115,7 +101,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets how many paths a client of the main port may watch; by default 1,000,000. Further requests with a watch get
+    /// Sets how many paths a client of the main port may watch; by default 1,000,000. The paths may take 32 MiB. Further requests with a watch get
     /// `ThrottledOp`.
     pub fn with_max_watches(mut self, paths: usize) -> Self {
         self.max_watches = paths;
@@ -177,7 +163,7 @@ impl GatewayBuilder {
     }
 
     /// Sets the tick time of the main port; by default 2 s. Session timeouts are between 2 and 20 ticks, and no longer
-    /// than any cell grants.
+    /// than any cell grants. A server that owes a reply for 1.25 ticks, or at least 1 s, counts as down.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = tick.max(Duration::from_millis(1));
         self
@@ -272,14 +258,6 @@ impl GatewayBuilder {
     /// Makes the main port show only the nodes of `cell`, with `/` as its root.
     pub fn with_root(mut self, cell: CellName) -> Self {
         self.root = Some(cell);
-        self
-    }
-
-    /// Breaks the rule with this `number`, so that a test can show that it detects the difference.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn without_rule(mut self, number: u8) -> Self {
-        self.broken_rule = Some(number);
         self
     }
 

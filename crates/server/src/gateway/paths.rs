@@ -1,7 +1,7 @@
 //! Translates requests and replies between a client and the servers of a cell.
 //!
 //! Only these change: paths, the client's own `ephemeralOwner`, the content of `/zookeeper/config`, and ACLs if
-//! the gateway has a client certificate.
+//! the gateway has a client certificate. If `/zkcells` is a child of the cell's root, it is hidden.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use zkcells_wire::rules::{create_flags, digest_id};
 use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 
 use super::cell::Upstream;
+use super::record::{Meaning, OWN_TOP, Tag};
 
 /// The node with the addresses of the servers. It reads as empty, or Curator would connect to them directly.
 pub(super) const CONFIG: &str = "/zookeeper/config";
@@ -25,11 +26,47 @@ pub(super) struct Mount {
     /// The spellings of the root: the cell's name, and `/zk/local` for the local cell.
     names: Vec<String>,
     server: String,
+    /// The path of `/zkcells` on the servers, if it is a child of the root.
+    hidden: Option<String>,
+    pub(super) meaning: Meaning,
+    pub(super) tag: Tag,
 }
 
 impl Mount {
-    pub(super) fn new(names: Vec<String>, server: &str) -> Arc<Mount> {
-        Arc::new(Mount { names, server: server.trim_end_matches('/').into() })
+    /// Returns the mount of a cell whose servers have the gateway's own nodes below `own_top`.
+    pub(super) fn new(names: Vec<String>, meaning: Meaning, own_top: &str) -> Arc<Mount> {
+        let server = meaning.root.clone();
+        let hidden = below(&server, own_top).map(|_| own_top.into());
+        Arc::new(Mount { names, server, hidden, tag: meaning.tag(), meaning })
+    }
+
+    /// Returns the client's path of the cell's root.
+    pub(super) fn root(&self) -> &str {
+        self.names.first().filter(|name| !name.is_empty()).map_or("/", String::as_str)
+    }
+
+    pub(super) fn hides_nodes(&self) -> bool {
+        self.hidden.is_some()
+    }
+
+    fn is_hidden(&self, on_server: &str) -> bool {
+        self.hidden.as_ref().is_some_and(|hidden| below(hidden, on_server).is_some())
+    }
+
+    /// Whether the node at `on_server` has a hidden child.
+    fn has_hidden_child(&self, on_server: &str) -> bool {
+        self.hides_nodes()
+            && (on_server == self.server || (on_server == "/" && self.server.is_empty()))
+    }
+
+    /// Whether `request`, which has a server-side path, counts nodes that clients must not see.
+    pub(super) fn counts_hidden_nodes(&self, request: &Request) -> bool {
+        matches!(request, Request::GetAllChildrenNumber { path } if self.has_hidden_child(path))
+    }
+
+    /// Returns a path that has no node, and whose parent has none either.
+    fn nowhere(&self) -> String {
+        format!("{}/hidden/node", self.hidden.as_deref().unwrap_or_default())
     }
 
     pub(super) fn spellings(&self) -> usize {
@@ -46,6 +83,12 @@ impl Mount {
         self.split(path).map_or(0, |(spelling, _)| spelling)
     }
 
+    /// Returns `path` with the cell's other name, if it has two.
+    pub(super) fn other_spelling(&self, path: &str) -> Option<String> {
+        let (spelling, rest) = self.split(path)?;
+        Some([self.names.get(1 - spelling)?, rest].concat())
+    }
+
     /// Whether clients see the cell's root as `/`.
     fn is_root(&self) -> bool {
         self.names.iter().any(String::is_empty)
@@ -54,25 +97,32 @@ impl Mount {
     /// Returns the path on the servers. An invalid path stays invalid, and none leaves the cell's root.
     pub(super) fn to_server<'a>(&'a self, path: &'a str) -> Cow<'a, str> {
         let Some((_, rest)) = self.split(path) else { return INVALID.into() };
-        match rest {
+        let on_server: Cow<'a, str> = match rest {
             _ if self.is_root() && (self.server.is_empty() || path == CONFIG) => path.into(),
             "/" if self.is_root() => self.server.as_str().into(),
             _ if self.is_root() && !path.starts_with('/') => INVALID.into(),
             "" if self.server.is_empty() => "/".into(),
             _ => [&self.server, rest].concat().into(),
-        }
+        };
+        if self.is_hidden(&on_server) { self.nowhere().into() } else { on_server }
     }
 
     /// Like [`to_server`](Self::to_server), for a path to which the servers append a sequence number.
     fn prefix_to_server(&self, path: &str) -> String {
-        match self.split(path) {
-            Some((_, rest)) if rest.starts_with('/') => [&self.server, rest].concat(),
-            _ => INVALID.into(),
-        }
+        let Some((_, rest)) = self.split(path).filter(|(_, rest)| rest.starts_with('/')) else {
+            return INVALID.into();
+        };
+        let on_server = [&self.server, rest].concat();
+        let is_hidden =
+            on_server.rsplit_once('/').is_some_and(|(parent, _)| self.is_hidden(parent));
+        if is_hidden { self.nowhere() } else { on_server }
     }
 
-    /// Returns the client's path for `path` on the servers. `None` outside the cell's root.
+    /// Returns the client's path for `path` on the servers. `None` outside the cell's root, and for a hidden node.
     pub(super) fn to_client(&self, spelling: usize, path: &str) -> Option<String> {
+        if self.is_hidden(path) {
+            return None;
+        }
         if self.is_root() && (self.server.is_empty() || path == CONFIG) {
             return Some(path.into());
         }
@@ -86,6 +136,11 @@ impl Mount {
 /// Returns what follows `root` in `path`, if `path` is `root` or below it.
 fn below<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     path.strip_prefix(root).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Removes `/zkcells` from the children of a cell's root.
+fn hide(children: &mut Vec<String>) {
+    children.retain(|name| Some(name.as_str()) != OWN_TOP.strip_prefix('/'));
 }
 
 /// The translation for one client and one cell.
@@ -227,6 +282,9 @@ impl Translation {
         };
         let header = (xid, zxid, reply.code);
         match (op, paths.first().filter(|_| reply.code == ErrorCode::OK)) {
+            (GetChildren | GetChildren2, Some(path)) if self.has_hidden_child(path) => {
+                raw::put_reply(to, xid, zxid, &self.inbound(op, paths, reply));
+            }
             (_, None) | (GetChildren | Delete | AddWatch, _) => {
                 raw::put_reply_with(to, header, |to| to.put_slice(&reply.body));
             }
@@ -287,9 +345,13 @@ impl Translation {
                 self.stat(stat, asked);
             }
             Response::SetData { stat } | Response::Check { stat } => self.stat(stat, asked),
+            Response::GetChildren { children } if self.has_hidden_child(asked) => hide(children),
+            Response::GetChildren2 { children, stat } if self.has_hidden_child(asked) => {
+                hide(children);
+                stat.num_children = children.len().try_into().unwrap_or(i32::MAX);
+            }
             Response::GetEphemerals { paths } => {
-                let own = paths.iter().filter(|path| !self.upstream.is_record(path));
-                let own = own.filter_map(|path| to_client(path));
+                let own = paths.iter().filter_map(|path| to_client(path));
                 *paths = own.filter(|path| path.starts_with(asked.trim())).collect();
             }
             _ => {}
@@ -303,9 +365,23 @@ impl Translation {
         if self.is_config(asked) {
             stat.data_length = 0;
         }
+        if self.has_hidden_child(asked) && self.upstream.directory.has_top() {
+            stat.num_children = (stat.num_children - 1).max(0);
+        }
     }
 
-    pub(super) fn is_config(&self, path: &str) -> bool {
+    fn has_hidden_child(&self, path: &str) -> bool {
+        let is_root =
+            |(_, rest): (usize, &str)| rest.is_empty() || (rest == "/" && self.mount.is_root());
+        self.mount.hides_nodes() && self.mount.split(path).is_some_and(is_root)
+    }
+
+    /// Whether the client must not get the node at `path` as the servers have it, apart from its owner.
+    pub(super) fn rewrites(&self, path: &str) -> bool {
+        self.is_config(path) || self.has_hidden_child(path)
+    }
+
+    fn is_config(&self, path: &str) -> bool {
         path.ends_with("/config") && self.mount.to_server(path) == CONFIG
     }
 }
@@ -314,10 +390,27 @@ impl Translation {
 mod tests {
     use super::*;
 
+    fn mount(names: Vec<String>, root: &str) -> Arc<Mount> {
+        let root = root.trim_end_matches('/').into();
+        Mount::new(names, Meaning { cell: "nyc".into(), epoch: 0, root, local: None }, OWN_TOP)
+    }
+
+    #[test]
+    fn no_path_reaches_the_nodes_of_the_gateway() {
+        let whole = mount(vec!["/zk/nyc".into()], "/");
+        for path in ["/zk/nyc/zkcells", "/zk/nyc/zkcells/sessions"] {
+            assert_eq!(whole.to_server(path), whole.nowhere());
+        }
+        assert_eq!(whole.prefix_to_server("/zk/nyc/zkcells/"), whole.nowhere());
+        assert_eq!(whole.to_server("/zk/nyc/zkcells2"), "/zkcells2");
+        assert_eq!(whole.to_client(0, "/zkcells/sessions"), None);
+        assert!(!mount(vec!["/zk/nyc".into()], "/app").hides_nodes());
+    }
+
     #[test]
     fn no_path_leaves_the_root_of_its_cell() {
-        let named = Mount::new(vec!["/zk/nyc".into(), "/zk/local".into()], "/app");
-        let root = Mount::new(vec![String::new()], "/app");
+        let named = mount(vec!["/zk/nyc".into(), "/zk/local".into()], "/app");
+        let root = mount(vec![String::new()], "/app");
         for (mount, path, plain, sequential) in [
             (&named, "/zk/nyc", "/app", INVALID),
             (&named, "/zk/local/", "/app/", "/app/"),
@@ -334,10 +427,10 @@ mod tests {
 
     #[test]
     fn paths_return_in_the_spelling_of_the_client() {
-        let whole = Mount::new(vec!["/zk/nyc".into(), "/zk/local".into()], "/");
+        let whole = mount(vec!["/zk/nyc".into(), "/zk/local".into()], "/");
         assert_eq!(whole.to_client(1, "/").as_deref(), Some("/zk/local"));
         assert_eq!(whole.to_client(0, "/a").as_deref(), Some("/zk/nyc/a"));
-        let root = Mount::new(vec![String::new()], "/app");
+        let root = mount(vec![String::new()], "/app");
         assert_eq!(root.to_client(0, "/app").as_deref(), Some("/"));
         assert_eq!(root.to_client(0, "/apple"), None);
     }

@@ -24,7 +24,7 @@ pub(super) struct Peer {
     pub(super) kind: Mutex<SessionKind>,
     pub(super) received: AtomicU64,
     pub(super) sent: AtomicU64,
-    /// The number of watches that the client's task stores itself.
+    /// The number of watched paths, apart from those on shared links.
     pub(super) watches: AtomicUsize,
     /// The number of requests without a reply, and when the oldest of them arrived.
     pub(super) pending: AtomicUsize,
@@ -51,12 +51,18 @@ pub(super) enum SessionKind {
 pub(super) enum Mail {
     /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
     Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
-    /// The result of the read for which the client waits.
-    Found(ReadResult),
+    /// The result of the read for which the client waits, and the client's share of the bytes that were fetched.
+    Found { found: ReadResult, bytes: usize },
     /// The reply to the oldest forwarded request.
     Reply(SharedReply),
-    /// The shared link of this route has broken or recovered. Requests in flight there get no reply.
-    LinkChanged(usize),
+    /// The client's record has appeared in the cell of this route.
+    RecordAppeared(usize),
+    /// The shared link of this route has broken, and the client had watches on it.
+    WatchesLost(usize),
+    /// The shared link of this route has broken. Requests in flight there get no reply.
+    LinkDown(usize),
+    /// The cell of this route has recovered.
+    LinkUp(usize),
     /// Cells were added or removed.
     CellsChanged,
     /// The gateway is shutting down.

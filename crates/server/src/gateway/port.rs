@@ -15,8 +15,8 @@ use super::peer::Peer;
 use super::state::{Core, PortKind};
 use super::stream::{ClientStream, Service};
 use super::top::Usage;
-use super::{cell_port, client, proxy_protocol};
-use crate::four_letter_words::{Health, ServerConfig};
+use super::{cell_port, main_port, proxy_protocol};
+use crate::four_letter_words::ServerConfig;
 use crate::socket::Socket;
 use crate::{four_letter_words, socket};
 
@@ -167,11 +167,7 @@ pub(super) async fn serve_session(
         return;
     }
     match port {
-        // Like a server without a quorum, so that the client tries another gateway.
-        PortKind::Main(root) if core.health(root.as_ref()) == Health::Down => {
-            core.refuse(address, "all cells of the port are down")
-        }
-        PortKind::Main(root) => Box::pin(client::serve(core, root, peer, socket, request)).await,
+        PortKind::Main(root) => Box::pin(main_port::serve(core, root, peer, socket, request)).await,
         PortKind::Cell(cell) => {
             if let Some(upstream) = core.upstream(cell.as_str()) {
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;

@@ -1,46 +1,92 @@
-//! The state that lets any gateway resume a session: its id, the zxids in its replies, and its records.
+//! The state that lets any gateway resume a session: its password, the zxids in its replies, and its records.
 //!
 //! A record is an ephemeral node in `/zkcells/sessions` that names one dedicated session. Its name and its key
 //! derive from the client's password, so only a gateway that the client has connected to can find and read it.
 
 use bytes::Bytes;
-use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{aead, digest, hmac};
 use serde::{Deserialize, Serialize};
 
-/// The directory of the records, below the chroot of a cell's address.
+/// The node that holds all that zkcells stores for itself, below the chroot of a cell's address.
+pub(super) const OWN_TOP: &str = "/zkcells";
+
+/// The directory of the records.
 pub(super) const DIRECTORY: &str = "/zkcells/sessions";
 
 /// The password of a client of the main port.
 #[derive(Clone)]
-pub(super) struct Password([u8; 16]);
+pub(super) struct Password {
+    secret: [u8; 12],
+    pub(super) ticket: Ticket,
+}
+
+/// The part of a password that each handshake replaces.
+///
+/// A client that presents the ticket of a connection has had no other connection since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ticket([u8; 4]);
+
+/// What the paths of a client mean in one cell. A session resumes only where this is the same.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Meaning {
+    pub(super) cell: String,
+    /// The number of promotions of a replicated cell.
+    pub(super) epoch: u64,
+    /// The cell's root on its servers.
+    pub(super) root: String,
+    /// The name of the local cell; or `/` if the port shows this cell as its root.
+    pub(super) local: Option<String>,
+}
 
 /// A dedicated session.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct SessionRecord {
-    pub(super) cell: String,
+    pub(super) meaning: Meaning,
     pub(super) session: i64,
     pub(super) password: Vec<u8>,
+    /// A zxid that the cell had reached when the session was opened.
+    pub(super) zxid: i64,
+}
+
+impl SessionRecord {
+    pub(super) fn cell(&self) -> &str {
+        &self.meaning.cell
+    }
 }
 
 /// Returns random bytes from the operating system.
+#[cfg(not(test))]
 fn random<const N: usize>() -> Option<[u8; N]> {
+    use ring::rand::{SecureRandom as _, SystemRandom};
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).ok().map(|()| bytes)
 }
 
+/// Returns bytes that the seed of a simulation repeats.
+#[cfg(test)]
+fn random<const N: usize>() -> Option<[u8; N]> {
+    Some(std::array::from_fn(|_| fastrand::u8(..)))
+}
+
 impl Password {
     pub(super) fn random() -> Option<Self> {
-        random().map(Password)
+        Some(Password { secret: random()?, ticket: Ticket(random()?) })
     }
 
     /// Returns the password if it belongs to `session`.
     pub(super) fn of(session: i64, bytes: &[u8]) -> Option<Self> {
-        Some(Password(bytes.try_into().ok()?)).filter(|it| it.session_id() == session)
+        let (secret, ticket) = bytes.split_first_chunk()?;
+        let password = Password { secret: *secret, ticket: Ticket(ticket.try_into().ok()?) };
+        (password.session_id() == session).then_some(password)
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.0
+    /// Returns the password for the next connection of the same session.
+    pub(super) fn with_new_ticket(&self) -> Option<Self> {
+        Some(Password { secret: self.secret, ticket: Ticket(random()?) })
+    }
+
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        [&self.secret[..], &self.ticket.0].concat()
     }
 
     /// Returns the session id. It is positive, and never as small as ClickHouse Keeper's session ids.
@@ -51,14 +97,14 @@ impl Password {
     }
 
     /// Returns the path of a record, relative to the chroot.
-    pub(super) fn record_path(&self, number: u32) -> String {
+    pub(super) fn record_path(&self, number: usize) -> String {
         let hash = self.derive("name", number);
         let bits = hash.as_ref().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes));
         format!("{DIRECTORY}/{bits:032x}")
     }
 
     /// Encrypts a record: a random nonce, followed by the sealed JSON.
-    pub(super) fn seal(&self, number: u32, record: &SessionRecord) -> Option<Bytes> {
+    pub(super) fn seal(&self, number: usize, record: &SessionRecord) -> Option<Bytes> {
         let nonce = random()?;
         let mut text = serde_json::to_vec(record).ok()?;
         let unique = aead::Nonce::assume_unique_for_key(nonce);
@@ -67,7 +113,7 @@ impl Password {
     }
 
     /// Decrypts a record. Returns `None` if `data` was not sealed with this password and `number`.
-    pub(super) fn open(&self, number: u32, data: &[u8]) -> Option<SessionRecord> {
+    pub(super) fn open(&self, number: usize, data: &[u8]) -> Option<SessionRecord> {
         let (nonce, sealed) = data.split_first_chunk()?;
         let nonce = aead::Nonce::assume_unique_for_key(*nonce);
         let mut sealed = sealed.to_vec();
@@ -75,70 +121,102 @@ impl Password {
         serde_json::from_slice(text).ok()
     }
 
-    fn key(&self, number: u32) -> Option<aead::LessSafeKey> {
+    fn key(&self, number: usize) -> Option<aead::LessSafeKey> {
         let key =
             aead::UnboundKey::new(&aead::CHACHA20_POLY1305, self.derive("key", number).as_ref());
         key.ok().map(aead::LessSafeKey::new)
     }
 
-    fn derive(&self, purpose: &str, number: u32) -> hmac::Tag {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+    fn derive(&self, purpose: &str, number: usize) -> hmac::Tag {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.secret);
         hmac::sign(&key, format!("zkcells {purpose} {number}").as_bytes())
     }
 }
 
-/// 14 bits that stand for a cell in header zxids. Two cells may have the same tag.
+/// 14 bits that stand for a [`Meaning`] in header zxids. Two cells may have the same tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag(u16);
 
 impl Tag {
-    /// The client has sent a zxid that no gateway made, such as 0 or the zxid of an event.
-    pub(super) const UNKNOWN: Tag = Tag(0);
     /// The client has not used any cell.
-    const NO_CELL: Tag = Tag(1);
+    const NO_CELL: Tag = Tag(0);
     const COUNT: u16 = 1 << 14;
+}
 
-    /// Returns the tag of a cell. `epoch` counts the promotions of a replicated cell.
-    pub(super) fn of(cell: &str, epoch: u64) -> Tag {
-        let hash = digest::digest(&digest::SHA256, format!("{cell} {epoch}").as_bytes());
+impl Meaning {
+    /// How many earlier epochs of a replicated cell are recognized.
+    const FORMER_EPOCHS: u64 = 16;
+
+    pub(super) fn tag(&self) -> Tag {
+        self.tag_in(self.epoch)
+    }
+
+    /// Whether the cell had `tag` before a promotion.
+    pub(super) fn had_tag(&self, tag: Tag) -> bool {
+        let oldest = self.epoch.saturating_sub(Self::FORMER_EPOCHS);
+        (oldest..self.epoch).any(|epoch| self.tag_in(epoch) == tag)
+    }
+
+    fn tag_in(&self, epoch: u64) -> Tag {
+        let Meaning { cell, root, local, .. } = self;
+        let text = format!("{cell} {epoch} {root} {}", local.as_deref().unwrap_or_default());
+        let hash = digest::digest(&digest::SHA256, text.as_bytes());
         let bits = hash.as_ref().first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes));
-        Tag(2 + bits % (Self::COUNT - 2))
+        Tag(1 + bits % (Tag::COUNT - 1))
     }
 }
 
 /// The content of a header zxid. Clients send it back when they reconnect.
+///
+/// | bits | 62 | 61 to 58 | 57 to 44 | 43 to 0 |
+/// |---|---|---|---|---|
+/// | | always 1, unlike in a cell's zxid | `records` | `tag` | `zxid` |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientPosition {
-    /// Whether the client has records.
-    pub(super) has_home: bool,
+    /// How many records the client has at least. So a gateway notices if the newest one was deleted.
+    pub(super) records: usize,
     /// The client's main cell: its home, or else the first cell that it read.
     pub(super) tag: Tag,
-    /// The low bits of the last zxid that the client has seen in its main cell.
+    /// The low bits of the last zxid that the client has seen in its main cell; 0 if there is none.
     zxid: i64,
+}
+
+/// Where a client stands in a cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// The cell is not the client's main cell, or the client has seen nothing of it.
+    Unknown,
+    /// The client has seen the cell up to this zxid.
+    At(i64),
+    /// The client has seen more than the cell has now.
+    Ahead,
 }
 
 impl ClientPosition {
     pub(super) const START: ClientPosition =
-        ClientPosition { has_home: false, tag: Tag::NO_CELL, zxid: 0 };
-    const ZXID_BITS: u32 = 48;
-    const ZXID_MASK: i64 = (1 << Self::ZXID_BITS) - 1;
-    const HAS_HOME: i64 = 1 << 62;
+        ClientPosition { records: 0, tag: Tag::NO_CELL, zxid: 0 };
 
-    pub(super) fn decode(header: i64) -> ClientPosition {
-        let header = header.max(0);
-        let tag = u16::try_from(header >> Self::ZXID_BITS).unwrap_or_default() % Tag::COUNT;
-        let has_home = header & Self::HAS_HOME != 0;
-        ClientPosition { has_home, tag: Tag(tag), zxid: header & Self::ZXID_MASK }
+    /// The largest number of records that a header can state.
+    pub(super) const MAX_RECORDS: usize = 15;
+
+    const MARK: i64 = 1 << 62;
+    const RECORDS_SHIFT: u32 = 58;
+    const TAG_SHIFT: u32 = 44;
+    const ZXID_MASK: i64 = (1 << Self::TAG_SHIFT) - 1;
+
+    /// Returns `None` for a zxid that no gateway made, such as 0 or the zxid of an event.
+    pub(super) fn decode(header: i64) -> Option<ClientPosition> {
+        let fields = header.checked_sub(Self::MARK).filter(|fields| *fields >= 0)?;
+        Some(ClientPosition {
+            records: usize::try_from(fields >> Self::RECORDS_SHIFT).ok()?,
+            tag: Tag(u16::try_from((fields >> Self::TAG_SHIFT) % i64::from(Tag::COUNT)).ok()?),
+            zxid: fields & Self::ZXID_MASK,
+        })
     }
 
     pub(super) fn encode(self) -> i64 {
-        let home = if self.has_home { Self::HAS_HOME } else { 0 };
-        home | (i64::from(self.tag.0) << Self::ZXID_BITS) | self.zxid
-    }
-
-    /// Returns the zxid for an event. Node's client resumes with it, so it must not look like a position.
-    pub(super) fn event_zxid(zxid: i64) -> i64 {
-        if zxid > Self::ZXID_MASK { -1 } else { zxid }
+        let records = i64::try_from(self.records).unwrap_or_default() << Self::RECORDS_SHIFT;
+        Self::MARK | records | (i64::from(self.tag.0) << Self::TAG_SHIFT) | self.zxid
     }
 
     /// Notes that the client gets a reply of the cell `tag`, after all events up to `zxid`.
@@ -146,32 +224,30 @@ impl ClientPosition {
         if self.tag == Tag::NO_CELL {
             self.tag = tag;
         }
-        if self.tag == tag {
-            self.zxid = self.zxid.max(zxid.max(0) & Self::ZXID_MASK);
+        if self.tag == tag && zxid > 0 && self.standing(tag, zxid) != Standing::Ahead {
+            self.zxid = zxid & Self::ZXID_MASK;
         }
     }
 
-    pub(super) fn set_home(&mut self, tag: Tag) {
+    /// Notes that the cell `tag` has this many `records` of the client.
+    pub(super) fn set_home(&mut self, tag: Tag, records: usize) {
         let zxid = if self.tag == tag { self.zxid } else { 0 };
-        *self = ClientPosition { has_home: true, tag, zxid };
+        *self = ClientPosition { records: records.min(Self::MAX_RECORDS), tag, zxid };
     }
 
-    /// Forgets the zxid if it is ahead of the cell `tag`, whose data must then have been wiped.
-    pub(super) fn limit(&mut self, tag: Tag, newest: i64) {
-        if self.tag == tag && self.zxid > newest & Self::ZXID_MASK {
-            self.zxid = 0;
-        }
-    }
-
-    /// Returns the last zxid that the client has seen in the cell `tag`, or 0 if that is not known.
+    /// Compares the position with the cell `tag`, which has reached `newest`.
     ///
-    /// `newest` is the cell's current zxid, if the gateway has one.
-    pub(super) fn zxid_in(mut self, tag: Tag, newest: Option<i64>) -> i64 {
-        self.limit(tag, newest.unwrap_or(i64::MAX));
+    /// The low bits wrap around after 4,096 leader elections. So the client counts as behind by up to half as many.
+    pub(super) fn standing(self, tag: Tag, newest: i64) -> Standing {
         if self.tag != tag || self.zxid == 0 {
-            return 0;
+            return Standing::Unknown;
         }
-        (newest.unwrap_or_default() & !Self::ZXID_MASK) | self.zxid
+        let distance = newest.wrapping_sub(self.zxid) & Self::ZXID_MASK;
+        if distance > Self::ZXID_MASK / 2 || distance > newest {
+            Standing::Ahead
+        } else {
+            Standing::At(newest - distance)
+        }
     }
 }
 
@@ -179,35 +255,61 @@ impl ClientPosition {
 mod tests {
     use super::*;
 
+    fn meaning(cell: &str) -> Meaning {
+        Meaning { cell: cell.into(), epoch: 0, root: "/app".into(), local: None }
+    }
+
     #[test]
     fn only_the_password_and_the_number_of_a_record_open_it() {
         let own = Password::random().unwrap();
         let other = Password::random().unwrap();
-        let record = SessionRecord { cell: "nyc".into(), session: 7, password: vec![1; 16] };
+        let password = vec![1; 16];
+        let record = SessionRecord { meaning: meaning("nyc"), session: 7, password, zxid: 1 };
         let sealed = own.seal(1, &record).unwrap();
-        assert_eq!(own.open(1, &sealed).unwrap().session, 7);
+        assert_eq!(own.with_new_ticket().unwrap().open(1, &sealed).unwrap().session, 7);
         assert!(own.open(0, &sealed).is_none() && other.open(1, &sealed).is_none());
-        assert!(Password::of(own.session_id(), own.bytes()).is_some());
-        assert!(Password::of(own.session_id(), other.bytes()).is_none());
+        assert!(Password::of(own.session_id(), &own.bytes()).is_some());
+        assert!(Password::of(own.session_id(), &other.bytes()).is_none());
     }
 
     /// The Rust client resumes with the highest zxid that it has seen.
     #[test]
     fn header_zxids_never_decrease() {
-        let nyc = Tag::of("nyc", 0);
-        let sjc = Tag::of("sjc", 0);
+        let nyc = meaning("nyc").tag();
+        let sjc = meaning("sjc").tag();
         let mut position = ClientPosition::START;
         let mut seen = vec![position.encode()];
         for (tag, zxid) in [(nyc, 900), (sjc, 5000), (nyc, 800)] {
             position.advance(tag, zxid);
             seen.push(position.encode());
         }
-        assert_eq!([nyc, sjc].map(|tag| position.zxid_in(tag, Some(9000))), [900, 0]);
-        assert_eq!(position.zxid_in(nyc, Some(10)), 0, "the cell was wiped");
-        position.set_home(sjc);
-        seen.push(position.encode());
+        assert_eq!(position.standing(nyc, 9000), Standing::At(900));
+        assert_eq!(position.standing(sjc, 9000), Standing::Unknown);
+        for records in [1, 2, 300] {
+            position.set_home(sjc, records);
+            seen.push(position.encode());
+            assert_eq!(ClientPosition::decode(position.encode()), Some(position));
+        }
         assert!(seen.is_sorted(), "{seen:?}");
-        assert_eq!(ClientPosition::decode(position.encode()), position);
-        assert_eq!(ClientPosition::decode(-1).tag, Tag::UNKNOWN);
+        assert_eq!([-1, 0, 99_999 << 32].map(ClientPosition::decode), [None; 3]);
+    }
+
+    #[test]
+    fn a_position_survives_the_wrap_of_its_bits_and_shows_a_restore() {
+        let nyc = meaning("nyc").tag();
+        let seen = (8191 << 32) + 70;
+        let mut position = ClientPosition::START;
+        position.advance(nyc, seen);
+        assert_eq!(position.standing(nyc, (8193 << 32) + 1), Standing::At(seen));
+        assert_eq!(position.standing(nyc, seen - 1), Standing::Ahead);
+        assert_eq!(position.standing(nyc, 5), Standing::Ahead, "the cell was wiped");
+    }
+
+    #[test]
+    fn another_root_or_local_cell_has_another_tag() {
+        let nyc = meaning("nyc");
+        assert_ne!(nyc.tag(), Meaning { root: "/".into(), ..nyc.clone() }.tag());
+        assert_ne!(nyc.tag(), Meaning { local: Some("sjc".into()), ..nyc.clone() }.tag());
+        assert!(Meaning { epoch: 2, ..nyc.clone() }.had_tag(nyc.tag()));
     }
 }

@@ -1,21 +1,22 @@
-//! `Relay`: the link of one client to one cell, which matches replies with their requests.
+//! `Relay`: the requests of one client on its own link to one cell. It matches replies with them, and has no I/O.
 //!
-//! On a replicated cell, it also finds out when the replicas have the client's writes.
+//! It also notes each write: for the audit log, for the readers of this gateway, and for the replicas of the cell.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures::future::{BoxFuture, FutureExt as _};
-use zkcells::{Error, Moment};
+use bytes::{Bytes, BytesMut};
+use zkcells::Moment;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::create_flags;
-use zkcells_wire::{OpCode, Request, Response, WatchEvent, raw};
+use zkcells_wire::{ErrorCode, OpCode, Request, Response, WatchEvent, raw};
 
-use super::auditor::Auditor;
-use super::cell::{LinkPermit, Upstream};
-use super::link::{MAX_REPLY, ServerLink, next_xid};
+use super::auditor::{Auditor, Receipt};
+use super::cell::Upstream;
+use super::link::next_xid;
+use super::record::OWN_TOP;
+use super::written::WrittenPaths;
 
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;
@@ -23,18 +24,32 @@ pub(super) const MAX_IN_FLIGHT: usize = 1024;
 /// How many bytes of requests of one client may wait for replies. The last request may exceed the limit.
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
-/// The xid with which the audit log asks for a client's identities. Other requests never have it.
-const WHO_AM_I_XID: i32 = 0;
+/// The xid of the questions that the relay asks for itself. Other requests never have it.
+const OWN_XID: i32 = 0;
 
-/// A link with its requests in flight. Each request carries a `T` that tells who gets the reply.
+/// A question that the relay asks just before a request of the client.
+#[derive(Clone, Copy)]
+enum Question {
+    /// The client's SASL identity, for the audit log.
+    WhoAmI,
+    /// The number of the gateway's own nodes, which clients must not count.
+    HiddenNodes,
+}
+
+/// The requests in flight on a link. Each carries a `T` that tells who gets the reply.
 pub(super) struct Relay<T> {
-    pub(super) link: ServerLink,
+    /// The frames that the link must send.
+    pub(super) output: BytesMut,
+    upstream: Arc<Upstream>,
     in_flight: VecDeque<Sent<T>>,
     in_flight_bytes: usize,
     last_xid: i32,
+    questions: VecDeque<Question>,
+    /// The reply to the last [`Question::HiddenNodes`].
+    hidden_nodes: i32,
     replication: Option<Box<Replication>>,
     auditor: Option<Box<Auditor>>,
-    _permit: LinkPermit,
+    has_who_am_i: bool,
 }
 
 /// A request in flight.
@@ -44,10 +59,12 @@ pub(super) struct Sent<T> {
     /// The paths as the client wrote them.
     pub(super) paths: Vec<String>,
     pub(super) purpose: T,
+    /// The lines of the audit log for a write, once it has a reply.
+    pub(super) receipt: Option<Receipt>,
     xid: i32,
     bytes: usize,
-    /// The request itself, if it is a write to a replicated cell.
-    write: Option<Box<Request>>,
+    /// The request itself, if it is a write of the client, or counts hidden nodes.
+    request: Option<Box<Request>>,
 }
 
 /// A frame of the server.
@@ -57,29 +74,33 @@ pub(super) enum Incoming<T> {
 }
 
 impl<T> Relay<T> {
+    /// Returns the relay for the session with the id `session`.
     pub(super) fn new(
-        link: ServerLink,
-        permit: LinkPermit,
         upstream: &Arc<Upstream>,
+        (session, has_who_am_i): (i64, bool),
         auditor: Option<Box<Auditor>>,
     ) -> Self {
-        let session = link.session().map_or(0, |session| session.session_id);
-        let auditor = auditor.map(|auditor| auditor.in_session(upstream, session));
-        let replication = upstream.is_replicated().then(|| Box::new(Replication::new(upstream)));
-        let in_flight = VecDeque::new();
         Relay {
-            link,
-            in_flight,
+            output: BytesMut::new(),
+            upstream: upstream.clone(),
+            in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_xid: 0,
-            replication,
-            auditor,
-            _permit: permit,
+            questions: VecDeque::new(),
+            hidden_nodes: 0,
+            replication: upstream.is_replicated().then(Box::default),
+            auditor: auditor.map(|auditor| auditor.in_session(upstream, session)),
+            has_who_am_i,
         }
     }
 
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && !self.is_unconfirmed()
+    }
+
+    /// Returns when the oldest request in flight was sent.
+    pub(super) fn oldest(&self) -> Option<Moment> {
+        self.in_flight.front().map(|sent| sent.at)
     }
 
     /// Returns the purposes of the requests in flight, oldest first.
@@ -92,98 +113,165 @@ impl<T> Relay<T> {
         self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
     }
 
-    /// Adds `request`, which has server-side paths, to the link's output.
-    pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Moment) {
-        let op = request.op();
-        let output = &mut self.link.socket.output;
-        let xid = next_xid(&mut self.last_xid, op);
-        let before = output.len();
-        if let Some(auditor) = &mut self.auditor {
-            if auditor.needs_who_am_i(&request) && self.link.has_who_am_i {
-                raw::put_request(output, WHO_AM_I_XID, &Request::WhoAmI {});
-            }
-            auditor.on_request(xid, &request, &paths);
-        }
-        raw::put_request(output, xid, &request);
-        let bytes = output.len() - before;
-        self.in_flight_bytes += bytes;
-        // Requests without a client's path are the gateway's own.
-        let needs_replicas = self.replication.is_some() && !paths.is_empty();
-        let write = (needs_replicas && request.is_transaction()).then(|| Box::new(request));
-        self.in_flight.push_back(Sent { op, at, paths, purpose, xid, bytes, write });
+    fn ask(&mut self, question: Question, request: &Request) {
+        self.questions.push_back(question);
+        raw::put_request(&mut self.output, OWN_XID, request);
     }
 
-    /// Returns the next frame of the server.
-    ///
-    /// While writes are being confirmed, nothing is read, so that a busy client's replies are not held forever.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming<T>>> {
-        let reply = loop {
-            if self.replication.as_ref().is_some_and(|it| it.confirming.is_some()) {
-                return Poll::Pending;
-            }
-            let Some(payload) = self.link.socket.next_frame(MAX_REPLY)? else {
-                std::task::ready!(self.link.socket.poll_fill(cx))?;
-                continue;
-            };
-            let reply = RawReply::split(payload).map_err(io::Error::other)?;
-            match &mut self.auditor {
-                Some(auditor) if reply.xid == WHO_AM_I_XID => auditor.on_who_am_i(&reply),
-                _ => break reply,
-            }
-        };
+    /// Adds `request`, which has server-side paths, to the output. The gateway's own requests have no `paths`.
+    pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Moment) {
+        let op = request.op();
+        let xid = next_xid(&mut self.last_xid, op);
+        let before = self.output.len();
+        if self.auditor.as_mut().is_some_and(|it| it.needs_who_am_i(&request)) && self.has_who_am_i
+        {
+            self.ask(Question::WhoAmI, &Request::WhoAmI {});
+        }
+        if let Some(auditor) = &mut self.auditor {
+            auditor.on_request(xid, &request, &paths);
+        }
+        let counts_hidden = self.upstream.in_tree.counts_hidden_nodes(&request);
+        if counts_hidden {
+            let path = self.upstream.below_chroot(OWN_TOP);
+            self.ask(Question::HiddenNodes, &Request::GetAllChildrenNumber { path });
+        }
+        raw::put_request(&mut self.output, xid, &request);
+        let bytes = self.output.len() - before;
+        self.in_flight_bytes += bytes;
+        let is_write = request.is_transaction() && !paths.is_empty();
+        let request = (is_write || counts_hidden).then(|| Box::new(request));
+        self.in_flight.push_back(Sent {
+            op,
+            at,
+            paths,
+            purpose,
+            receipt: None,
+            xid,
+            bytes,
+            request,
+        });
+    }
+
+    /// Takes a frame of the server. Returns `None` if it was for the relay itself.
+    pub(super) fn receive(&mut self, payload: Bytes) -> io::Result<Option<Incoming<T>>> {
+        let mut reply = RawReply::split(payload).map_err(io::Error::other)?;
         if let Some(event) = reply.event().map_err(io::Error::other)? {
-            return Poll::Ready(Ok(Incoming::Event(reply.zxid, event)));
+            return Ok(Some(Incoming::Event(reply.zxid, event)));
+        }
+        if reply.xid == OWN_XID {
+            self.on_answer(&reply);
+            return Ok(None);
         }
         // Replies to `auth` and `sasl` overtake others.
         let index = self.in_flight.iter().position(|sent| sent.xid == reply.xid);
         let sent = index.and_then(|index| self.in_flight.remove(index));
-        let sent = sent.ok_or_else(|| io::Error::other("a reply without a request"))?;
-        self.auditor.iter_mut().for_each(|auditor| auditor.on_reply(&reply));
+        let mut sent = sent.ok_or_else(|| io::Error::other("a reply without a request"))?;
+        sent.receipt = self.auditor.as_mut().and_then(|auditor| auditor.on_reply(&reply));
         self.in_flight_bytes -= sent.bytes;
         if self.in_flight.is_empty() {
             self.in_flight.shrink_to(4);
         }
-        if let (Some(replication), Some(write)) = (&mut self.replication, &sent.write)
-            && let Ok(response) = reply.decode(sent.op)
-        {
-            replication.note(write, &response);
+        if sent.op == OpCode::CloseSession {
+            self.upstream.written.note_anywhere(reply.zxid);
         }
-        Poll::Ready(Ok(Incoming::Reply(sent, reply)))
+        match sent.request.take().map(|request| (request, reply.decode(sent.op))) {
+            Some((_, Ok(Response::GetAllChildrenNumber { total }))) => {
+                let total = total.saturating_sub(self.hidden_nodes).max(0);
+                reply.body = Response::GetAllChildrenNumber { total }.encode();
+            }
+            Some((write, Ok(response))) => {
+                note_paths(&self.upstream.written, (&write, &response), reply.zxid);
+                if let Some(replication) = &mut self.replication {
+                    replication.note(&write, &response);
+                }
+            }
+            _ => {}
+        }
+        Ok(Some(Incoming::Reply(sent, reply)))
+    }
+
+    fn on_answer(&mut self, reply: &RawReply) {
+        match (self.questions.pop_front(), &mut self.auditor) {
+            (Some(Question::WhoAmI), Some(auditor)) => auditor.on_who_am_i(reply),
+            (Some(Question::HiddenNodes), _) => {
+                self.hidden_nodes = match reply.decode(OpCode::GetAllChildrenNumber) {
+                    Ok(Response::GetAllChildrenNumber { total }) => total.saturating_add(1),
+                    Err(ErrorCode::NO_NODE) => 0,
+                    // The client may not count the records, but the two directories are there.
+                    _ => 2,
+                };
+            }
+            _ => {}
+        }
     }
 
     /// Whether replies have been returned for writes that the replicas may lack. The client must not get them.
     pub(super) fn is_unconfirmed(&self) -> bool {
-        self.replication.as_ref().is_some_and(|it| it.written.is_some() || it.confirming.is_some())
+        self.replication.as_ref().is_some_and(|it| it.written.is_some() || it.is_confirming)
     }
 
-    /// Writes the link's output, and drives the confirmation of writes. Returns whether any have just been confirmed.
-    pub(super) fn drive(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        self.link.socket.write_all(cx)?;
-        let Some(replication) = &mut self.replication else { return Ok(false) };
-        replication.poll_confirmed(cx).map_err(io::Error::other)
+    /// Returns the persistent nodes whose writes the replicas must confirm next, unless a confirmation is under way.
+    pub(super) fn begin_confirmation(&mut self) -> Option<Vec<String>> {
+        let replication = self.replication.as_mut().filter(|it| !it.is_confirming)?;
+        replication.is_confirming = replication.written.is_some();
+        replication.written.take()
+    }
+
+    pub(super) fn end_confirmation(&mut self) {
+        if let Some(replication) = &mut self.replication {
+            replication.is_confirming = false;
+        }
+    }
+}
+
+/// Returns the path of the node that `response` says was created.
+pub(super) fn created_path(response: &Response) -> Option<&str> {
+    match response {
+        Response::Create { path }
+        | Response::Create2 { path, .. }
+        | Response::CreateContainer { path, .. }
+        | Response::CreateTtl { path, .. } => Some(path),
+        _ => None,
+    }
+}
+
+/// Notes the nodes that a write has changed in the transaction `zxid`.
+fn note_paths(written: &WrittenPaths, (request, response): (&Request, &Response), zxid: i64) {
+    if let (Request::Multi { ops }, Response::Multi { results }) = (request, response) {
+        for (op, result) in ops.0.iter().zip(&results.0) {
+            if let Ok(response) = result {
+                note_paths(written, (op, response), zxid);
+            }
+        }
+        return;
+    }
+    let created = created_path(response);
+    let Some(path) = created.or(request.path()).filter(|_| request.op() != OpCode::Check) else {
+        return;
+    };
+    written.note(path, zxid);
+    if let Some((parent, _)) = path.rsplit_once('/')
+        && (created.is_some() || request.op() == OpCode::Delete)
+    {
+        written.note(if parent.is_empty() { "/" } else { parent }, zxid);
     }
 }
 
 /// The writes of one link to a replicated cell.
+#[derive(Default)]
 struct Replication {
-    upstream: Arc<Upstream>,
     /// The persistent nodes that were written since the last confirmation began. `None` if nothing was written.
     written: Option<Vec<String>>,
-    confirming: Option<BoxFuture<'static, Result<(), Error>>>,
+    is_confirming: bool,
     /// The ephemeral nodes that this link has created. Replicas never get them, so a lock can be released
     /// while a replica is down.
     ephemerals: HashSet<String>,
 }
 
 impl Replication {
-    /// How many ephemeral nodes are remembered. Writes to others wait for the replicas.
+    /// How many ephemeral nodes are remembered, and how long their paths may be. Writes to others wait for the replicas.
     const MAX_EPHEMERALS: usize = 1024;
-
-    fn new(upstream: &Arc<Upstream>) -> Self {
-        let upstream = upstream.clone();
-        let ephemerals = HashSet::new();
-        Replication { upstream, written: None, confirming: None, ephemerals }
-    }
+    const MAX_PATH: usize = 1024;
 
     /// Notes a successful write.
     fn note(&mut self, request: &Request, response: &Response) {
@@ -198,7 +286,7 @@ impl Replication {
                 Request::Create { flags, .. } | Request::Create2 { flags, .. },
                 Response::Create { path } | Response::Create2 { path, .. },
             ) if create_flags::is_ephemeral(*flags) => {
-                if self.ephemerals.len() < Self::MAX_EPHEMERALS {
+                if self.ephemerals.len() < Self::MAX_EPHEMERALS && path.len() <= Self::MAX_PATH {
                     self.ephemerals.insert(path.clone());
                 }
             }
@@ -217,18 +305,5 @@ impl Replication {
             (Request::Check { .. }, _) => {}
             (request, _) => written.extend(request.path().map(String::from)),
         }
-    }
-
-    fn poll_confirmed(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
-        if self.confirming.is_none() {
-            self.confirming =
-                self.written.take().map(|paths| self.upstream.confirm(&paths).boxed());
-        }
-        let Some(confirming) = &mut self.confirming else { return Ok(false) };
-        let is_confirmed = confirming.poll_unpin(cx)?.is_ready();
-        if is_confirmed {
-            self.confirming = None;
-        }
-        Ok(is_confirmed)
     }
 }

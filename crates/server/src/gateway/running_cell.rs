@@ -7,9 +7,10 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zkcells::replication::EnsembleStatus;
 use zkcells::unstable::{Primary, dialer};
-use zkcells::{Address, CellConfig, Error, GlobalConn};
+use zkcells::{Address, CellConfig, Error, GlobalConn, Moment};
 
 use super::cell::{GatewaySettings, RootState, Upstream};
+use super::link_task;
 use super::monitor::CellMonitor;
 
 /// A configured cell. Dropping it disconnects the cell's clients.
@@ -52,7 +53,7 @@ impl RunningCell {
             Some(global) => {
                 settings.spawn(follow_primary(global, current.clone(), settings.clone()))
             }
-            None => settings.spawn(async move { first.run().await }),
+            None => settings.spawn(async move { link_task::run(&first).await }),
         };
         let monitor = OnceLock::new();
         Ok(RunningCell { config, current, task, global, monitor })
@@ -70,7 +71,7 @@ impl RunningCell {
             monitor: monitor.clone(),
             primary,
             root: upstream.root_state(),
-            linked: upstream.shared.status().down_since().is_none().then_some(primary),
+            linked: upstream.is_up().then_some(primary),
             replicas: self.global.as_deref().map(GlobalConn::reported_status).unwrap_or_default(),
         }
     }
@@ -83,7 +84,7 @@ impl RunningCell {
 impl Drop for RunningCell {
     fn drop(&mut self) {
         self.task.abort();
-        self.upstream().shared.retire();
+        self.upstream().shared.retire(Moment::now());
     }
 }
 
@@ -104,9 +105,9 @@ async fn follow_primary(
         let Ok(upstream) = Upstream::new(config, Some(primary.clone()), &settings) else {
             return;
         };
-        std::mem::replace(&mut *current.lock(), upstream.clone()).shared.retire();
+        std::mem::replace(&mut *current.lock(), upstream.clone()).shared.retire(Moment::now());
         tokio::select! {
-            () = upstream.run() => {}
+            () = link_task::run(&upstream) => {}
             () = primary.replaced() => {}
         }
     }

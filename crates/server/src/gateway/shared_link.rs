@@ -1,21 +1,22 @@
-//! The shared link of a cell: one anonymous session that only reads, with a cache that behaves like a follower.
+//! The shared link of a cell: one anonymous session that reads, with a cache that behaves like a follower.
+//!
+//! This is a state machine without I/O. Its inputs are the reads of clients, and what `link_task` reports: a new
+//! link, frames, ticks and a break. Its outputs are requests for the server, and mail for the clients.
 //!
 //! Everything happens under one lock and in the order of the link's frames. So a client's mail has an event
 //! after the result that set the watch, and before any result that shows the change.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::borrow::Cow;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use zkcells::unstable::Backoff;
+use tokio::sync::{Notify, oneshot};
 use zkcells::{EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, List};
@@ -23,19 +24,19 @@ use zkcells_wire::{ErrorCode, Request, raw};
 
 use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::cell::GatewaySettings;
-use super::link::{MAX_REPLY, ServerLink, next_xid};
+use super::link::next_xid;
 use super::metrics::CacheCounts;
-use super::options::GatewayRule;
 use super::peer::{Mail, Peer};
+use super::written::WrittenPaths;
 
-/// How long the link may be idle before it is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long the server may send nothing while a reply is due. Then the link counts as broken.
-const MAX_SILENCE: Duration = Duration::from_secs(3);
-
-/// With this many requests in flight, nothing is prefetched.
+/// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;
+
+/// Rule 12: how many bytes are read ahead for one client.
+const MAX_AHEAD_BYTES: usize = 128 << 10;
+
+/// The bytes of a read and its reply, without path and data.
+const READ_OVERHEAD: usize = 200;
 
 /// With this many requests in flight, refreshes of watched nodes wait, so that clients go first.
 const MAX_REFRESHING: usize = 512;
@@ -51,13 +52,12 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Phase {
     /// The first attempt to connect has not finished.
     Starting,
-    /// A new link sets the clients' watches again. Reads wait, because they could show changes before their events.
-    Restoring,
     Up,
     /// The cell is up, but rejects anonymous sessions.
     Enforcing,
     /// The link has broken, and the cache is as it was then.
     Stale,
+    /// There is neither a link nor a cache.
     Down,
 }
 
@@ -82,23 +82,48 @@ pub(super) struct SharedReply {
     pub(super) number: u64,
 }
 
-/// What became of a client's request.
-pub(super) enum SharedOutcome<T> {
-    Done(T),
+/// A read of one node that the cache could answer.
+pub(super) struct NodeRead<'a> {
+    /// The path on the servers.
+    pub(super) path: Cow<'a, str>,
+    pub(super) part: Part,
+    pub(super) watch: WantedWatch,
+}
+
+/// Which entries a client may use.
+#[derive(Clone, Copy)]
+pub(super) struct ReadTerms {
+    pub(super) now: Moment,
+    /// The sequence number of the link's reply to the client's last `sync`.
+    pub(super) synced: u64,
+    /// Whether the client accepts the cache of a cell that is down. Such a read sets no watch.
+    pub(super) accepts_stale: bool,
+}
+
+/// What became of a client's read.
+pub(super) enum ReadOutcome {
+    Hit(ReadResult),
+    StaleHit(ReadResult),
     /// The result will come as mail.
-    Sent,
+    Fetching,
+    /// Rule 13: the node is not worth an entry yet, so the read must be forwarded.
+    NotAdmitted,
+    NotSent(NotSent),
+}
+
+/// Why the link has not taken a request.
+pub(super) enum NotSent {
     /// The client must take its mail first.
     MailFirst,
-    /// The link is down.
     Down,
 }
 
 /// Who gets a reply.
 enum SharedPurpose {
     Nobody,
-    /// The clients' watches on a new link.
-    Watches,
-    ChildWatch(Arc<str>),
+    /// A `sync` that must reach this zxid.
+    CatchUp(i64),
+    ChildWatches(Vec<Arc<str>>),
     DataWatch(Arc<str>),
     Fetch(Arc<str>, Part),
     /// An `exists` that shows whether a watched node has changed without an event.
@@ -107,74 +132,184 @@ enum SharedPurpose {
     Caller(oneshot::Sender<SharedReply>),
 }
 
-/// The shared link of one cell, across reconnects.
-pub(super) struct SharedLink {
-    state: Mutex<SharedLinkState>,
-    /// Changes only while `state` is locked.
-    status: watch::Sender<SharedLinkStatus>,
-    /// Wakes the task that owns the socket.
-    waker: AtomicWaker,
-    settings: Arc<GatewaySettings>,
-}
-
-struct SharedLinkState {
-    cache: LinkCache,
-    counts: CacheCounts,
+/// The requests of the current link.
+#[derive(Default)]
+struct Requests {
     output: BytesMut,
     in_flight: VecDeque<(i32, SharedPurpose)>,
     last_xid: i32,
+    /// Each request that is sent from now on sees all writes up to this zxid.
+    caught_up_to: i64,
     /// Rule 8: events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
-    to_refresh: Vec<Arc<str>>,
-    /// How many of them may be read before the next tick.
-    refreshes_left: u32,
-    /// The cache and the clients' mail are as of this zxid.
-    zxid: i64,
-    /// The zxid of the last reply. It is ahead of `zxid` while watches are restored.
-    newest: i64,
-    replies: u64,
     /// Since when the server has sent nothing although a reply is due.
     asked: Option<Moment>,
-    is_retired: bool,
+    /// The clients that must learn when a record appears, by its path.
+    record_watchers: HashMap<String, i64>,
 }
 
-impl SharedLinkState {
+impl Requests {
     fn send(&mut self, request: &Request, purpose: SharedPurpose) {
         let xid = next_xid(&mut self.last_xid, request.op());
         raw::put_request(&mut self.output, xid, request);
         self.in_flight.push_back((xid, purpose));
     }
 
-    fn evict(&mut self, path: &str) {
-        if self.cache.evict(path) {
-            self.send(
-                &Request::RemoveWatches { path: path.into(), kind: 3 },
-                SharedPurpose::Nobody,
-            );
+    /// Makes the following requests see all writes up to `zxid`.
+    fn catch_up(&mut self, zxid: i64) {
+        if zxid > self.caught_up_to {
+            self.caught_up_to = zxid;
+            self.send(&Request::Sync { path: "/".into() }, SharedPurpose::CatchUp(zxid));
         }
+    }
+
+    fn remove_watches(&mut self, path: &str) {
+        self.send(&Request::RemoveWatches { path: path.into(), kind: 3 }, SharedPurpose::Nobody);
     }
 }
 
+/// The watched nodes that are due to be read again.
+struct Refreshes {
+    paths: Vec<Arc<str>>,
+    /// How many of them may be read before the next tick.
+    allowed: u32,
+    /// When the current period of the cache's recent reads began.
+    period_start: Moment,
+}
+
+struct SharedLinkState {
+    cache: LinkCache,
+    counts: CacheCounts,
+    requests: Requests,
+    refreshes: Refreshes,
+    /// The cache and the clients' mail are as of this zxid.
+    zxid: i64,
+    replies: u64,
+    /// When the cell last came back with a lower zxid, and that zxid.
+    restored: Option<(Moment, i64)>,
+    is_retired: bool,
+}
+
+/// A fetch that is about to be sent: the path, the part, and the watches that the link has on the node.
+type NewFetch = (Arc<str>, Part, Kinds);
+
+impl SharedLinkState {
+    fn freshness(&self, at: Moment) -> Freshness {
+        Freshness { at, reply: self.replies, zxid: self.zxid }
+    }
+
+    /// Records a fetch that shows all writes up to `zxid`. Returns `None` if such a fetch is in flight.
+    fn begin_fetch(
+        &mut self,
+        node: (&str, Part),
+        (now, zxid): (Moment, i64),
+        waiter: Option<(CacheReader, WantedWatch)>,
+    ) -> Option<NewFetch> {
+        if self.cache.join_fetch(node, zxid, waiter) {
+            return None;
+        }
+        self.requests.catch_up(zxid);
+        let sent = Freshness { zxid: self.requests.caught_up_to, ..self.freshness(now) };
+        let (path, armed) = self.cache.begin_fetch(node, sent, waiter);
+        Some((path, node.1, armed))
+    }
+
+    /// Sends fetches, with the requests that set the watches which the link lacks.
+    fn send_fetches(&mut self, fetches: impl IntoIterator<Item = NewFetch> + Clone) {
+        let unarmed = fetches.clone().into_iter().filter(|it| !it.2.has(Kinds::CHILDREN));
+        let unarmed: Vec<_> = unarmed.map(|it| it.0).collect();
+        if !unarmed.is_empty() {
+            // A stat changes with the children, too. This sets child watches without transferring any list.
+            let child = unarmed.iter().map(ToString::to_string).collect();
+            let arm =
+                Request::SetWatches { relative_zxid: i64::MAX, data: vec![], exist: vec![], child };
+            self.requests.send(&arm, SharedPurpose::ChildWatches(unarmed));
+        }
+        for (key, part, armed) in fetches {
+            let path = key.to_string();
+            let watch = true;
+            let sets_data_watch = match part {
+                Part::Stat => true,
+                // On a missing node, only `exists` leaves a watch.
+                Part::Data => armed != Kinds::NONE,
+                Part::Children => armed.has(Kinds::DATA),
+            };
+            if !sets_data_watch {
+                let exists = Request::Exists { path: path.clone(), watch };
+                self.requests.send(&exists, SharedPurpose::DataWatch(key.clone()));
+            }
+            let read = match part {
+                Part::Stat => Request::Exists { path, watch },
+                Part::Data => Request::GetData { path, watch },
+                Part::Children => Request::GetChildren2 { path, watch },
+            };
+            self.requests.send(&read, SharedPurpose::Fetch(key, part));
+        }
+    }
+
+    fn fetch_for_nobody(&mut self, node: (&str, Part), now: Moment) {
+        let fetch = self.begin_fetch(node, (now, 0), None);
+        self.send_fetches(fetch);
+    }
+
+    fn evict(&mut self, path: &str) {
+        if self.cache.evict(path) {
+            self.requests.remove_watches(path);
+        }
+    }
+
+    /// Rule 8: applies the events that have come before a reply. Returns the paths of deleted nodes.
+    fn apply_staged_events(&mut self) -> Vec<Arc<str>> {
+        let mut deleted = Vec::new();
+        for (path, kind, zxid) in std::mem::take(&mut self.requests.staged) {
+            self.cache.apply(&path, kind, zxid);
+            if kind == EventKind::Deleted {
+                deleted.push(path);
+            } else if let Some(key) = self.requests.record_watchers.remove(&*path) {
+                self.cache.post(key, Mail::RecordAppeared);
+            }
+        }
+        deleted
+    }
+}
+
+/// The shared link of one cell, across reconnects.
+pub(super) struct SharedLink {
+    state: Mutex<SharedLinkState>,
+    /// Changes only while `state` is locked.
+    status: Mutex<SharedLinkStatus>,
+    pub(super) status_changed: Notify,
+    /// Wakes the task that owns the socket.
+    waker: AtomicWaker,
+    written: Arc<WrittenPaths>,
+    settings: Arc<GatewaySettings>,
+}
+
+/// What clients and other parts of the gateway ask of the link.
 impl SharedLink {
-    pub(super) fn new(settings: Arc<GatewaySettings>) -> Self {
+    pub(super) fn new(
+        settings: Arc<GatewaySettings>,
+        written: Arc<WrittenPaths>,
+        now: Moment,
+    ) -> Self {
         let state = SharedLinkState {
             cache: LinkCache::new(settings.cached_bytes.clone()),
             counts: CacheCounts::default(),
-            output: BytesMut::new(),
-            in_flight: VecDeque::new(),
-            last_xid: 0,
-            staged: Vec::new(),
-            to_refresh: Vec::new(),
-            refreshes_left: 0,
+            requests: Requests::default(),
+            refreshes: Refreshes { paths: Vec::new(), allowed: 0, period_start: now },
             zxid: 0,
-            newest: 0,
             replies: 0,
-            asked: None,
+            restored: None,
             is_retired: false,
         };
-        let status =
-            watch::Sender::new(SharedLinkStatus { phase: Phase::Starting, since: Moment::now() });
-        SharedLink { state: Mutex::new(state), status, waker: AtomicWaker::new(), settings }
+        SharedLink {
+            state: Mutex::new(state),
+            status: Mutex::new(SharedLinkStatus { phase: Phase::Starting, since: now }),
+            status_changed: Notify::new(),
+            waker: AtomicWaker::new(),
+            written,
+            settings,
+        }
     }
 
     pub(super) fn with_cache<T>(&self, action: impl FnOnce(&mut LinkCache) -> T) -> T {
@@ -186,30 +321,25 @@ impl SharedLink {
     }
 
     pub(super) fn status(&self) -> SharedLinkStatus {
-        let status = *self.status.borrow();
-        match status.phase {
-            Phase::Stale if status.since.plus(self.settings.cache.max_stale()).is_past() => {
-                SharedLinkStatus { phase: Phase::Down, ..status }
-            }
-            _ => status,
-        }
+        *self.status.lock()
     }
 
-    /// Waits until `accept` is true for the phase. Returns `None` at the deadline.
-    async fn until(&self, deadline: Moment, accept: fn(Phase) -> bool) -> Option<Phase> {
-        let mut status = self.status.subscribe();
-        let reached = timeout(deadline.remaining(), status.wait_for(|status| accept(status.phase)));
-        Some(reached.await.ok()?.ok()?.phase)
-    }
-
-    /// Returns how long the server has sent nothing although a reply is due.
-    pub(super) fn silence(&self) -> Duration {
-        self.state.lock().asked.map(Moment::elapsed).unwrap_or_default()
+    /// Whether the cell is down, and its cache may still be read.
+    pub(super) fn has_stale_cache(&self, now: Moment) -> bool {
+        let SharedLinkStatus { phase, since } = self.status();
+        phase == Phase::Stale && now < since.plus(self.settings.cache.max_stale())
     }
 
     /// Returns the cell's newest zxid that the link has seen.
-    pub(super) fn zxid(&self) -> Option<i64> {
-        Some(self.state.lock().newest).filter(|_| self.status().phase != Phase::Enforcing)
+    pub(super) fn zxid(&self) -> i64 {
+        self.state.lock().zxid
+    }
+
+    /// Whether the cell has lost transactions since it was at `zxid`, as far as this gateway has seen.
+    pub(super) fn was_restored_since(&self, zxid: i64, now: Moment) -> bool {
+        // By then, each session from before the restore has been resumed or has expired.
+        let is_recent = |at: Moment| now < at.plus(self.settings.max_timeout * 2);
+        self.state.lock().restored.is_some_and(|(at, restart)| is_recent(at) && zxid < restart)
     }
 
     pub(super) fn subscribe(&self, peer: &Arc<Peer>, route: usize) {
@@ -220,154 +350,166 @@ impl SharedLink {
         }
     }
 
-    /// Disconnects all clients of the cell, now and later.
-    pub(super) fn retire(&self) {
-        let mut state = self.state.lock();
-        state.is_retired = true;
-        state.in_flight.clear();
-        state.cache.cut_all();
-        self.set_status(&state, Phase::Down, Moment::now());
-    }
-
     /// Takes the watches of a client that moves to its own link, and the zxid up to which it has their events.
     pub(super) fn detach(&self, key: i64) -> (Vec<(usize, List, Arc<str>)>, i64) {
         let mut state = self.state.lock();
-        (state.cache.detach(key), state.zxid)
+        state.cache.set_has_own_link(key, true);
+        (state.cache.take_watches(key), state.zxid)
+    }
+
+    /// Makes the link tell the client `key` when the record at `path` on the servers appears. Returns `false`
+    /// unless the link is up.
+    pub(super) fn watch_record(&self, key: i64, path: &str) -> bool {
+        let requests = &mut self.state.lock().requests;
+        let is_up = self.status().phase == Phase::Up;
+        if is_up {
+            requests.record_watchers.insert(path.into(), key);
+            requests
+                .send(&Request::Exists { path: path.into(), watch: true }, SharedPurpose::Nobody);
+            self.waker.wake();
+        }
+        is_up
+    }
+
+    pub(super) fn unwatch_record(&self, key: i64, path: &str) {
+        let requests = &mut self.state.lock().requests;
+        if requests.record_watchers.get(path) == Some(&key) {
+            requests.record_watchers.remove(path);
+            requests.remove_watches(path);
+        }
+    }
+
+    /// Returns how new an entry for `path` must be, and up to which zxid the link must have all events.
+    fn least_freshness(&self, path: &str, as_of: Moment, synced: u64) -> (Freshness, i64) {
+        let at = as_of.minus(self.settings.cache.acl_bound());
+        let zxid = self.written.to(path);
+        (Freshness { at, reply: synced, zxid }, zxid.max(self.written.anywhere()))
     }
 
     /// Rule 7: answers the first read in a client's queue from the cache as it is now, and registers its watch.
     pub(super) fn read(
         &self,
-        peer: &Peer,
-        waiter: (CacheReader, WantedWatch),
-        (path, part): (&str, Part),
-        (now, after_reply): (Moment, u64),
-    ) -> SharedOutcome<ReadResult> {
-        let mut state = self.state.lock();
+        (peer, reader): (&Peer, CacheReader),
+        read: &NodeRead<'_>,
+        terms: ReadTerms,
+    ) -> ReadOutcome {
+        let state = &mut *self.state.lock();
         if peer.has_mail() {
-            return SharedOutcome::MailFirst;
+            return ReadOutcome::NotSent(NotSent::MailFirst);
         }
-        let SharedLinkStatus { phase, since } = self.status();
-        let as_of = match phase {
-            Phase::Up => now,
-            Phase::Stale => since,
-            _ => return SharedOutcome::Down,
-        };
-        let fresh = Freshness { after: as_of.minus(self.settings.cache.acl_bound()), after_reply };
-        if let Some(result) = state.cache.get(path, part, fresh) {
-            state.cache.watch(waiter, (path, part), &result);
-            state.counts.add_hit();
-            state.counts.stale += u64::from(phase == Phase::Stale);
-            return SharedOutcome::Done(ReadResult { zxid: state.zxid, result });
+        let status = self.status();
+        let is_up = status.phase == Phase::Up;
+        if !(is_up || (terms.accepts_stale && self.has_stale_cache(terms.now))) {
+            return ReadOutcome::NotSent(NotSent::Down);
         }
-        if phase != Phase::Up {
-            return SharedOutcome::Down;
+        let node = (&*read.path, read.part);
+        let as_of = if is_up { terms.now } else { status.since };
+        let (least, needed) = self.least_freshness(node.0, as_of, terms.synced);
+        let found =
+            if state.zxid >= needed { state.cache.get(node.0, node.1, least) } else { None };
+        match found.map(|result| ReadResult { zxid: state.zxid, result }) {
+            Some(found) if is_up => {
+                state.cache.watch((reader, read.watch), node, &found.result);
+                state.counts.add_hit();
+                ReadOutcome::Hit(found)
+            }
+            Some(found) => {
+                state.counts.add_stale_hit();
+                ReadOutcome::StaleHit(found)
+            }
+            None if !is_up => ReadOutcome::NotSent(NotSent::Down),
+            None if read.watch == WantedWatch::NoWatch && !state.cache.admits(node.0) => {
+                ReadOutcome::NotAdmitted
+            }
+            None => {
+                let fetch =
+                    state.begin_fetch(node, (terms.now, needed), Some((reader, read.watch)));
+                state.counts.add_miss();
+                state.send_fetches(fetch);
+                self.waker.wake();
+                ReadOutcome::Fetching
+            }
         }
-        state.counts.add_miss();
-        self.fetch(&mut state, path, part, Some(waiter));
-        SharedOutcome::Sent
     }
 
-    /// Fetches a node that a client will read soon. Returns `false` if the link is too busy for that.
-    pub(super) fn prefetch(
+    /// Fetches what the next `reads` of a client will need, so that pipelined misses share their round trips.
+    ///
+    /// Rule 12: a node's data or children are fetched only once its stat has shown that they fit the client's budget.
+    pub(super) fn read_ahead<'a>(
         &self,
-        path: &str,
-        part: Part,
-        (now, after_reply): (Moment, u64),
-    ) -> bool {
-        let mut state = self.state.lock();
-        let bound = self.settings.cache.acl_bound();
-        if self.status().phase != Phase::Up || state.in_flight.len() >= MAX_AHEAD || bound.is_zero()
-        {
-            return false;
-        }
-        if state.cache.get(path, part, Freshness { after: now.minus(bound), after_reply }).is_none()
-        {
-            state.counts.add_prefetch();
-            self.fetch(&mut state, path, part, None);
-        }
-        true
-    }
-
-    fn fetch(
-        &self,
-        state: &mut SharedLinkState,
-        path: &str,
-        part: Part,
-        waiter: Option<(CacheReader, WantedWatch)>,
+        reads: impl Iterator<Item = NodeRead<'a>>,
+        terms: ReadTerms,
     ) {
-        let Some(key) = state.cache.begin_fetch(path, part, waiter) else { return };
-        let path = || path.to_string();
-        let watch = true;
-        // A stat changes with the children, too. This sets a child watch without transferring their list.
-        let child =
-            if self.settings.keeps(GatewayRule::BackedByWatches) { vec![path()] } else { vec![] };
-        let arm =
-            Request::SetWatches { relative_zxid: i64::MAX, data: vec![], exist: vec![], child };
-        state.send(&arm, SharedPurpose::ChildWatch(key.clone()));
-        let exists = Request::Exists { path: path(), watch };
-        let read = match part {
-            Part::Stat => exists.clone(),
-            Part::Data => Request::GetData { path: path(), watch },
-            Part::Children => Request::GetChildren2 { path: path(), watch },
-        };
-        if part != Part::Stat {
-            // Only `exists` leaves a watch on a missing node.
-            state.send(&exists, SharedPurpose::DataWatch(key.clone()));
+        let state = &mut *self.state.lock();
+        let is_busy = state.requests.in_flight.len() >= MAX_AHEAD;
+        if self.status().phase != Phase::Up || is_busy || self.settings.cache.acl_bound().is_zero()
+        {
+            return;
         }
-        state.send(&read, SharedPurpose::Fetch(key, part));
+        let mut fetches = Vec::new();
+        let mut bytes = 0;
+        for NodeRead { path, part, watch } in reads {
+            let (least, needed) = self.least_freshness(&path, terms.now, terms.synced);
+            let is_admitted = watch != WantedWatch::NoWatch || state.cache.admits(&path);
+            if !is_admitted || state.cache.get(&path, part, least).is_some() {
+                continue;
+            }
+            let expected = state.cache.expected_bytes(&path, part);
+            bytes += READ_OVERHEAD + path.len() + expected.unwrap_or_default();
+            if bytes > MAX_AHEAD_BYTES {
+                break;
+            }
+            let next = if expected.is_some() { part } else { Part::Stat };
+            if let Some(fetch) = state.begin_fetch((&path, next), (terms.now, needed), None) {
+                if next == part {
+                    state.counts.add_prefetch();
+                }
+                fetches.push(fetch);
+            }
+        }
+        state.send_fetches(fetches);
         self.waker.wake();
     }
 
-    /// Sends a client's request that the cache cannot answer.
-    pub(super) fn forward(
-        &self,
-        peer: &Peer,
-        request: &Request,
-    ) -> SharedOutcome<std::convert::Infallible> {
+    /// Notes a read of `path` that bypasses the cache. Returns whether the cache would have taken it.
+    pub(super) fn note_bypass(&self, path: &str) -> bool {
+        let mut state = self.state.lock();
+        state.counts.add_bypass();
+        state.cache.recent.note(path) || state.cache.has_node(path)
+    }
+
+    /// Sends a client's request, which has server-side paths. The reply will come as mail.
+    pub(super) fn forward(&self, peer: &Peer, request: &Request) -> Result<(), NotSent> {
         let mut state = self.state.lock();
         if peer.has_mail() {
-            return SharedOutcome::MailFirst;
+            return Err(NotSent::MailFirst);
         }
         if self.status().phase != Phase::Up {
-            return SharedOutcome::Down;
+            return Err(NotSent::Down);
         }
-        state.send(request, SharedPurpose::Client(peer.key));
+        state.requests.catch_up(self.written.needed_by(request));
+        state.requests.send(request, SharedPurpose::Client(peer.key));
         self.waker.wake();
-        SharedOutcome::Sent
+        Ok(())
     }
 
-    /// Sends `requests`, resends them if the link breaks or one is throttled, and returns the last reply.
-    ///
-    /// Returns `None` if the link is down at the deadline, or if the cell enforces authentication.
-    pub(super) async fn call(&self, requests: &[Request], deadline: Moment) -> Option<SharedReply> {
-        let mut pauses = Backoff::THROTTLED;
-        let give_up = deadline.max(Moment::after(MAX_SILENCE));
-        loop {
-            let is_settled = |phase| matches!(phase, Phase::Up | Phase::Enforcing);
-            self.until(deadline, is_settled).await.filter(|phase| *phase == Phase::Up)?;
-            let mut replies = Vec::new();
-            {
-                let mut state = self.state.lock();
-                if self.status().phase != Phase::Up {
-                    continue;
-                }
-                for request in requests {
-                    let (sender, reply) = oneshot::channel();
-                    state.send(request, SharedPurpose::Caller(sender));
-                    replies.push(reply);
-                }
-                self.waker.wake();
-            }
-            let Ok(mut replies) = futures::future::try_join_all(replies).await else { continue };
-            if replies.iter().all(|it| it.reply.code != ErrorCode::THROTTLED_OP) {
-                return replies.pop();
-            }
-            if give_up.is_past() {
-                return None;
-            }
-            sleep(pauses.next_delay()).await;
+    /// Sends requests of the gateway. Returns `None` unless the link is up.
+    pub(super) fn submit(
+        &self,
+        requests: &[Request],
+    ) -> Option<Vec<oneshot::Receiver<SharedReply>>> {
+        let mut state = self.state.lock();
+        if self.status().phase != Phase::Up {
+            return None;
         }
+        let send = |request| {
+            let (sender, reply) = oneshot::channel();
+            state.requests.send(request, SharedPurpose::Caller(sender));
+            reply
+        };
+        let replies = requests.iter().map(send).collect();
+        self.waker.wake();
+        Some(replies)
     }
 
     /// Evicts the oldest entries until `is_enough`. Returns whether any entry was evicted.
@@ -382,186 +524,175 @@ impl SharedLink {
         has_evicted
     }
 
-    fn set_status(&self, state: &SharedLinkState, phase: Phase, since: Moment) {
-        if self.status.send_replace(SharedLinkStatus { phase, since }).phase != phase {
-            state.cache.announce_link_change();
-        }
+    /// Disconnects all clients of the cell, now and later.
+    pub(super) fn retire(&self, now: Moment) {
+        let mut state = self.state.lock();
+        state.is_retired = true;
+        state.requests = Requests::default();
+        state.cache.cut_all();
+        self.set_status(Phase::Down, now);
+    }
+}
+
+/// What the task that owns the socket reports and asks.
+impl SharedLink {
+    fn set_status(&self, phase: Phase, since: Moment) {
+        *self.status.lock() = SharedLinkStatus { phase, since };
+        self.status_changed.notify_waiters();
     }
 
     /// Notes that no link could be opened.
-    pub(super) fn set_down(&self) {
-        let state = self.state.lock();
+    pub(super) fn on_refused(&self, now: Moment) {
+        let mut state = self.state.lock();
         let status = self.status();
-        let phase = if status.phase == Phase::Stale { Phase::Stale } else { Phase::Down };
-        self.set_status(&state, phase, status.down_since().unwrap_or_else(Moment::now));
+        if status.phase != Phase::Stale && status.phase != Phase::Down {
+            self.set_status(Phase::Down, status.down_since().unwrap_or(now));
+            state.cache.announce_break();
+        }
     }
 
-    /// Notes that the cell rejects anonymous sessions. Clients with watches here must reconnect.
-    pub(super) fn set_enforcing(&self) {
+    /// Notes that the cell rejects anonymous sessions.
+    pub(super) fn on_enforcing(&self, now: Moment) {
         let mut state = self.state.lock();
-        if state.cache.clear().iter().next().is_some() {
+        if self.status().phase != Phase::Enforcing {
+            state.cache.clear();
+            self.set_status(Phase::Enforcing, now);
+            state.cache.announce_recovery();
+        }
+    }
+
+    /// Starts to use a new link, whose server has reached `zxid` after a `sync`.
+    ///
+    /// `known` is the highest zxid that the gateway had seen before that `sync`. Returns whether the cell is behind it.
+    pub(super) fn on_connected(&self, zxid: i64, known: i64, now: Moment) -> bool {
+        let mut state = self.state.lock();
+        let is_restored = zxid < known;
+        if is_restored {
+            state.restored = Some((now, zxid));
             state.cache.cut_all();
+            self.written.clear();
         }
-        self.set_status(&state, Phase::Enforcing, Moment::now());
+        state.zxid = zxid;
+        state.requests = Requests { caught_up_to: zxid, ..Requests::default() };
+        state.refreshes.paths.clear();
+        state.cache.clear();
+        self.set_status(Phase::Up, now);
+        state.cache.announce_recovery();
+        is_restored
     }
 
-    /// Serves clients through `link`, whose server has reached `zxid`, until it breaks or `leave` is ready.
-    /// Returns the reason.
-    pub(super) async fn serve(
-        &self,
-        mut link: ServerLink,
-        zxid: i64,
-        leave: impl Future<Output = ()>,
-    ) -> io::Error {
-        {
-            let mut state = self.state.lock();
-            if zxid < state.zxid {
-                // The cell's data was wiped or restored.
-                state.cache.cut_all();
-                state.zxid = zxid;
-            }
-            state.output.clear();
-            state.in_flight.clear();
-            state.to_refresh.clear();
-            state.newest = zxid;
-            for request in state.cache.clear().into_requests(state.zxid) {
-                state.send(&request, SharedPurpose::Watches);
-            }
-            let since = self.status().down_since().unwrap_or_else(Moment::now);
-            self.set_status(&state, Phase::Restoring, since);
-        }
-        let mut heard = Moment::now();
-        let err = tokio::select! {
-            Err(err) = self.exchange(&mut link, &mut heard) => err,
-            () = leave => io::Error::other("its server is silent, and another one is not"),
-        };
+    /// Notes that the link has broken. If its server was silent, the outage has begun with that silence.
+    pub(super) fn on_broken(&self, now: Moment) {
         let mut state = self.state.lock();
-        state.asked = None;
-        state.in_flight.clear();
-        state.staged.clear();
-        match self.status().down_since() {
-            None => self.set_status(&state, Phase::Stale, heard),
-            Some(since) => self.set_status(&state, Phase::Down, since),
-        }
-        err
+        self.set_status(Phase::Stale, state.requests.asked.unwrap_or(now));
+        state.requests = Requests::default();
+        state.cache.announce_break();
     }
 
-    async fn exchange(
-        &self,
-        link: &mut ServerLink,
-        heard: &mut Moment,
-    ) -> io::Result<std::convert::Infallible> {
-        let bound = self.settings.cache.acl_bound();
-        let ping_interval = PING_INTERVAL.min(link.timeout() / 4);
-        let mut ticks = interval((bound / 4).min(ping_interval / 2).max(MIN_REFRESH_INTERVAL / 4));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let socket = &mut link.socket;
-        poll_fn(|cx| {
-            loop {
-                self.waker.register(cx.waker());
-                let has_read = socket.poll_fill(cx)?.is_ready();
-                let is_tick = ticks.poll_tick(cx).is_ready();
-                let mut state = self.state.lock();
-                if has_read {
-                    *heard = Moment::now();
-                    state.asked = None;
-                }
-                while let Some(payload) = socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING)? {
-                    self.receive(&mut state, payload)?;
-                }
-                if is_tick {
-                    if state.asked.is_some_and(|asked| asked.elapsed() > MAX_SILENCE) {
-                        return Poll::Ready(Err(io::Error::other(
-                            "the server has stopped replying",
-                        )));
-                    }
-                    self.sweep(&mut state);
-                    let allowed = (ticks.period() * REFRESH_RATE).as_secs();
-                    state.refreshes_left = allowed.try_into().unwrap_or(REFRESH_RATE);
-                }
-                self.refresh(&mut state);
-                let is_idle = is_tick && heard.elapsed() >= ping_interval;
-                if state.in_flight.is_empty() && (is_idle || !state.staged.is_empty()) {
-                    state.send(&Request::Ping {}, SharedPurpose::Nobody);
-                }
-                if !state.in_flight.is_empty() {
-                    state.asked.get_or_insert_with(Moment::now);
-                }
-                socket.output.unsplit(std::mem::take(&mut state.output));
-                drop(state);
-                socket.write_all(cx)?;
-                self.settings.trim_caches();
-                if !has_read && !is_tick {
-                    return Poll::Pending;
-                }
-            }
-        })
-        .await
+    /// Returns how long the server has sent nothing although a reply is due.
+    pub(super) fn silence(&self, now: Moment) -> Duration {
+        self.state.lock().requests.asked.map(|asked| now.duration_since(asked)).unwrap_or_default()
+    }
+
+    /// Returns how often [`on_tick`](Self::on_tick) is due on a link that is pinged at `ping_interval`.
+    pub(super) fn tick_interval(&self, ping_interval: Duration) -> Duration {
+        (self.settings.cache.acl_bound() / 4).min(ping_interval / 2).max(MIN_REFRESH_INTERVAL / 4)
     }
 
     /// Drops expired entries, and lists the watched nodes to refresh before their entries expire.
-    fn sweep(&self, state: &mut SharedLinkState) {
-        let now = Moment::now();
+    pub(super) fn on_tick(&self, interval: Duration, now: Moment) {
+        let mut state = self.state.lock();
         let bound = self.settings.cache.acl_bound();
         let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
         let [watched, unused] = state.cache.due(refresh, now.minus(bound));
         unused.iter().for_each(|path| state.evict(path));
-        if state.to_refresh.is_empty() && self.status().phase == Phase::Up {
-            state.to_refresh = watched;
+        if state.refreshes.paths.is_empty() {
+            state.refreshes.paths = watched;
+        }
+        state.refreshes.allowed =
+            (interval * REFRESH_RATE).as_secs().try_into().unwrap_or(REFRESH_RATE);
+        if state.refreshes.period_start.plus(bound / 2) <= now {
+            state.refreshes.period_start = now;
+            state.cache.recent.start_period();
         }
     }
 
-    /// Refreshes the next watched nodes. A new link is up once the server has all its watches.
-    fn refresh(&self, state: &mut SharedLinkState) {
-        let is_restoring = self.status().phase == Phase::Restoring;
-        while state.in_flight.len() < MAX_REFRESHING
-            && state.refreshes_left > 0
-            && let Some(path) = state.to_refresh.pop()
+    /// Makes sure that the server has to reply.
+    pub(super) fn ping(&self) {
+        let requests = &mut self.state.lock().requests;
+        if requests.in_flight.is_empty() {
+            requests.send(&Request::Ping {}, SharedPurpose::Nobody);
+        }
+    }
+
+    /// Returns the requests to send now. `waker` is woken when there are more.
+    pub(super) fn take_output(&self, waker: &Waker, now: Moment) -> BytesMut {
+        self.waker.register(waker);
+        let state = &mut *self.state.lock();
+        while state.requests.in_flight.len() < MAX_REFRESHING
+            && state.refreshes.allowed > 0
+            && let Some(path) = state.refreshes.paths.pop()
         {
-            state.refreshes_left = state.refreshes_left.saturating_sub(1);
+            state.refreshes.allowed -= 1;
             match state.cache.missing_part(&path) {
-                Some(part) => self.fetch(state, &path, part, None),
+                Some(part) => state.fetch_for_nobody((&path, part), now),
                 None => {
                     let exists = Request::Exists { path: path.to_string(), watch: true };
-                    state.send(&exists, SharedPurpose::Renewal(path));
+                    state.requests.send(&exists, SharedPurpose::Renewal(path));
                 }
             }
         }
-        let is_settled = state.in_flight.is_empty() && state.staged.is_empty();
-        if is_settled && is_restoring {
-            state.zxid = state.newest;
-            self.set_status(state, Phase::Up, Moment::now());
+        let requests = &mut state.requests;
+        if requests.in_flight.is_empty() && !requests.staged.is_empty() {
+            requests.send(&Request::Ping {}, SharedPurpose::Nobody);
         }
+        if !requests.in_flight.is_empty() {
+            requests.asked.get_or_insert(now);
+        }
+        std::mem::take(&mut requests.output)
     }
 
-    fn receive(&self, state: &mut SharedLinkState, payload: Bytes) -> io::Result<()> {
-        let reply = RawReply::split(payload).map_err(io::Error::other)?;
-        if let Some(event) = reply.event().map_err(io::Error::other)? {
-            let Some(kind) = event.change() else { return Ok(()) };
-            if self.settings.keeps(GatewayRule::EventsAtNextReply) {
-                state.staged.push((event.path.into(), kind, reply.zxid));
-            } else {
-                state.cache.apply(&event.path.into(), kind, reply.zxid);
+    /// Notes that bytes have arrived, and handles the frames that they complete.
+    pub(super) fn on_input(&self, frames: Vec<Bytes>, now: Moment) -> io::Result<()> {
+        let state = &mut *self.state.lock();
+        state.requests.asked = None;
+        for payload in frames {
+            let reply = RawReply::split(payload).map_err(io::Error::other)?;
+            let Some(event) = reply.event().map_err(io::Error::other)? else {
+                self.on_reply(state, reply, now)?;
+                continue;
+            };
+            if let Some(kind) = event.change() {
+                state.requests.staged.push((event.path.into(), kind, reply.zxid));
             }
-            return Ok(());
         }
-        let expected = state.in_flight.pop_front().filter(|(xid, _)| *xid == reply.xid);
+        Ok(())
+    }
+
+    fn on_reply(
+        &self,
+        state: &mut SharedLinkState,
+        reply: RawReply,
+        now: Moment,
+    ) -> io::Result<()> {
+        let expected = state.requests.in_flight.pop_front().filter(|(xid, _)| *xid == reply.xid);
         let (_, purpose) = expected.ok_or_else(|| io::Error::other("a reply came out of order"))?;
-        let staged = std::mem::take(&mut state.staged);
-        staged.iter().for_each(|(path, kind, zxid)| state.cache.apply(path, *kind, *zxid));
-        state.newest = reply.zxid.max(state.newest);
-        if self.status().phase == Phase::Up {
-            state.zxid = state.newest;
-        }
+        let deleted = state.apply_staged_events();
+        state.zxid = state.zxid.max(reply.zxid);
+        state.requests.caught_up_to = state.requests.caught_up_to.max(state.zxid);
         state.replies += 1;
-        let is_ok = reply.code == ErrorCode::OK;
         let number = state.replies;
+        let is_ok = reply.code == ErrorCode::OK;
         let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
         match purpose {
-            SharedPurpose::ChildWatch(path) => {
-                let is_missing = staged.iter().any(|it| it.0 == path && it.1 == EventKind::Deleted);
-                if is_ok && !is_missing {
-                    state.cache.arm(&path, Kinds::CHILDREN);
+            SharedPurpose::CatchUp(zxid) if is_ok && reply.zxid < zxid => {
+                // The zxids are from another history of the ensemble, and no `sync` would ever reach them.
+                self.written.clear();
+                state.requests.caught_up_to = state.zxid;
+            }
+            SharedPurpose::ChildWatches(paths) if is_ok => {
+                for path in paths.iter().filter(|path| !deleted.contains(path)) {
+                    state.cache.arm(path, Kinds::CHILDREN);
                 }
             }
             SharedPurpose::DataWatch(path) if exists_has_watch => {
@@ -575,28 +706,29 @@ impl SharedLink {
                     _ => {}
                 }
                 let found = ReadResult { zxid: state.zxid, result: reply.split_stat() };
-                state.cache.finish_fetch(&path, part, &found, number);
+                let fetched = state.freshness(now);
+                state.cache.finish_fetch(&path, &found, fetched);
             }
             SharedPurpose::Renewal(path) => {
                 if exists_has_watch {
                     state.cache.arm(&path, Kinds::DATA);
                 }
                 let stat = reply.split_stat().ok().map(|(_, stat)| stat);
-                if !exists_has_watch || !state.cache.renew(&path, stat, number) {
-                    self.fetch(state, &path, Part::Stat, None);
+                let fetched = state.freshness(now);
+                if !exists_has_watch || !state.cache.renew(&path, stat, fetched) {
+                    state.fetch_for_nobody((&path, Part::Stat), now);
                 }
             }
             SharedPurpose::Client(key) => {
-                if let Some(peer) = state.cache.peer(key) {
-                    peer.post(Mail::Reply(SharedReply { reply, number }));
-                }
+                state.cache.post(key, |_| Mail::Reply(SharedReply { reply, number }))
             }
             // The caller may be gone.
             SharedPurpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
-            SharedPurpose::Watches if !is_ok => {
-                return Err(io::Error::other(reply.code.to_string()));
-            }
-            SharedPurpose::Nobody | SharedPurpose::Watches | SharedPurpose::DataWatch(_) => {}
+            SharedPurpose::CatchUp(_) if !is_ok => state.requests.caught_up_to = state.zxid,
+            SharedPurpose::Nobody
+            | SharedPurpose::CatchUp(_)
+            | SharedPurpose::ChildWatches(_)
+            | SharedPurpose::DataWatch(_) => {}
         }
         Ok(())
     }

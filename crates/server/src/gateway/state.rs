@@ -15,15 +15,14 @@ use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 use super::audit::AuditLog;
 use super::cell::{GatewaySettings, Upstream};
 use super::http_source::{HttpClient, HttpSource, HttpSources};
+use super::known_sessions::KnownSessions;
 use super::log::{ClientLog, Warnings};
 use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
-use super::options::{GatewayBuilder, GatewayRule};
+use super::options::GatewayBuilder;
 use super::peer::{Mail, Peer};
 use super::rate_limit::RateLimit;
-use super::record::SessionRecord;
 use super::running_cell::{MonitoredCell, RunningCell};
-use super::shared_link::Phase;
 use super::tls::ListenerTls;
 use super::top::Top;
 use crate::four_letter_words::Health;
@@ -40,10 +39,9 @@ pub(super) struct Core {
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     pub(super) clients: Mutex<Clients>,
-    /// The records that their cell has rejected, by session id, and until when they are kept.
-    kept: Mutex<HashMap<i64, (Vec<SessionRecord>, Moment)>>,
-    /// The first and the last time that a session could not resume because one of its cells is down.
-    refused: Mutex<HashMap<i64, (Moment, Moment)>>,
+    pub(super) sessions: KnownSessions,
+    /// The bytes of large replies that all connections hold.
+    pub(super) excess_bytes: Arc<AtomicUsize>,
     /// The number of requests since the start. It never decreases, because Prometheus reads it.
     pub(super) received: AtomicU64,
     /// The value of `received` at the last `srst`.
@@ -82,23 +80,6 @@ pub(super) struct Clients {
     pub(super) last_key: i64,
     /// The connections that have sent a handshake.
     pub(super) peers: HashMap<i64, Arc<Peer>>,
-    /// The connections of the main port, by session id.
-    sessions: HashMap<i64, Arc<Peer>>,
-}
-
-/// Makes a connection the only one of its session at this gateway.
-pub(super) struct Claim(Arc<Core>, i64, i64);
-
-impl Drop for Claim {
-    fn drop(&mut self) {
-        let Claim(core, session, key) = &*self;
-        let mut clients = self.0.clients.lock();
-        if clients.sessions.get(session).is_some_and(|peer| peer.key == *key) {
-            clients.sessions.remove(session);
-            drop(clients);
-            core.renew_records(*session);
-        }
-    }
 }
 
 impl Core {
@@ -117,7 +98,6 @@ impl Core {
             cache: options.cache.clone(),
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
-            broken_rule: options.broken_rule,
             #[cfg(test)]
             process: options.process.clone(),
             tls: tls.transpose()?.map(Arc::new),
@@ -131,8 +111,8 @@ impl Core {
         let core = Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
             clients: Mutex::default(),
-            kept: Mutex::default(),
-            refused: Mutex::default(),
+            sessions: KnownSessions::new(settings.max_timeout.saturating_mul(2)),
+            excess_bytes: Arc::default(),
             received: AtomicU64::new(0),
             received_at_reset: AtomicU64::new(0),
             sent: AtomicU64::new(0),
@@ -209,15 +189,20 @@ impl Core {
     pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
         let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
         let name = local.map_or(cell, CellName::as_str);
-        let upstream = self.cells.lock().1.get(name).map(RunningCell::upstream);
-        // Clients get "no such node", so only the log can name the cause.
-        if upstream.is_none()
-            && matches!(cell, "local" | "global")
-            && let Err(err) = CellName::new(cell).and_then(|cell| self.cells().cell(&cell))
-        {
-            self.settings.warnings.emit(format!("a client uses {err}"));
+        self.cells.lock().1.get(name).map(RunningCell::upstream)
+    }
+
+    /// Logs that a client uses a cell that this gateway does not know. The client only sees that it is unavailable.
+    pub(super) fn warn_of_unknown_cell(&self, client: SocketAddr, cell: &CellName) {
+        match self.cells().cell(cell) {
+            Err(err) if matches!(cell.as_str(), "local" | "global") => {
+                self.settings.warnings.emit(format!("a client uses {err}"));
+            }
+            _ => self.log.refused(
+                client,
+                format!("it uses the cell {cell}, which this gateway does not know"),
+            ),
         }
-        upstream
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
@@ -232,33 +217,37 @@ impl Core {
     pub(super) fn grant(&self, millis: i32) -> Duration {
         let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
         let own = asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout);
-        if !self.settings.keeps(GatewayRule::GrantedTimeout) {
-            return own;
-        }
         self.upstreams().iter().map(|upstream| upstream.max_timeout()).fold(own, Duration::min)
     }
 
     /// Returns the health of the main port, which shows all cells or only `root`.
-    pub(super) fn health(&self, root: Option<&CellName>) -> Health {
-        let of = |cell: &RunningCell| match cell.upstream().shared.status().phase {
-            Phase::Up | Phase::Enforcing | Phase::Restoring => Health::Serving,
-            Phase::Stale => Health::ReadOnly,
-            Phase::Starting | Phase::Down => Health::Down,
-        };
+    pub(super) fn health(&self, root: Option<&CellName>, now: Moment) -> Health {
         let cells = self.cells.lock();
         let shown =
             cells.1.values().filter(|cell| root.is_none_or(|root| *root == cell.config.name));
-        shown.map(of).max().unwrap_or(Health::Down)
+        let mut health = Health::Down;
+        for upstream in shown.map(RunningCell::upstream) {
+            if upstream.is_up() {
+                return Health::Serving;
+            }
+            if upstream.shared.has_stale_cache(now) || upstream.is_read_only() {
+                health = Health::ReadOnly;
+            }
+        }
+        health
     }
 
     /// Returns what health checks of `port` report.
     pub(super) fn port_health(&self, port: &PortKind) -> Health {
         match port {
             _ if self.is_draining() => Health::Down,
-            PortKind::Main(root) => self.health(root.as_ref()),
+            PortKind::Main(root) => self.health(root.as_ref(), Moment::now()),
             // A cell port has no cache.
-            PortKind::Cell(cell) if self.health(Some(cell)) == Health::Serving => Health::Serving,
-            PortKind::Cell(_) => Health::Down,
+            PortKind::Cell(cell) => match self.upstream(cell.as_str()) {
+                Some(upstream) if upstream.is_up() => Health::Serving,
+                Some(upstream) if upstream.is_read_only() => Health::ReadOnly,
+                _ => Health::Down,
+            },
         }
     }
 
@@ -266,8 +255,7 @@ impl Core {
     pub(super) fn status(&self) -> ServerStatus {
         let peers = self.peers();
         let upstreams = self.upstreams();
-        let shared =
-            upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count(None)));
+        let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count()));
         let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
         let connections = peers.iter().map(|peer| {
             let (session, timeout) = *peer.session.lock();
@@ -338,64 +326,10 @@ impl Core {
         self.log.refused_connection(client, reason.into());
     }
 
-    /// Closes the older connection of `session`, if this gateway has one.
-    pub(super) fn claim_session(self: &Arc<Self>, session: i64, peer: &Arc<Peer>) -> Claim {
-        if let Some(older) = self.clients.lock().sessions.insert(session, peer.clone()) {
-            older.cut();
-        }
-        Claim(self.clone(), session, peer.key)
-    }
-
-    /// Keeps a record that its cell has rejected. The client can then resume only at this gateway.
-    pub(super) fn keep_record(&self, session: i64, record: SessionRecord) {
-        let mut kept = self.kept.lock();
-        kept.entry(session).or_insert_with(|| (Vec::new(), self.record_expiry())).0.push(record);
-    }
-
-    fn record_expiry(&self) -> Moment {
-        Moment::after(self.settings.max_timeout.saturating_mul(2))
-    }
-
-    fn renew_records(&self, session: i64) {
-        if let Some((_, until)) = self.kept.lock().get_mut(&session) {
-            *until = self.record_expiry();
-        }
-    }
-
-    pub(super) fn kept_records(&self, session: i64) -> Vec<SessionRecord> {
-        self.kept.lock().get(&session).map(|(records, _)| records.clone()).unwrap_or_default()
-    }
-
-    pub(super) fn forget_records(&self, session: i64) {
-        self.kept.lock().remove(&session);
-    }
-
-    /// Notes that `session` cannot resume because one of its cells is down. Returns how long it has tried.
-    pub(super) fn note_refusal(&self, session: i64) -> Duration {
-        let mut refused = self.refused.lock();
-        let now = Moment::now();
-        let (first, last) = refused.entry(session).or_insert((now, now));
-        *last = now;
-        first.elapsed()
-    }
-
-    pub(super) fn forget_refusals(&self, session: i64) {
-        self.refused.lock().remove(&session);
-    }
-
-    /// Returns the number of sessions that cannot move to another gateway.
-    pub(super) fn unmovable_sessions(&self) -> usize {
-        self.kept.lock().len()
-    }
-
     /// Drops state that has not been used for a while.
     pub(super) fn tidy(&self) {
         self.http.close_if_idle();
         self.rate_limit.iter().for_each(RateLimit::tidy);
-        self.refused.lock().retain(|_, (_, last)| last.elapsed() < self.settings.max_timeout * 2);
-        let clients = self.clients.lock();
-        self.kept
-            .lock()
-            .retain(|id, (_, until)| !until.is_past() || clients.sessions.contains_key(id));
+        self.sessions.tidy(Moment::now());
     }
 }

@@ -37,6 +37,15 @@ impl Kinds {
         })
     }
 
+    /// Returns the one-shot watches that an event of this `kind` uses up.
+    pub fn ended_by(kind: EventKind) -> Kinds {
+        match kind {
+            EventKind::Deleted => Kinds::DATA.with(Kinds::CHILDREN),
+            EventKind::ChildrenChanged => Kinds::CHILDREN,
+            _ => Kinds::DATA,
+        }
+    }
+
     /// Whether `self` has any of the kinds in `other`.
     pub fn has(self, other: Kinds) -> bool {
         self.0 & other.0 != 0
@@ -165,6 +174,8 @@ impl WatchLists {
 pub struct WatchTable {
     by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
     by_session: HashMap<i64, HashSet<Arc<str>>>,
+    /// The size of each session's paths.
+    bytes: HashMap<i64, usize>,
     /// The number of recursive watches.
     recursive: usize,
 }
@@ -191,6 +202,11 @@ impl WatchTable {
         self.by_session.get(&session).map_or(0, HashSet::len)
     }
 
+    /// Returns the size of the paths that `session` watches, in bytes.
+    pub fn bytes_of(&self, session: i64) -> usize {
+        self.bytes.get(&session).copied().unwrap_or_default()
+    }
+
     /// Adds watches of `session` on `path`.
     pub fn add(&mut self, session: i64, path: &str, kinds: Kinds) {
         let old = self.kinds_of(session, path);
@@ -212,6 +228,7 @@ impl WatchTable {
     /// Removes all watches of a session, and returns them.
     pub fn end(&mut self, session: i64) -> Vec<(Arc<str>, Kinds)> {
         let mut ended = Vec::new();
+        self.bytes.remove(&session);
         for path in self.by_session.remove(&session).unwrap_or_default() {
             if let Some(sessions) = self.by_path.get_mut(&path) {
                 let kinds = sessions.remove(&session).unwrap_or(Kinds::NONE);
@@ -241,11 +258,12 @@ impl WatchTable {
         if self.by_path.is_empty() {
             return fired;
         }
-        let (kinds_fired, once) = match kind {
-            EventKind::Deleted => (Kinds::ANY, Kinds(3)),
-            EventKind::ChildrenChanged => (Kinds(2 | 8), Kinds::CHILDREN),
-            _ => (Kinds(1 | 4 | 16), Kinds::DATA),
+        let kinds_fired = match kind {
+            EventKind::Deleted => Kinds::ANY,
+            EventKind::ChildrenChanged => Kinds(2 | 8),
+            _ => Kinds(1 | 4 | 16),
         };
+        let once = Kinds::ended_by(kind);
         if let Some(sessions) = self.by_path.get(path) {
             let sessions = sessions.iter().filter(|(_, kinds)| kinds.has(kinds_fired));
             fired.extend(sessions.map(|(session, _)| *session));
@@ -261,9 +279,10 @@ impl WatchTable {
                     sessions.filter(|(_, kinds)| kinds.has(Kinds::RECURSIVE)).map(|it| *it.0),
                 );
             }
-            fired.sort_unstable();
-            fired.dedup();
         }
+        // Also, the order of a hash table would differ between two runs of a simulation.
+        fired.sort_unstable();
+        fired.dedup();
         fired
     }
 
@@ -279,6 +298,9 @@ impl WatchTable {
         }
         self.recursive += usize::from(kinds.has(Kinds::RECURSIVE));
         self.recursive -= usize::from(old.has(Kinds::RECURSIVE));
+        if old == Kinds::NONE {
+            *self.bytes.entry(session).or_default() += path.len();
+        }
         if kinds != Kinds::NONE {
             let known = self.by_path.get_key_value(path).map(|(path, _)| path.clone());
             let path = known.unwrap_or_else(|| path.into());
@@ -288,7 +310,9 @@ impl WatchTable {
         }
         if let Some(paths) = self.by_session.get_mut(&session) {
             paths.remove(path);
+            self.bytes.entry(session).and_modify(|bytes| *bytes -= path.len());
             if paths.is_empty() {
+                self.bytes.remove(&session);
                 self.by_session.remove(&session);
             }
         }

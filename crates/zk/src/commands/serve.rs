@@ -116,7 +116,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DOMAIN=PATH", requires = "dns",
           value_parser = parse_zone)]
     dns_zone: Vec<(String, String)>,
-    /// How long reads are served from the cache while a cell is unreachable
+    /// How long HTTP and read-only clients are served from the cache while a cell is unreachable
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "DURATION", default_value = "10m",
           conflicts_with = "memory", value_parser = humantime::parse_duration)]
     max_stale: Duration,

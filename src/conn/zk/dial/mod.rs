@@ -390,7 +390,8 @@ async fn open(
     wanted: &WantedSession,
 ) -> Result<Dialled, ConnectError> {
     let resume = if let WantedSession::Resume(token, _) = wanted { Some(token) } else { None };
-    let allow_read_only = options.allow_read_only && server.is_read_only && resume.is_none();
+    let allow_read_only = options.accepts_stale_reads
+        || (options.allow_read_only && server.is_read_only && resume.is_none());
     let handshake = Handshake { timeout: wanted.timeout(options), resume, sasl, allow_read_only };
     let (mut transport, mut sent) = connect(server, encryption, options, handshake).await?;
     if sasl.is_some() && !wanted.is_shortened_by(&transport.client) {

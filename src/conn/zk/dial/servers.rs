@@ -44,6 +44,8 @@ pub struct ProbedEnsemble {
     finished: Moment,
     /// The servers worth connecting to.
     pub servers: Vec<ProbedServer>,
+    /// The servers that have no quorum, and serve only clients that allow read-only mode.
+    pub read_only: Vec<ProbedServer>,
     /// The hosts that close connections at once, as they do when `maxClientCnxns` is reached.
     pub full: Vec<String>,
     /// Why the other hosts cannot be used.
@@ -82,6 +84,7 @@ impl Servers {
         let surveyed = probed.unwrap_or_else(|failures| ProbedEnsemble {
             finished: Moment::now(),
             servers: Vec::new(),
+            read_only: Vec::new(),
             full: Vec::new(),
             failures,
             version: None,
@@ -175,8 +178,9 @@ impl Servers {
     async fn probe(&self) -> Result<ProbedEnsemble, String> {
         let encryption = self.encryption().await?;
         let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
-        // A session of a read-only server cannot move to a writable one, so callers never ask for it.
-        for server in found.candidates.extract_if(.., |server| server.is_read_only) {
+        // A session of a read-only server cannot move to a writable one, so a dial does not use it.
+        let read_only: Vec<_> = found.candidates.extract_if(.., |it| it.is_read_only).collect();
+        for server in &read_only {
             found.failures.add(&server.host, ProbeResult::ReadOnly);
         }
         let server = |candidate| ProbedServer {
@@ -187,6 +191,7 @@ impl Servers {
         Ok(ProbedEnsemble {
             finished: Moment::now(),
             servers: found.candidates.into_iter().map(server).collect(),
+            read_only: read_only.into_iter().map(server).collect(),
             full: found.hung_up,
             failures: found.failures.to_string(),
             version: found.version,

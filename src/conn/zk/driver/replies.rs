@@ -38,7 +38,7 @@ impl Driver {
             }
             Err(err) => {
                 if err.kind() == ErrorKind::ConnectionLoss {
-                    self.link.mark_unhealthy();
+                    self.link.mark_failing();
                 }
                 // The call may have failed only because a throttled call before it was not executed.
                 let is_premature =

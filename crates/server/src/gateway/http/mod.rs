@@ -214,7 +214,8 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
 async fn readiness(State(app): State<AppState>) -> (StatusCode, &'static str) {
     match app.core.port_health(&PortKind::Main(app.core.options.root.clone())) {
         Health::Serving => (StatusCode::OK, "ok\n"),
-        Health::ReadOnly => (StatusCode::OK, "read-only: all cells are down\n"),
+        // Clients that do not allow read-only mode are refused.
+        Health::ReadOnly => (StatusCode::SERVICE_UNAVAILABLE, "read-only: all cells are down\n"),
         Health::Down if app.core.is_draining() => {
             (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n")
         }

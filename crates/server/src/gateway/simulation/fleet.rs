@@ -30,7 +30,7 @@ const ROOTS: [(&str, &str); 3] = [("", "/"), ("", "/zk/sjc"), ("/apps/main", "/p
 
 pub(super) const GATEWAYS: usize = 3;
 
-/// Session timeouts are between 2 and 20 ticks.
+/// The tick of the servers, at which sessions expire.
 const TICK: Duration = Duration::from_millis(500);
 
 /// How many transactions a restore loses. So the cell does not catch up within a run.
@@ -59,7 +59,14 @@ impl Cell {
         // Sessions expire on ticks of the wall clock, whose start differs from run to run.
         let tick = TICK.as_millis();
         ensemble.advance(Duration::from_millis((tick - wall_clock().as_millis() % tick) as u64));
-        ensemble.start_serving(ServedSettings { tick: TICK, ..ServedSettings::default() }, 1);
+        ensemble.start_serving(
+            ServedSettings {
+                tick: TICK,
+                max_session_timeout: Some(TICK * 80),
+                ..ServedSettings::default()
+            },
+            1,
+        );
         let (chroot, root) = ROOTS[index];
         let root = [chroot, root.trim_end_matches('/')].concat();
         for node in nodes {
@@ -67,8 +74,6 @@ impl Cell {
                 .await
                 .unwrap();
         }
-        let records = format!("{chroot}/zkcells/sessions");
-        tree::create_all(&direct, records, "", Mode::Persistent).await.unwrap();
         let server = ServerState::new(ensemble.clone(), Limits::default());
         let expiring = server.clone();
         tokio::spawn(async move { expiring.expire_sessions().await });
@@ -206,7 +211,7 @@ impl Fleet {
 
     fn start_gateway(&self, gateway: usize, configuration: Configuration) -> Instance {
         let process = Process::new(&self.network, gateway_host(gateway));
-        let mut options = Gateway::builder(configuration.cells()).with_tick(TICK).without_top();
+        let mut options = Gateway::builder(configuration.cells()).without_top();
         options.process = Some(process.clone());
         let core = Core::start(options).unwrap();
         let number = self.history.lock().next_number();

@@ -12,6 +12,7 @@ mod client;
 mod fleet;
 mod history;
 mod network;
+mod scenarios;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ use self::history::Violation;
 pub(super) use self::network::{Endpoint, Process};
 
 const CLIENTS: usize = 6;
+
+const DEFAULT_RUNS: u64 = 100;
 
 /// When the last fault ends.
 const HEALED: Duration = Duration::from_secs(32);
@@ -260,9 +263,44 @@ fn survey(default_runs: u64) -> BTreeMap<Violation, Vec<u64>> {
     found
 }
 
-/// The main port does not keep its promises yet.
 #[test]
-fn the_known_faults_are_found() {
-    let found = survey(40);
-    assert!(found.contains_key(&Violation::DeafWatcher));
+fn promises_hold_under_random_faults() {
+    let found = survey(DEFAULT_RUNS);
+    assert!(found.is_empty(), "repeat a run with ZKCELLS_SEED=… ZKCELLS_RUNS=1");
+}
+
+#[test]
+fn a_seed_repeats_its_run_exactly() {
+    for seed in 0..4 {
+        let (_, first) = run(seed, |_| {});
+        let (_, second) = run(seed, |_| {});
+        assert!(first.len() > 50);
+        assert_eq!(first.iter().zip(&second).find(|(one, other)| one != other), None);
+    }
+}
+
+/// The control for the checks of locks. `tests/long.d/simulation` has controls that break the gateway's rules.
+#[test]
+fn holders_that_ignore_disconnects_are_caught() {
+    let cut_off_in_turn = |plan: &mut Plan| {
+        plan.only_cell = None;
+        plan.faults.clear();
+        for (client, role) in plan.roles.iter_mut().enumerate() {
+            *role = Role {
+                library: Library::Kazoo,
+                locks: Some("nyc"),
+                ignores_disconnects: true,
+                ..role.clone()
+            };
+            let start = Duration::from_secs(2 + 3 * client as u64);
+            for to in (0..GATEWAYS).map(gateway_host) {
+                plan.faults.push((
+                    start,
+                    Fault::Cut { from: client_host(client), to },
+                    Duration::from_secs(14),
+                ));
+            }
+        }
+    };
+    assert!((0..4).any(|seed| run(seed, cut_off_in_turn).0.contains(&Violation::TwoHolders)));
 }

@@ -33,11 +33,20 @@ enum LinkPhase {
     Pausing(Pin<Box<Sleep>>),
     Up {
         transport: Transport,
-        /// Whether the connection is silent or broken, although the client crate considers it connected.
-        is_unhealthy: bool,
+        health: Health,
         /// Whether to move to other servers when no call is pending.
         is_moving: bool,
     },
+}
+
+/// The state of a connection that the client crate considers connected, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Good,
+    /// A call has failed with `ConnectionLoss`. A gateway may still answer the calls for its other cells.
+    Failing,
+    /// It is silent or broken.
+    Dead,
 }
 
 /// The end of a phase. After `Broken` the link stays up, so that its last replies can be handled; otherwise it is idle.
@@ -58,7 +67,7 @@ impl Link {
     }
 
     pub(crate) fn up(transport: Transport) -> Self {
-        Link(LinkPhase::Up { transport, is_unhealthy: false, is_moving: false })
+        Link(LinkPhase::Up { transport, health: Health::Good, is_moving: false })
     }
 
     /// Waits until the current phase ends. Never returns while idle. Cancel-safe.
@@ -106,13 +115,27 @@ impl Link {
 
     /// Asks for a new connection at once, if the link is up.
     pub(crate) fn mark_unhealthy(&mut self) {
-        if let LinkPhase::Up { is_unhealthy, .. } = &mut self.0 {
-            *is_unhealthy = true;
+        self.worsen(Health::Dead);
+    }
+
+    /// Asks for a new connection after the calls in flight, and stops further calls, if the link is up.
+    pub(crate) fn mark_failing(&mut self) {
+        self.worsen(Health::Failing);
+    }
+
+    fn worsen(&mut self, to: Health) {
+        if let LinkPhase::Up { health, .. } = &mut self.0 {
+            *health = to.max(*health);
         }
     }
 
+    /// Whether the link is up, but must send no further calls.
     pub(crate) fn is_unhealthy(&self) -> bool {
-        matches!(self.0, LinkPhase::Up { is_unhealthy: true, .. })
+        matches!(self.0, LinkPhase::Up { health: Health::Failing | Health::Dead, .. })
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        matches!(self.0, LinkPhase::Up { health: Health::Failing, .. })
     }
 
     /// Asks for a new connection after the pending calls, if the link is up.

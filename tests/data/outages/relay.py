@@ -1,0 +1,166 @@
+"""A TCP relay that can stall, refuse and throttle connections. All relays share one thread."""
+
+import asyncio
+import threading
+import time
+
+CHUNK_BYTES = 16 * 1024
+
+LOOP = asyncio.new_event_loop()
+threading.Thread(target=LOOP.run_forever, daemon=True).start()
+
+
+def in_relay_thread(method):
+    """Turns a coroutine into a function that other threads call and wait for."""
+
+    def call(*arguments):
+        return asyncio.run_coroutine_threadsafe(method(*arguments), LOOP).result(timeout=60)
+
+    return call
+
+
+class FrameCounter:
+    """Counts the ZooKeeper frames in one direction of a connection."""
+
+    def __init__(self):
+        self.unparsed = bytearray()
+        self.frames = 0
+
+    def feed(self, data):
+        self.unparsed += data
+        while len(self.unparsed) >= 4:
+            length = 4 + int.from_bytes(self.unparsed[:4], "big")
+            if len(self.unparsed) < length:
+                return
+            del self.unparsed[:length]
+            self.frames += 1
+
+
+class Relay:
+    """Forwards connections from a free port, `address`, to `target`."""
+
+    def __init__(self, target):
+        self.target = target
+        # What happens to a new connection: `_forward`, `_hang` or `_refuse`.
+        self._admit = self._forward
+        self._bytes_per_second = None
+        self._busy_until = 0
+        self._counters = []
+        self._connections = set()
+        self._hanging = set()
+        self._listen()
+
+    @property
+    def requests(self):
+        """The number of frames from clients so far, without their handshakes."""
+        return sum(max(counter.frames - 1, 0) for counter in list(self._counters))
+
+    @in_relay_thread
+    async def cut(self):
+        """Closes all connections."""
+        self._cancel(self._connections)
+
+    @in_relay_thread
+    async def refuse(self):
+        """Closes all connections, and each new one at once."""
+        self._admit = self._refuse
+        self._cancel(self._connections)
+
+    @in_relay_thread
+    async def hang_new_connections(self):
+        """Accepts new connections, but never forwards them. Old connections keep working."""
+        self._admit = self._hang
+
+    @in_relay_thread
+    async def stall(self):
+        """Forwards nothing, and closes nothing."""
+        self._admit = self._hang
+        self._flowing.clear()
+
+    @in_relay_thread
+    async def throttle(self, bytes_per_second):
+        """Limits the replies of all connections together. The connections share the rate fairly."""
+        self._bytes_per_second = bytes_per_second
+
+    @in_relay_thread
+    async def heal(self):
+        """Ends a refusal or a stall."""
+        self._admit = self._forward
+        self._flowing.set()
+        self._cancel(self._hanging)
+
+    @in_relay_thread
+    async def close(self):
+        self._listener.close()
+        self._cancel(self._connections)
+
+    @in_relay_thread
+    async def _listen(self):
+        self._flowing = asyncio.Event()
+        self._flowing.set()
+        self._listener = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        port = self._listener.sockets[0].getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+
+    @staticmethod
+    def _cancel(tasks):
+        for task in tasks:
+            task.cancel()
+
+    async def _serve(self, reader, writer):
+        task = asyncio.current_task()
+        self._connections.add(task)
+        try:
+            await self._admit(reader, writer)
+        except (OSError, asyncio.CancelledError):
+            # A peer or a fault has ended the connection.
+            pass
+        finally:
+            self._connections.discard(task)
+            self._hanging.discard(task)
+            writer.close()
+
+    async def _refuse(self, _reader, writer):
+        writer.transport.abort()
+
+    async def _hang(self, reader, _writer):
+        self._hanging.add(asyncio.current_task())
+        while await reader.read(CHUNK_BYTES):
+            pass
+
+    async def _forward(self, client_reader, client_writer):
+        host, port = self.target.split(":")
+        server_reader, server_writer = await asyncio.open_connection(host, port)
+        counter = FrameCounter()
+        self._counters.append(counter)
+        directions = [
+            asyncio.create_task(self._copy(client_reader, server_writer, counter)),
+            asyncio.create_task(self._copy(server_reader, client_writer)),
+        ]
+        try:
+            await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
+            # A stall hides the end of a connection, too.
+            await self._flowing.wait()
+        finally:
+            self._cancel(directions)
+            server_writer.close()
+
+    async def _copy(self, reader, writer, request_counter=None):
+        """Copies one direction until it ends: requests if there is a `request_counter`, or else replies."""
+        try:
+            while data := await reader.read(CHUNK_BYTES):
+                await self._flowing.wait()
+                if request_counter:
+                    request_counter.feed(data)
+                elif self._bytes_per_second:
+                    await self._wait_for_turn(len(data))
+                writer.write(data)
+                await writer.drain()
+        except OSError:
+            # A reset ends the connection as a close does.
+            pass
+
+    async def _wait_for_turn(self, length):
+        now = time.monotonic()
+        self._busy_until = max(self._busy_until, now) + length / self._bytes_per_second
+        await asyncio.sleep(self._busy_until - now)
