@@ -62,9 +62,9 @@ impl Directory {
         }
     }
 
-    /// Notes that the directory is missing.
-    pub(super) fn forget(&self) {
-        *self.access.lock() = None;
+    /// Notes that the directory is missing, so that it is prepared again, unless that has just been tried.
+    pub(super) fn on_missing(&self, now: Moment) {
+        self.access.lock().take_if(|(_, at)| at.plus(RETRY_INTERVAL) < now);
     }
 
     pub(super) fn has_top(&self) -> bool {
@@ -99,7 +99,7 @@ fn for_readers(acl: &[Acl]) -> Vec<Acl> {
 /// clients, although they cannot see it.
 pub(super) async fn prepare_visible(upstream: &Upstream) {
     if upstream.in_tree.hides_nodes() {
-        upstream.directory.forget();
+        *upstream.directory.access.lock() = None;
         // The first write tries again.
         let _ = prepare(upstream).await;
     }

@@ -274,6 +274,7 @@ impl Setup {
             return Err(Stop::Disconnect);
         }
         route.install(&mut cx.client, greeting, now);
+        cx.client.remember(None);
         let path = route.upstream().below_chroot(&cx.client.password.record_path(0));
         if let Some(session) = &mut route.session
             && cx.client.is_in_doubt(now)
@@ -338,7 +339,7 @@ impl Setup {
         let home = cx.client.home.filter(|_| matches!(self.step, Step::StoreRecord));
         let upstream = cx.routes[home.map_or(self.route, |home| home.route)].upstream().clone();
         if code == ErrorCode::NO_NODE && !std::mem::replace(&mut self.has_missed_directory, true) {
-            upstream.directory.forget();
+            upstream.directory.on_missing(cx.clock.now);
             return Ok(());
         }
         match (&self.step, code) {

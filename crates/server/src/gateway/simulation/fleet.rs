@@ -62,7 +62,7 @@ impl Cell {
         ensemble.start_serving(
             ServedSettings {
                 tick: TICK,
-                max_session_timeout: Some(TICK * 80),
+                max_session_timeout: Some(TICK * 60),
                 ..ServedSettings::default()
             },
             1,

@@ -73,7 +73,7 @@ impl Raw {
         let greeting = socket.frame(usize::MAX).await.map_err(|_| Refusal::Closed)?;
         let ConnectResponse { session_id, passwd, timeout, .. } =
             ConnectResponse::decode(greeting).unwrap();
-        let session = ConnectRequest { session_id, passwd, ..request.clone() };
+        let session = ConnectRequest { session_id, passwd, timeout, ..request.clone() };
         if timeout == 0 {
             return Err(Refusal::Expired);
         }
@@ -231,6 +231,82 @@ fn requests(fleet: &Fleet) -> u64 {
 /// Returns how many connections the servers of `nyc` have, apart from the shared links.
 fn dedicated_sessions(fleet: &Fleet) -> usize {
     fleet.cells[NYC].ensemble.status(0).connections.len() - fleet.gateway_count()
+}
+
+mod rules {
+    use super::*;
+
+    #[test]
+    fn writes_to_two_cells_keep_their_order() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call_all(&[set("/zk/nyc/b", "1"), set("/zk/sjc/b", "1")]).await;
+            begin(fleet, stall(NYC), SECOND).await;
+            client.send(&[set("/zk/nyc/a", "1"), set("/zk/sjc/a", "1")]).await;
+            sleep(SECOND / 2).await;
+            assert_eq!(fleet.cells[SJC].read("/a").await.unwrap().0, 0);
+        });
+    }
+
+    #[test]
+    fn a_session_outlives_its_connection() {
+        scenario(async |fleet| {
+            Raw::connect(fleet, 0).await.call(lock("nyc")).await.unwrap();
+            sleep(T / 2).await;
+            assert!(has_lock(fleet, NYC).await);
+        });
+    }
+
+    #[test]
+    fn a_holder_is_disconnected_before_its_lock_expires() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(lock("nyc")).await.unwrap();
+            begin(fleet, stall(NYC), T * 10).await;
+            begin(fleet, Fault::Cut { from: NYC, to: gateway_host(0) }, T * 10).await;
+            assert!(client.time_to_disconnect().await.is_some());
+            assert!(has_lock(fleet, NYC).await);
+        });
+    }
+
+    #[test]
+    fn no_timeout_is_longer_than_a_cell_grants() {
+        scenario(async |fleet| {
+            let patient = ConnectRequest { timeout: 40_000, ..new_session() };
+            assert_eq!(Raw::handshake(fleet, 0, &patient).await.unwrap().session.timeout, 30_000);
+        });
+    }
+
+    #[test]
+    fn a_cached_stat_follows_the_children() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(watch("/zk/nyc/a")).await.unwrap();
+            many_nodes(fleet, 1, 0).await;
+            let replies = client.pipeline(&[get("/zk/nyc/a/0"), get("/zk/nyc/a")]).await;
+            assert!(
+                matches!(replies[1], Ok(Response::GetData { stat, .. }) if stat.num_children == 1)
+            );
+        });
+    }
+
+    #[test]
+    fn a_multi_is_never_seen_in_part() {
+        scenario(async |fleet| {
+            let paths = many_nodes(fleet, 800, 0).await;
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call_all(&paths.iter().map(|path| watch(path)).collect::<Vec<_>>()).await;
+            // So the events arrive in several segments.
+            fleet.network.change((NYC, gateway_host(0)), |path| path.rate = 100);
+            let ops = MultiRequest(paths.iter().map(|path| set(path, "1")).collect());
+            Raw::connect(fleet, 1)
+                .await
+                .send(&[Request::Multi { ops }, Request::CloseSession {}])
+                .await;
+            client.frame().await.unwrap();
+            assert_eq!(data(client.call(get("/zk/nyc/a/799")).await), "1");
+        });
+    }
 }
 
 mod outages {
