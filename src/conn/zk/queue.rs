@@ -59,6 +59,8 @@ pub(super) struct Sending {
     pub(super) rereads: u32,
     /// Whether the read was sent over a connection that was then left as silent.
     pub(super) was_ignored: bool,
+    /// How often the call has failed with `ConnectionLoss` while its connection seemed to be up.
+    pub(super) refusals: u32,
 }
 
 /// A reserved slot in the queue, released on drop.

@@ -306,6 +306,16 @@ async fn a_closed_ensemble_stays_closed_and_its_administrator_can_delete_everyth
     let err = direct.get(format!("/zkcells/sessions/{record}")).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoAuth);
 
+    let anonymous =
+        Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).build().unwrap();
+    let anonymous = Gateway::builder(anonymous).with_root(nyc_name());
+    let problems = anonymous.check().await;
+    assert!(problems.iter().any(|it| it.to_string().contains("no credentials")), "{problems:?}");
+    let anonymous = Running::start(anonymous).await;
+    assert_eq!(
+        RawClient::handshake(&anonymous.main, &client.session).await.err(),
+        Some(Refusal::Closed)
+    );
     RawClient::resume(&second.main, &client.session).await.unwrap();
     zkcells::tree::remove_all(&admin, "/zkcells").await.unwrap();
 }
@@ -350,4 +360,17 @@ async fn a_client_reads_its_own_write_under_another_name_of_the_ensemble() {
     proxy.late_event(LIMIT * 10);
     let [_, read] = client.pipeline([set("/zk/nyc/a", "2"), get("/zk/twin/a")]).await;
     assert!(matches!(read, Ok(Response::GetData { data: Some(data), .. }) if data == "2"));
+}
+
+#[tokio::test]
+async fn a_writer_resumes_and_reads_another_cell_on_the_same_ensemble() {
+    let (_server, proxy, direct) = cell().await;
+    let config = json!({ "nyc": whole(&proxy.addr()), "global": whole(&proxy.addr()) });
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let running = Running::start(Gateway::builder(cells).with_tick(LIMIT / 10)).await;
+    let mut client = RawClient::connect(&running.main).await;
+    client.call(ephemeral("/zk/nyc/lock")).await.unwrap();
+    let mut client = RawClient::resume(&running.main, &client.session).await.unwrap();
+    client.call(get("/zk/global/a")).await.unwrap();
+    assert!(direct.exists("/lock").await.unwrap().is_some());
 }

@@ -199,6 +199,10 @@ impl LinkCache {
         self.nodes.contains_key(path)
     }
 
+    pub(super) fn is_watched(&self, path: &str) -> bool {
+        self.watches.is_watched(path)
+    }
+
     /// Whether a read of `path` without a watch is worth an entry.
     pub(super) fn admits(&self, path: &str) -> bool {
         self.has_node(path) || self.recent.contains(path)

@@ -169,6 +169,11 @@ async fn check_directory(ensemble: &dyn zkcells::Conn, config: &CellConfig) -> R
         };
         return if stat.is_ephemeral() {
             problem(&format!("{path} is ephemeral, so it cannot hold session records"))
+        } else if !anyone(&wanted, Perms::READ)
+            && !anyone(&acl, Perms::READ)
+            && (acl.is_empty() || config.auth.is_empty())
+        {
+            problem("the gateway has no credentials with which it can read session records")
         } else if path != DIRECTORY {
             let may_create =
                 anyone(&acl, Perms::CREATE) || !(config.auth.is_empty() || acl.is_empty());

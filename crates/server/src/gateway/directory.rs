@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    Acl, CellConfig, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, Error, Moment, Perms,
+    Acl, CellConfig, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Moment,
+    Perms,
 };
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
@@ -187,8 +188,10 @@ pub(super) async fn look_up(
     let requests: Vec<_> = [sync].into_iter().chain(paths.iter().map(get)).collect();
     let replies = match upstream.call(&requests, deadline).await {
         Err(Unavailable) if upstream.is_enforcing() => {
+            // A gateway that cannot authenticate stores no records, either.
+            let records = read_with_credentials(upstream, paths).await?;
             return Ok(Lookup {
-                records: read_with_credentials(upstream, paths).await?,
+                records: records.unwrap_or_else(|| vec![None; paths.len()]),
                 synced: None,
             });
         }
@@ -200,11 +203,10 @@ pub(super) async fn look_up(
         match found.reply.decode(OpCode::GetData) {
             Ok(Response::GetData { data, .. }) => records.push(data),
             Err(ErrorCode::NO_NODE) => records.push(None),
+            // The record exists, so its session is alive, and another gateway may be able to read it.
             Err(ErrorCode::NO_AUTH) => {
-                return Ok(Lookup {
-                    records: read_with_credentials(upstream, paths).await?,
-                    synced,
-                });
+                let records = read_with_credentials(upstream, paths).await?.ok_or(Unavailable)?;
+                return Ok(Lookup { records, synced });
             }
             _ => return Err(Unavailable),
         }
@@ -212,12 +214,13 @@ pub(super) async fn look_up(
     Ok(Lookup { records, synced })
 }
 
+/// Returns `None` if the gateway has no credentials that the cell accepts.
 async fn read_with_credentials(
     upstream: &Upstream,
     paths: &[String],
-) -> Result<Vec<Option<Bytes>>, Unavailable> {
+) -> Result<Option<Vec<Option<Bytes>>>, Unavailable> {
     if upstream.config.auth.is_empty() || paths.is_empty() {
-        return Ok(vec![None; paths.len()]);
+        return Ok(None);
     }
     let read = async {
         let connect = async || dialer::ensemble(&upstream.config);
@@ -229,13 +232,13 @@ async fn read_with_credentials(
         try_join_all(paths.iter().map(get)).await
     };
     match tokio::time::timeout(DEFAULT_TIMEOUT, read).await.map_err(|_| Unavailable)? {
-        Ok(records) => Ok(records),
+        Ok(records) => Ok(Some(records)),
         Err(err) if err.is_unavailable() => Err(Unavailable),
         Err(err) => {
             upstream.warn(format_args!(
                 "cannot read session records with the configured credentials: {err}"
             ));
-            Ok(vec![None; paths.len()])
+            if err.kind() == ErrorKind::NoAuth { Err(Unavailable) } else { Ok(None) }
         }
     }
 }

@@ -25,6 +25,9 @@ pub(super) struct Continuity {
     pub(super) doubt_until: Option<Moment>,
     /// Whether the client has seen nothing but this gateway's caches. Only then can a stale cache not be older.
     pub(super) has_seen_only_caches: bool,
+    /// Until then, no session that the client may have opened at another gateway can have expired. `None` while the
+    /// connection is open.
+    pub(super) alive_until: Option<Moment>,
 }
 
 /// The handshakes of a client that has not got a new ticket since.
@@ -94,25 +97,39 @@ impl KnownSessions {
         self.sessions.lock().remove(&session);
     }
 
-    /// Returns what the last connection has handed on, if the client has not been elsewhere since.
+    /// Returns what the last connection has handed on, if the client presents its ticket.
     pub(super) fn recall(&self, session: i64, ticket: Ticket) -> Option<Continuity> {
         let sessions = self.sessions.lock();
         sessions.get(&session).filter(|known| known.tickets.contains(&Some(ticket)))?.continuity
     }
 
-    /// Stores what the connection `peer` hands on to a client with one of the `tickets`.
-    pub(super) fn remember(
-        &self,
-        (session, peer): (i64, &Peer),
-        tickets: [Option<Ticket>; 2],
-        continuity: Continuity,
-    ) {
-        let mut sessions = self.sessions.lock();
-        let is_current =
-            |known: &&mut KnownSession| known.peer.as_ref().is_some_and(|it| it.key == peer.key);
-        if let Some(known) = sessions.get_mut(&session).filter(is_current) {
+    /// Notes that a greeting has given the client the first of the `tickets`.
+    pub(super) fn issue(&self, session: i64, tickets: [Option<Ticket>; 2], continuity: Continuity) {
+        if let Some(known) = self.sessions.lock().get_mut(&session) {
             known.tickets = tickets;
             known.continuity = Some(continuity);
+        }
+    }
+
+    /// Stores what the connection with `ticket` hands on, unless a later connection has had its greeting.
+    pub(super) fn update(&self, session: i64, ticket: Ticket, continuity: Continuity) {
+        self.with_ticket(session, ticket, |known| known.continuity = Some(continuity));
+    }
+
+    /// Notes that the client has got the greeting with `ticket`.
+    pub(super) fn confirm(&self, session: i64, ticket: Ticket) {
+        self.with_ticket(session, ticket, |known| {
+            known.tickets = [Some(ticket), None];
+            known.attempts = None;
+        });
+    }
+
+    fn with_ticket(&self, session: i64, ticket: Ticket, change: impl FnOnce(&mut KnownSession)) {
+        let mut sessions = self.sessions.lock();
+        if let Some(known) =
+            sessions.get_mut(&session).filter(|known| known.tickets[0] == Some(ticket))
+        {
+            change(known);
         }
     }
 

@@ -16,6 +16,7 @@ use super::cell::{RootState, Upstream};
 use super::directory;
 use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use super::log::OutageLog;
+use super::record::is_transaction;
 
 /// How often a cell that enforces authentication is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,7 +46,8 @@ async fn keep_connected(upstream: &Upstream) {
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     let mut outage = OutageLog::new(upstream.name());
     loop {
-        let known = shared.zxid().max(upstream.written.newest());
+        let seen = [shared.last_transaction(), upstream.written.newest()];
+        let known = seen.into_iter().filter(|zxid| is_transaction(*zxid)).max().unwrap_or_default();
         let connected = connect(upstream).await;
         if connected.is_ok() {
             outage.reached();

@@ -46,6 +46,8 @@ pub(super) struct SessionRecord {
     pub(super) password: Vec<u8>,
     /// A zxid that the cell had reached when the session was opened.
     pub(super) zxid: i64,
+    /// Whether this is a copy of record 0, which points to the client's home from another cell.
+    pub(super) is_copy: bool,
 }
 
 impl SessionRecord {
@@ -96,9 +98,9 @@ impl Password {
         (bits & i64::MAX) | (1 << 62)
     }
 
-    /// Returns the path of a record, relative to the chroot.
-    pub(super) fn record_path(&self, number: usize) -> String {
-        let hash = self.derive("name", number);
+    /// Returns the path of a record in `cell`, relative to the chroot. Cells on one ensemble share the directory.
+    pub(super) fn record_path(&self, cell: &str, number: usize) -> String {
+        let hash = self.derive(&format!("name {cell}"), number);
         let bits = hash.as_ref().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes));
         format!("{DIRECTORY}/{bits:032x}")
     }
@@ -166,6 +168,14 @@ impl Meaning {
     }
 }
 
+/// Whether `zxid` belongs to a transaction, which all servers get.
+///
+/// Until the first transaction after an election, the leader reports the start of its epoch. Its followers report the
+/// last transaction before it, even after a `sync`.
+pub(super) fn is_transaction(zxid: i64) -> bool {
+    zxid > 0 && zxid & i64::from(u32::MAX) != 0
+}
+
 /// The content of a header zxid. Clients send it back when they reconnect.
 ///
 /// | bits | 62 | 61 to 58 | 57 to 44 | 43 to 0 |
@@ -224,7 +234,7 @@ impl ClientPosition {
         if self.tag == Tag::NO_CELL {
             self.tag = tag;
         }
-        if self.tag == tag && zxid > 0 && self.standing(tag, zxid) != Standing::Ahead {
+        if self.tag == tag && is_transaction(zxid) && self.standing(tag, zxid) != Standing::Ahead {
             self.zxid = zxid & Self::ZXID_MASK;
         }
     }
@@ -264,7 +274,13 @@ mod tests {
         let own = Password::random().unwrap();
         let other = Password::random().unwrap();
         let password = vec![1; 16];
-        let record = SessionRecord { meaning: meaning("nyc"), session: 7, password, zxid: 1 };
+        let record = SessionRecord {
+            meaning: meaning("nyc"),
+            session: 7,
+            password,
+            zxid: 1,
+            is_copy: false,
+        };
         let sealed = own.seal(1, &record).unwrap();
         assert_eq!(own.with_new_ticket().unwrap().open(1, &sealed).unwrap().session, 7);
         assert!(own.open(0, &sealed).is_none() && other.open(1, &sealed).is_none());
@@ -303,6 +319,16 @@ mod tests {
         assert_eq!(position.standing(nyc, (8193 << 32) + 1), Standing::At(seen));
         assert_eq!(position.standing(nyc, seen - 1), Standing::Ahead);
         assert_eq!(position.standing(nyc, 5), Standing::Ahead, "the cell was wiped");
+    }
+
+    /// ZooKeeper 3.8.0 with local sessions, where no session opens a transaction after an election.
+    #[test]
+    fn a_client_of_a_new_leader_is_not_ahead_of_its_followers() {
+        let nyc = meaning("nyc").tag();
+        let mut position = ClientPosition::START;
+        position.advance(nyc, 0x1_0000_0029);
+        position.advance(nyc, 0x2_0000_0000);
+        assert_eq!(position.standing(nyc, 0x1_0000_0029), Standing::At(0x1_0000_0029));
     }
 
     #[test]

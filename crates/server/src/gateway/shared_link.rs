@@ -27,6 +27,7 @@ use super::cell::GatewaySettings;
 use super::link::next_xid;
 use super::metrics::CacheCounts;
 use super::peer::{Mail, Peer};
+use super::record::is_transaction;
 use super::written::WrittenPaths;
 
 /// With this many requests in flight, nothing is read ahead.
@@ -173,6 +174,8 @@ struct Refreshes {
     paths: Vec<Arc<str>>,
     /// How many of them may be read before the next tick.
     allowed: u32,
+    /// How many bytes of their data and children may be fetched before the next tick.
+    allowed_bytes: usize,
     /// When the current period of the cache's recent reads began.
     period_start: Moment,
 }
@@ -184,6 +187,8 @@ struct SharedLinkState {
     refreshes: Refreshes,
     /// The cache and the clients' mail are as of this zxid.
     zxid: i64,
+    /// The same, unless that only marks the start of an epoch.
+    last_transaction: i64,
     replies: u64,
     /// When the cell last came back with a lower zxid, and that zxid.
     restored: Option<(Moment, i64)>,
@@ -194,6 +199,13 @@ struct SharedLinkState {
 type NewFetch = (Arc<str>, Part, Kinds);
 
 impl SharedLinkState {
+    fn set_zxid(&mut self, zxid: i64) {
+        self.zxid = zxid;
+        if is_transaction(zxid) {
+            self.last_transaction = zxid;
+        }
+    }
+
     fn freshness(&self, at: Moment) -> Freshness {
         Freshness { at, reply: self.replies, zxid: self.zxid }
     }
@@ -252,6 +264,25 @@ impl SharedLinkState {
         self.send_fetches(fetch);
     }
 
+    /// Reads a node again, if it is still watched. A part that has left the cache is fetched if it fits the budget.
+    fn refresh(&mut self, path: Arc<str>, now: Moment) {
+        if !self.cache.is_watched(&path) {
+            return;
+        }
+        let missing = self.cache.missing_part(&path);
+        match missing.map(|part| (part, self.cache.expected_bytes(&path, part))) {
+            Some((_, None)) => self.fetch_for_nobody((&path, Part::Stat), now),
+            Some((part, Some(bytes))) if bytes <= self.refreshes.allowed_bytes => {
+                self.refreshes.allowed_bytes -= bytes;
+                self.fetch_for_nobody((&path, part), now);
+            }
+            _ => {
+                let exists = Request::Exists { path: path.to_string(), watch: true };
+                self.requests.send(&exists, SharedPurpose::Renewal(path));
+            }
+        }
+    }
+
     fn evict(&mut self, path: &str) {
         if self.cache.evict(path) {
             self.requests.remove_watches(path);
@@ -296,8 +327,14 @@ impl SharedLink {
             cache: LinkCache::new(settings.cached_bytes.clone()),
             counts: CacheCounts::default(),
             requests: Requests::default(),
-            refreshes: Refreshes { paths: Vec::new(), allowed: 0, period_start: now },
+            refreshes: Refreshes {
+                paths: Vec::new(),
+                allowed: 0,
+                allowed_bytes: 0,
+                period_start: now,
+            },
             zxid: 0,
+            last_transaction: 0,
             replies: 0,
             restored: None,
             is_retired: false,
@@ -335,6 +372,11 @@ impl SharedLink {
         self.state.lock().zxid
     }
 
+    /// Returns the newest zxid that the link has seen, and that all servers of the cell must reach.
+    pub(super) fn last_transaction(&self) -> i64 {
+        self.state.lock().last_transaction
+    }
+
     /// Whether the cell has lost transactions since it was at `zxid`, as far as this gateway has seen.
     pub(super) fn was_restored_since(&self, zxid: i64, now: Moment) -> bool {
         // By then, each session from before the restore has been resumed or has expired.
@@ -354,7 +396,7 @@ impl SharedLink {
     pub(super) fn detach(&self, key: i64) -> (Vec<(usize, List, Arc<str>)>, i64) {
         let mut state = self.state.lock();
         state.cache.set_has_own_link(key, true);
-        (state.cache.take_watches(key), state.zxid)
+        (state.cache.take_watches(key), state.last_transaction)
     }
 
     /// Makes the link tell the client `key` when the record at `path` on the servers appears. Returns `false`
@@ -571,8 +613,10 @@ impl SharedLink {
             state.restored = Some((now, zxid));
             state.cache.cut_all();
             self.written.clear();
+            // Sessions that are opened from now on must not look older than the restore.
+            state.last_transaction = zxid;
         }
-        state.zxid = zxid;
+        state.set_zxid(zxid);
         state.requests = Requests { caught_up_to: zxid, ..Requests::default() };
         state.refreshes.paths.clear();
         state.cache.clear();
@@ -603,14 +647,22 @@ impl SharedLink {
     pub(super) fn on_tick(&self, interval: Duration, now: Moment) {
         let mut state = self.state.lock();
         let bound = self.settings.cache.acl_bound();
-        let refresh = now.minus((bound * 7 / 10).max(MIN_REFRESH_INTERVAL));
+        // A round of refreshes ends before the next one is listed.
+        let is_between_rounds = state.refreshes.paths.is_empty();
+        let age = if is_between_rounds {
+            (bound * 7 / 10).max(MIN_REFRESH_INTERVAL)
+        } else {
+            Duration::MAX
+        };
+        let refresh = now.minus(age);
         let [watched, unused] = state.cache.due(refresh, now.minus(bound));
         unused.iter().for_each(|path| state.evict(path));
-        if state.refreshes.paths.is_empty() {
+        if is_between_rounds {
             state.refreshes.paths = watched;
         }
         state.refreshes.allowed =
             (interval * REFRESH_RATE).as_secs().try_into().unwrap_or(REFRESH_RATE);
+        state.refreshes.allowed_bytes = MAX_AHEAD_BYTES;
         if state.refreshes.period_start.plus(bound / 2) <= now {
             state.refreshes.period_start = now;
             state.cache.recent.start_period();
@@ -634,13 +686,7 @@ impl SharedLink {
             && let Some(path) = state.refreshes.paths.pop()
         {
             state.refreshes.allowed -= 1;
-            match state.cache.missing_part(&path) {
-                Some(part) => state.fetch_for_nobody((&path, part), now),
-                None => {
-                    let exists = Request::Exists { path: path.to_string(), watch: true };
-                    state.requests.send(&exists, SharedPurpose::Renewal(path));
-                }
-            }
+            state.refresh(path, now);
         }
         let requests = &mut state.requests;
         if requests.in_flight.is_empty() && !requests.staged.is_empty() {
@@ -678,7 +724,7 @@ impl SharedLink {
         let expected = state.requests.in_flight.pop_front().filter(|(xid, _)| *xid == reply.xid);
         let (_, purpose) = expected.ok_or_else(|| io::Error::other("a reply came out of order"))?;
         let deleted = state.apply_staged_events();
-        state.zxid = state.zxid.max(reply.zxid);
+        state.set_zxid(state.zxid.max(reply.zxid));
         state.requests.caught_up_to = state.requests.caught_up_to.max(state.zxid);
         state.replies += 1;
         let number = state.replies;

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use zkcells_wire::Request;
 
+use super::record::is_transaction;
+
 const SLOTS: usize = 4096;
 
 /// Returns a hash of `path` that is the same in each run.
@@ -40,6 +42,10 @@ impl WrittenPaths {
 
     /// Notes that the transaction `zxid` may have changed any node, but no ACL.
     pub(super) fn note_anywhere(&self, zxid: i64) {
+        // The end of a local session changes nothing.
+        if !is_transaction(zxid) {
+            return;
+        }
         self.anywhere.fetch_max(zxid, Ordering::SeqCst);
         self.newest.fetch_max(zxid, Ordering::SeqCst);
     }

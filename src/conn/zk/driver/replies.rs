@@ -39,6 +39,7 @@ impl Driver {
             Err(err) => {
                 if err.kind() == ErrorKind::ConnectionLoss {
                     self.link.mark_failing();
+                    job.state.refusals += u32::from(self.link.client().is_some());
                 }
                 // The call may have failed only because a throttled call before it was not executed.
                 let is_premature =

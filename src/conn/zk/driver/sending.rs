@@ -230,6 +230,8 @@ impl Driver {
         }
         let why = if self.calls.is_throttled() {
             "throttled requests until the deadline; reduce its load, or try again later"
+        } else if job.state.refusals > 1 {
+            "failed each attempt; if it is a gateway, the cell is down or its name is misspelled"
         } else {
             "did not accept the request by the deadline; check that the servers are up"
         };

@@ -49,6 +49,16 @@ pub(super) enum Origin {
     Moved(Ticket),
 }
 
+/// What is known at a handshake about the sessions that a client has.
+#[derive(Clone, Copy)]
+pub(super) enum Evidence {
+    /// Its header zxid, or the position of a writer that this gateway remembers.
+    Position(ClientPosition),
+    /// It has only read here, a short while ago. But it may have been elsewhere, and have come with an old password.
+    WasReader,
+    None,
+}
+
 pub(super) struct Client {
     pub(super) core: Arc<Core>,
     pub(super) peer: Arc<Peer>,
@@ -71,14 +81,14 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Returns the client that has sent `request`, and where it is known to stand. `password` has the new ticket.
+    /// Returns the client that has sent `request`, and what is known of its sessions. `password` has the new ticket.
     pub(super) fn new(
         (core, peer): (Arc<Core>, Arc<Peer>),
         root: Option<CellName>,
         request: &ConnectRequest,
         (password, presented): (Password, Option<Ticket>),
         now: Moment,
-    ) -> (Client, Option<ClientPosition>) {
+    ) -> (Client, Evidence) {
         let id = password.session_id();
         let timeout = core.grant(request.timeout);
         let recalled = presented.and_then(|ticket| core.sessions.recall(id, ticket));
@@ -86,6 +96,14 @@ impl Client {
         // The client may have lost the reply that counts its newest record.
         let remembered = recalled.map(|it| it.position);
         let position = [remembered, sent].into_iter().flatten().max_by_key(|it| it.records);
+        let is_recent = recalled.is_some_and(|it| it.alive_until.is_none_or(|until| now < until));
+        let evidence = match position {
+            Some(position) if sent.is_some() || position.records > 0 => {
+                Evidence::Position(position)
+            }
+            Some(_) if is_recent => Evidence::WasReader,
+            _ => Evidence::None,
+        };
         let (origin, doubt_until, has_seen_only_caches) = match (presented, recalled) {
             (None, _) => (Origin::New, None, true),
             (Some(ticket), Some(last)) => {
@@ -118,7 +136,7 @@ impl Client {
             doubt_until,
             has_seen_only_caches,
         };
-        (client, position)
+        (client, evidence)
     }
 
     /// Returns the ticket with which the client has resumed its session.
@@ -160,18 +178,35 @@ impl Client {
         self.core.health(self.root.as_ref(), now)
     }
 
-    /// Leaves a note for the next connection of the session. It is valid for this ticket, and for `earlier`.
-    pub(super) fn remember(&self, earlier: Option<Ticket>) {
-        let continuity = Continuity {
+    fn continuity(&self, alive_until: Option<Moment>) -> Continuity {
+        Continuity {
             position: self.position,
             doubt_until: self.doubt_until,
             has_seen_only_caches: self.has_seen_only_caches,
-        };
-        self.core.sessions.remember(
-            (self.id, &self.peer),
+            alive_until,
+        }
+    }
+
+    /// Notes that the client is about to get its greeting.
+    pub(super) fn issue_ticket(&self) {
+        // If the greeting is lost, the client returns with the ticket that it has presented.
+        let earlier = self.presented().filter(|_| matches!(self.origin, Origin::Returned(_)));
+        self.core.sessions.issue(
+            self.id,
             [Some(self.password.ticket), earlier],
-            continuity,
+            self.continuity(None),
         );
+    }
+
+    /// Updates the note for the next connection of the session.
+    pub(super) fn remember(&self) {
+        self.core.sessions.update(self.id, self.password.ticket, self.continuity(None));
+    }
+
+    /// Like [`remember`](Self::remember), for a connection that ends. The client was `last_heard` then.
+    pub(super) fn remember_departure(&self, last_heard: Moment) {
+        let continuity = self.continuity(Some(last_heard.plus(self.timeout)));
+        self.core.sessions.update(self.id, self.password.ticket, continuity);
     }
 
     /// Notes that the client reads from servers, which may be ahead of the caches.

@@ -92,10 +92,10 @@ pub(in crate::gateway) async fn serve(
     let _claim = Claim { core: core.clone(), peer: peer.clone(), session };
     let meter = Meter::new(&core, &peer, root.as_ref().map(CellName::as_str));
     let passwords = (password, presented.map(|presented| presented.ticket));
-    let (client, position) =
+    let (client, evidence) =
         Client::new((core.clone(), peer.clone()), root, &request, passwords, now);
     drop(request);
-    let Some(machine) = Machine::new(client, position, now) else { return };
+    let Some(machine) = Machine::new(client, evidence, now) else { return };
     let mut connection = Box::new(Connection {
         client: ClientEnd::new(socket, meter),
         has_left: false,
@@ -260,7 +260,7 @@ impl Connection {
                 Command::LookUp(upstream, paths, deadline) => {
                     look_up(upstream, paths, deadline).boxed()
                 }
-                Command::Search(cells, path) => search(cells, path).boxed(),
+                Command::Search(cells) => search(cells).boxed(),
                 Command::PrepareDirectory(upstream, deadline) => {
                     prepare_directory(upstream, deadline).boxed()
                 }
@@ -319,10 +319,9 @@ async fn look_up(upstream: Arc<Upstream>, paths: Vec<String>, deadline: Moment) 
         .map_or(Outcome::Unavailable, Outcome::LookedUp)
 }
 
-async fn search(cells: Vec<(Arc<Upstream>, Moment)>, path: String) -> Outcome {
-    let paths = &[path];
-    let look = |(upstream, deadline): (Arc<Upstream>, Moment)| async move {
-        let lookup = directory::look_up(&upstream, paths, deadline).await?;
+async fn search(cells: Vec<(Arc<Upstream>, String, Moment)>) -> Outcome {
+    let look = |(upstream, path, deadline): (Arc<Upstream>, String, Moment)| async move {
+        let lookup = directory::look_up(&upstream, &[path], deadline).await?;
         Ok::<_, Unavailable>(
             lookup.records.into_iter().flatten().next().map(|data| (upstream, data)),
         )

@@ -197,7 +197,7 @@ impl Dispatcher {
             let route = &mut cx.routes[index];
             route.harm = route.harm.max(Harm::Failed);
             cx.client.log_refusal(format!(
-                "a request was not sent, because {} is down or full",
+                "a request was not sent, because {} is down or accepts no connection",
                 route.upstream().name()
             ));
         }
@@ -326,7 +326,7 @@ impl Dispatcher {
         let Some(step) = self.queue.next() else { return Next::Wait };
         let is_returning = matches!(route.reading, Reading::Bulk { repeats: REPEATS_TO_RETURN.. })
             && step.cached_read().is_some()
-            && route.could_share(&cx.client);
+            && route.could_share(&cx.client, cx.clock.now);
         let kinds = step.request().and_then(|request| removal(&cx.client, request));
         let other_spelling =
             kinds.and_then(|_| route.mount().other_spelling(step.request()?.path()?));
@@ -348,8 +348,8 @@ impl Dispatcher {
             let was_read = |(path, ..): (&str, _, _)| {
                 route.upstream().shared.note_bypass(&route.mount().to_server(path))
             };
-            let is_repeat =
-                route.could_share(&cx.client) && step.cached_read().is_some_and(was_read);
+            let is_repeat = route.could_share(&cx.client, cx.clock.now)
+                && step.cached_read().is_some_and(was_read);
             route.reading = Reading::Bulk { repeats: if is_repeat { repeats + 1 } else { 0 } };
         }
         self.relay(cx);

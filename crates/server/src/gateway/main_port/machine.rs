@@ -18,7 +18,7 @@ use zkcells::{EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, Hidden, Request, Response, WatchEvent, raw, xid};
 
-use super::client::{Client, Origin, ReadOnly};
+use super::client::{Client, Evidence, ReadOnly};
 use super::clock::Clock;
 use super::dispatch::{Dispatcher, Next};
 use super::queue::{Step, Work};
@@ -30,7 +30,7 @@ use super::{Action, Command, Context, Input, Outcome, Setback, Stop};
 use crate::four_letter_words::Health;
 use crate::gateway::ends::Batch;
 use crate::gateway::peer::{Mail, SessionKind};
-use crate::gateway::record::{ClientPosition, Standing};
+use crate::gateway::record::{DIRECTORY, Standing};
 use crate::gateway::relay::{Incoming, Relay, Sent};
 
 /// A dedicated session that a client has only for reading much is closed after this time without a request.
@@ -65,6 +65,10 @@ struct Outflow {
     /// The bytes that the socket has not taken yet.
     unsent: usize,
     pongs_due: usize,
+    /// When the newest of those pings has arrived.
+    pinged: Option<Moment>,
+    /// Since when frames have waited for a proof.
+    held_since: Option<Moment>,
 }
 
 pub(super) struct Machine {
@@ -83,14 +87,10 @@ pub(super) struct Machine {
 
 /// What the driver asks and tells.
 impl Machine {
-    /// Starts to answer the handshake of `client`, which is known to stand at `position`.
+    /// Starts to answer the handshake of `client`.
     ///
     /// Returns `None` if the connection must close without a reply, so that the client tries another gateway.
-    pub(super) fn new(
-        client: Client,
-        position: Option<ClientPosition>,
-        now: Moment,
-    ) -> Option<Machine> {
+    pub(super) fn new(client: Client, evidence: Evidence, now: Moment) -> Option<Machine> {
         // Like a server without a quorum.
         if !client.is_served_at(client.health(now)) {
             client.core.refuse(client.peer.address, "all cells of the port are down");
@@ -114,7 +114,7 @@ impl Machine {
         };
         if machine.cx.client.is_resumed() {
             machine.activity =
-                Activity::Resuming(Box::new(Takeover::resume(&mut machine.cx, position).ok()?));
+                Activity::Resuming(Box::new(Takeover::resume(&mut machine.cx, evidence).ok()?));
         } else {
             machine.greet();
         }
@@ -124,7 +124,13 @@ impl Machine {
     pub(super) fn handle(&mut self, input: Input) -> Result<(), Stop> {
         match input {
             Input::Time(now) => return self.on_time(now),
-            Input::ClientBytes => self.cx.clock.on_heard(self.cx.client.timeout),
+            Input::ClientBytes => {
+                // A client that reads slowly has frames to read, although its socket takes no more for a while.
+                if self.outflow.unsent > 0 {
+                    self.cx.clock.on_sent();
+                }
+                self.cx.clock.on_heard(self.cx.client.timeout);
+            }
             Input::Request(xid, request, bytes) => return self.on_request(xid, request, bytes),
             Input::Sent(unsent) => {
                 self.outflow.unsent = unsent;
@@ -195,10 +201,9 @@ impl Machine {
     /// not keep that reply from being read.
     pub(super) fn accepts_frames(&self, index: usize) -> bool {
         let is_awaited = || {
-            self.cx
-                .routes
-                .session(index)
-                .is_some_and(|it| it.holds_output(self.recent()) && !it.relay.is_unconfirmed())
+            self.cx.routes.session(index).is_some_and(|it| {
+                it.holds_output(self.recent(self.outflow.held_since)) && !it.relay.is_unconfirmed()
+            })
         };
         !self.is_backlogged() || (self.outflow.unsent == 0 && is_awaited())
     }
@@ -226,9 +231,7 @@ impl Machine {
         for session in cx.routes.sessions_mut().filter(|session| session.owes_ping(&cx.clock)) {
             session.ping(&cx.clock, cx.client.timeout);
         }
-        if self.has_spoken {
-            cx.client.remember(None);
-        }
+        cx.client.remember_departure(cx.clock.last_heard);
     }
 
     /// Gives up the routes with their watches. The machine takes no further input.
@@ -250,9 +253,7 @@ impl Machine {
         }
         let timeout = i32::try_from(client.timeout.as_millis()).unwrap_or(i32::MAX);
         *client.peer.session.lock() = (client.id, timeout.into());
-        // If the greeting is lost, the client returns with the ticket that it has presented.
-        client
-            .remember(client.presented().filter(|_| matches!(client.origin, Origin::Returned(_))));
+        client.issue_ticket();
         let session = (client.id, client.password.bytes());
         self.put_greeting(timeout, session);
     }
@@ -322,7 +323,7 @@ impl Machine {
         let cx = &mut self.cx;
         cx.clock.on_heard(cx.client.timeout);
         if !std::mem::replace(&mut self.has_spoken, true) && cx.client.is_resumed() {
-            cx.client.remember(None);
+            cx.client.core.sessions.confirm(cx.client.id, cx.client.password.ticket);
         }
         let work = match request {
             Ok(Request::Ping {}) => {
@@ -332,6 +333,7 @@ impl Machine {
                     return Err(Stop::Disconnect);
                 }
                 self.outflow.pongs_due += 1;
+                self.outflow.pinged = Some(cx.clock.now);
                 return Ok(());
             }
             Ok(request) => Work::Request(request),
@@ -342,18 +344,26 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns the time after which a session must have shown that it is alive.
-    fn recent(&self) -> Moment {
-        self.cx.clock.now.minus(self.cx.client.timeout / 6)
+    /// Returns the time after which a session must have been asked, for a frame that has waited since `due`.
+    ///
+    /// With one bound session, a slow proof only delays the frame, as a slow server would. With more, the proofs of the
+    /// others would age meanwhile.
+    fn recent(&self, due: Option<Moment>) -> Moment {
+        let has_several =
+            self.cx.routes.sessions().filter(|session| session.is_bound()).nth(1).is_some();
+        due.filter(|_| !has_several).unwrap_or(self.cx.clock.now).minus(self.cx.client.timeout / 6)
     }
 
     /// Rule 4: a ping is answered only when each bound session has answered a recent request.
     fn answer_pings(&mut self) {
-        if self.outflow.pongs_due == 0
-            || self.cx.routes.sessions().any(|it| it.lacks_proof(self.recent()))
-        {
+        if self.outflow.pongs_due == 0 || self.is_backlogged() {
             return;
         }
+        let recent = self.recent(self.outflow.pinged);
+        if self.cx.routes.sessions().any(|session| session.lacks_proof(recent)) {
+            return;
+        }
+        self.outflow.held_since = self.outflow.held_since.or(self.outflow.pinged);
         while self.outflow.pongs_due > 0 && !self.is_backlogged() {
             self.cx.reply(xid::PING, &Ok(Response::Ping {}));
             self.outflow.pongs_due -= 1;
@@ -364,11 +374,15 @@ impl Machine {
     ///
     /// So a client reports "disconnected" before any cell can expire one of its sessions, and leaves a frozen server.
     fn release(&mut self) {
-        if self.cx.output.frames.is_empty()
-            || self.cx.routes.sessions().any(|it| it.holds_output(self.recent()))
-        {
+        if self.cx.output.frames.is_empty() {
             return;
         }
+        self.outflow.held_since.get_or_insert(self.cx.clock.now);
+        let recent = self.recent(self.outflow.held_since);
+        if self.cx.routes.sessions().any(|session| session.holds_output(recent)) {
+            return;
+        }
+        self.outflow.held_since = None;
         self.outflow.released.append(std::mem::take(&mut self.cx.output));
         self.cx.routes.sessions_mut().for_each(|session| session.on_output_released());
     }
@@ -430,7 +444,10 @@ impl Machine {
                 if !self.is_greeted() {
                     self.greet();
                 }
-                self.activity = Activity::Serving;
+                self.activity = match Setup::of_unlisted(&self.cx) {
+                    Some(setup) => Activity::SettingUp(Box::new(setup)),
+                    None => Activity::Serving,
+                };
             }
             Action::Finish(Verdict::Expired) => {
                 let farewell = if self.is_greeted() { Farewell::Silent } else { Farewell::Expired };
@@ -459,7 +476,7 @@ impl Machine {
     fn on_setback(&mut self, setback: Setback) -> Result<(), Stop> {
         match (setback, &self.activity) {
             (Setback::Stop(stop), _) => Err(stop),
-            (Setback::Unavailable, Activity::SettingUp(_)) => {
+            (Setback::Unavailable, Activity::SettingUp(setup)) if setup.is_for_request => {
                 self.activity = Activity::Serving;
                 self.dispatcher.fail(&mut self.cx).map(drop)
             }
@@ -486,7 +503,6 @@ impl Machine {
         match farewell {
             Farewell::Closed(xid) => self.cx.reply(xid, &Ok(Response::CloseSession {})),
             Farewell::Expired => {
-                self.cx.client.log_refusal("its session has expired");
                 self.cx.output = Batch::default();
                 self.put_greeting(0, (0, vec![0; 16]));
             }
@@ -555,7 +571,9 @@ impl Machine {
         let Some(session) = &mut route.session else { return Ok(()) };
         match session.relay.receive(payload) {
             Ok(None) => Ok(()),
-            Ok(Some(Incoming::Event(_, event))) if is_own_record(client, &event) => {
+            Ok(Some(Incoming::Event(_, event)))
+                if is_own_record(client, route.translation.upstream.name(), &event) =>
+            {
                 self.on_record_appeared(index)
             }
             Ok(Some(Incoming::Event(zxid, event))) => {
@@ -728,7 +746,7 @@ impl Machine {
             matches!(self.activity, Activity::Serving) && self.dispatcher.queue.is_empty();
         let Context { client, routes, clock, .. } = &mut self.cx;
         for index in routes.indexes() {
-            let could_share = is_unused && routes[index].could_share(client);
+            let could_share = is_unused && routes[index].could_share(client, clock.now);
             let Some(session) = &mut routes[index].session else { continue };
             if could_share
                 && session.is_idle()
@@ -744,9 +762,9 @@ impl Machine {
     }
 }
 
-/// Whether `event` says that the client's record 0 has appeared.
-fn is_own_record(client: &Client, event: &WatchEvent) -> bool {
+/// Whether `event` says that the client's record 0 has appeared in `cell`.
+fn is_own_record(client: &Client, cell: &str, event: &WatchEvent) -> bool {
     event.change() == Some(EventKind::Created)
-        && event.path.contains(crate::gateway::record::DIRECTORY)
-        && event.path.ends_with(&client.password.record_path(0))
+        && event.path.contains(DIRECTORY)
+        && event.path.ends_with(&client.password.record_path(cell, 0))
 }

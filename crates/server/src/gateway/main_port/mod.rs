@@ -72,8 +72,8 @@ enum Input {
 enum Command {
     /// Sync, and read these records. Wait for a cell that is down until the deadline.
     LookUp(Arc<Upstream>, Vec<String>, Moment),
-    /// Look up this record in all these cells at once, each with its deadline.
-    Search(Vec<(Arc<Upstream>, Moment)>, String),
+    /// Look up one record in each of these cells, all at once.
+    Search(Vec<(Arc<Upstream>, String, Moment)>),
     /// Make sure that the cell has the directory of records.
     PrepareDirectory(Arc<Upstream>, Moment),
     Dial(Dial),

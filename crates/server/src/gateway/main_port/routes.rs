@@ -16,7 +16,7 @@ use crate::gateway::cache::WatchUsage;
 use crate::gateway::cell::{Subscription, Upstream};
 use crate::gateway::paths::{Mount, Translation};
 use crate::gateway::peer::SessionKind;
-use crate::gateway::record::SessionRecord;
+use crate::gateway::record::{SessionRecord, is_transaction};
 use crate::gateway::relay::Relay;
 
 /// The top nodes that libraries probe for. With the chroot `/zk`, they look like unknown cells.
@@ -147,11 +147,12 @@ impl Route {
         }
     }
 
-    /// Whether the route has a dedicated session only because the client has read much.
-    pub(super) fn could_share(&self, client: &Client) -> bool {
+    /// Whether the route has a dedicated session only because the client has read much, or was in doubt.
+    pub(super) fn could_share(&self, client: &Client, now: Moment) -> bool {
         let is_plain = |it: &DedicatedSession| it.stage == Stage::Open && !it.has_watches();
         self.session.as_deref().is_some_and(is_plain)
-            && self.binding() == Binding::None
+            && (self.binding() == Binding::None
+                || (self.binding() == Binding::Fence && !client.is_in_doubt(now)))
             && client.credentials.is_empty()
             && !self.upstream().is_enforcing()
     }
@@ -189,6 +190,7 @@ impl Route {
             session: id,
             password: response.passwd.0.unwrap_or_default().to_vec(),
             zxid,
+            is_copy: false,
         };
         let stage = match response.read_only {
             Some(true) => Stage::ReadOnly,
@@ -196,7 +198,7 @@ impl Route {
             _ => Stage::Open,
         };
         let relay = Relay::new(&upstream, (id, has_who_am_i), client.auditor());
-        let catch_up = if watches.is_empty() { 0 } else { zxid };
+        let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
         self.session =
             Some(Box::new(DedicatedSession::new((relay, record), stage, catch_up, opened)));
         self.is_entered = true;

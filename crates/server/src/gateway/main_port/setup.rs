@@ -32,6 +32,9 @@ use crate::gateway::record::SessionRecord;
 /// How long a client that only reads much waits for a dedicated session. Then it stays on the shared link.
 const BULK_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A list of records is never longer, because it has one for each cell.
+const MAX_COPY_NUMBER: usize = 4096;
+
 enum Step {
     Enter,
     Adopt(Box<Takeover>),
@@ -39,7 +42,8 @@ enum Step {
     StoreFence,
     StoreRecord,
     ConfirmClient,
-    StoreCopy,
+    /// With this number. It is 0, unless the cell was a home of the client for a while.
+    StoreCopy(usize),
     /// The request creates the node at this path on the servers.
     FindRoot(String),
     /// These nodes are left to create, the next one last.
@@ -53,6 +57,8 @@ pub(super) struct Setup {
     step: Step,
     /// When the request that waits for this has arrived.
     arrived: Moment,
+    /// Whether the first request waits for this, and fails with it.
+    pub(super) is_for_request: bool,
     /// Whether the last attempt was throttled.
     must_pause: bool,
     pauses: Backoff,
@@ -69,15 +75,12 @@ impl Setup {
         request: &QueuedStep,
     ) -> Option<Setup> {
         let route = &cx.routes[index];
-        let is_unlisted = |index: &usize| cx.routes[*index].binding() == Binding::Unlisted;
-        let unlisted = cx.routes.indexes().find(is_unlisted);
         let needs_entering = !route.is_entered
             && (cx.client.is_resumed() || need == Need::SharedLink)
             && need != Need::ReadOnlySession
             && !(cx.client.accepts_stale()
                 && route.upstream().shared.has_stale_cache(cx.clock.now));
         let step = match route.binding() {
-            _ if unlisted.is_some() => Step::StoreRecord,
             _ if needs_entering => Step::Enter,
             _ if need > Need::SharedLink && route.session.is_none() => Step::Open,
             Binding::None if need == Need::Fence => Step::StoreFence,
@@ -87,15 +90,30 @@ impl Setup {
             }
             _ => return None,
         };
+        Some(Setup::new(index, need, step, request.arrived))
+    }
+
+    /// Returns the setup that adds an adopted session to the client's home, if one is not listed there.
+    pub(super) fn of_unlisted(cx: &Context) -> Option<Setup> {
+        let index =
+            cx.routes.indexes().find(|index| cx.routes[*index].binding() == Binding::Unlisted)?;
         Some(Setup {
-            route: unlisted.unwrap_or(index),
-            arrived: request.arrived,
+            is_for_request: false,
+            ..Setup::new(index, Need::Record, Step::StoreRecord, cx.clock.now)
+        })
+    }
+
+    fn new(route: usize, need: Need, step: Step, arrived: Moment) -> Setup {
+        Setup {
+            route,
+            need,
+            step,
+            arrived,
+            is_for_request: true,
             must_pause: false,
             pauses: Backoff::THROTTLED,
             has_missed_directory: false,
-            need,
-            step,
-        })
+        }
     }
 
     pub(super) fn act(&mut self, cx: &mut Context) -> Result<Action<Verdict>, Setback> {
@@ -109,9 +127,9 @@ impl Setup {
             Step::StoreFence => self.store(cx, self.route, (0, self.route)),
             Step::StoreRecord => self.store_record(cx),
             Step::ConfirmClient => Ok(Action::Command(Command::CheckClient)),
-            Step::StoreCopy => {
+            &mut Step::StoreCopy(number) => {
                 let home = cx.client.home.ok_or(Stop::Disconnect)?;
-                self.store(cx, self.route, (0, home.route))
+                self.store(cx, self.route, (number, home.route))
             }
             Step::FindRoot(_) => {
                 let route = &mut cx.routes[self.route];
@@ -187,7 +205,7 @@ impl Setup {
             (Step::CreateRoot(creates), Outcome::Replied(_)) => drop(creates.pop()),
             (_, Outcome::Replied(reply)) => self.on_stored(cx, reply.code)?,
             // Without the copy, only a client that has lost the replies to all its writes is worse off.
-            (Step::StoreCopy, _) => self.step = Step::Over(Verdict::Alive),
+            (Step::StoreCopy(_), _) => self.step = Step::Over(Verdict::Alive),
             _ => return Err(Setback::Unavailable),
         }
         Ok(())
@@ -202,7 +220,9 @@ impl Setup {
         if deadline <= now {
             return Err(Setback::Unavailable);
         }
-        let paths = Vec::from_iter(client.is_resumed().then(|| client.password.record_path(0)));
+        let paths = Vec::from_iter(
+            client.is_resumed().then(|| client.password.record_path(upstream.name(), 0)),
+        );
         // A former gateway may store the record after the lookup, and then write.
         if let Some(path) = paths.first().filter(|_| client.is_in_doubt(now)) {
             let path = upstream.below_chroot(path);
@@ -274,8 +294,10 @@ impl Setup {
             return Err(Stop::Disconnect);
         }
         route.install(&mut cx.client, greeting, now);
-        cx.client.remember(None);
-        let path = route.upstream().below_chroot(&cx.client.password.record_path(0));
+        cx.client.remember();
+        let path = route
+            .upstream()
+            .below_chroot(&cx.client.password.record_path(route.upstream().name(), 0));
         if let Some(session) = &mut route.session
             && cx.client.is_in_doubt(now)
             && self.need < Need::Fence
@@ -326,9 +348,11 @@ impl Setup {
             }
         };
         let password = &cx.client.password;
+        let is_copy = matches!(self.step, Step::StoreCopy(_));
+        let record = SessionRecord { is_copy, ..record_of(cx, subject)?.clone() };
         let create = Request::Create {
-            path: upstream.below_chroot(&password.record_path(number)),
-            data: Some(password.seal(number, record_of(cx, subject)?).ok_or(Setback::Unavailable)?),
+            path: upstream.below_chroot(&password.record_path(upstream.name(), number)),
+            data: Some(password.seal(number, &record).ok_or(Setback::Unavailable)?),
             acl: Some(acl),
             flags: create_flags::EPHEMERAL,
         };
@@ -343,7 +367,10 @@ impl Setup {
             return Ok(());
         }
         match (&self.step, code) {
-            (Step::StoreCopy, _) => self.step = Step::Over(Verdict::Alive),
+            (Step::StoreCopy(number), ErrorCode::NODE_EXISTS) if *number < MAX_COPY_NUMBER => {
+                self.step = Step::StoreCopy(number + 1)
+            }
+            (Step::StoreCopy(_), _) => self.step = Step::Over(Verdict::Alive),
             // Another gateway has stored it. The next connection adopts that session.
             (_, ErrorCode::NODE_EXISTS) => return Err(Stop::Disconnect.into()),
             (Step::StoreFence, code) => {
@@ -364,11 +391,14 @@ impl Setup {
                     ErrorCode::EPHEMERAL_ON_LOCAL_SESSION => {
                         "set localSessionsUpgradingEnabled=true on the servers"
                     }
+                    ErrorCode::NO_AUTH => {
+                        "grant such clients the permission c on /zkcells/sessions, and run \"zk serve --check\""
+                    }
                     _ => "run \"zk serve --check\"",
                 };
                 upstream.warn(format_args!(
-                    "cannot store session records ({code}), so clients that write lose their sessions \
-                     with this gateway; {advice}"
+                    "cannot store the session record of a client ({code}), so it loses its session with this \
+                     gateway; {advice}"
                 ));
                 self.list_session(cx, false)?;
             }
@@ -386,10 +416,10 @@ impl Setup {
             Home { records: home.records + 1, ..home },
             cx.routes[home.route].mount().tag,
         );
-        cx.client.remember(None);
+        cx.client.remember();
         cx.routes[self.route].set_binding(Binding::Listed);
         // Rule 9: a client that has left may have looked for this record on another gateway, and missed it.
-        if cx.clock.doubts(self.arrived) {
+        if self.is_for_request && cx.clock.doubts(self.arrived) {
             return Err(Stop::Abort.into());
         }
         self.step = Step::ConfirmClient;
@@ -400,7 +430,7 @@ impl Setup {
         self.has_missed_directory = false;
         let needs_copy =
             cx.client.home.is_some_and(|home| home.is_stored && home.route != self.route);
-        if needs_copy { Step::StoreCopy } else { Step::Over(Verdict::Alive) }
+        if needs_copy { Step::StoreCopy(0) } else { Step::Over(Verdict::Alive) }
     }
 }
 

@@ -19,13 +19,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zkcells_wire::{OpCode, Request, Response};
 
-use super::client::Home;
+use super::client::{Evidence, Home};
 use super::session::{Binding, Stage};
 use super::{Action, Command, Context, Dial, Greeting, Outcome, Stop};
 use crate::gateway::cell::Upstream;
 use crate::gateway::directory::Lookup;
 use crate::gateway::link::handshake;
 use crate::gateway::record::{ClientPosition, DIRECTORY, Meaning, SessionRecord, Standing};
+
+const RESTORED: &str = "one of its cells was restored or wiped";
 
 /// The result of a takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +38,10 @@ pub(super) enum Verdict {
 }
 
 /// Why a takeover runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Occasion {
-    /// The client resumes, and is known to have this many records; `None` if it has sent no position.
-    Resume(Option<usize>),
+    /// The client resumes.
+    Resume(Evidence),
     /// The client is connected. It may have a session that it never heard of, because the reply was lost.
     Adoption,
 }
@@ -75,34 +77,38 @@ pub(super) struct Takeover {
     list: RecordList,
     /// Each record 0 that has been seen, with the cell that has it.
     sightings: Vec<(String, SessionRecord)>,
-    /// The homes whose records are still to be read. A client that has lost the reply to its first write can have two.
+    /// The cells that look like a home. A client that has lost the reply to its first write can have two.
     homes: Vec<String>,
+    /// How many of them have had their turn.
+    homes_read: usize,
 }
 
 impl Takeover {
     fn new(occasion: Occasion, step: Step) -> Takeover {
         let list = RecordList { is_stored: true, ..RecordList::default() };
-        Takeover { occasion, step, list, sightings: Vec::new(), homes: Vec::new() }
+        Takeover { occasion, step, list, sightings: Vec::new(), homes: Vec::new(), homes_read: 0 }
     }
 
-    /// Starts to resume a client that stands at `position`.
-    pub(super) fn resume(
-        cx: &mut Context,
-        position: Option<ClientPosition>,
-    ) -> Result<Takeover, Stop> {
-        let occasion = Occasion::Resume(position.map(|it| it.records));
-        let mut takeover = Takeover::new(occasion, Step::Over(Verdict::Alive));
+    /// Starts to resume a client.
+    pub(super) fn resume(cx: &mut Context, evidence: Evidence) -> Result<Takeover, Stop> {
+        let mut takeover = Takeover::new(Occasion::Resume(evidence), Step::Over(Verdict::Alive));
         let records = cx.client.core.sessions.kept_records(cx.client.id);
-        takeover.step = match position {
+        takeover.step = match evidence {
             _ if !records.is_empty() => {
                 takeover.list = RecordList { records, is_final: true, ..RecordList::default() };
                 takeover.check_records(cx)?
             }
-            None => Step::Search(cx.client.upstreams()),
-            Some(position) if position.records == 0 => first_step_of_reader(cx, position),
-            Some(position) => takeover.first_step_of_writer(cx, position)?,
+            Evidence::None | Evidence::WasReader => Step::Search(cx.client.upstreams()),
+            Evidence::Position(position) if position.records == 0 => {
+                first_step_of_reader(cx, position)
+            }
+            Evidence::Position(position) => takeover.first_step_of_writer(cx, position)?,
         };
         Ok(takeover)
+    }
+
+    fn is_adoption(&self) -> bool {
+        matches!(self.occasion, Occasion::Adoption)
     }
 
     /// Starts to adopt the sessions that the record `found` in `cell` leads to.
@@ -124,12 +130,18 @@ impl Takeover {
         Takeover::new(Occasion::Adoption, Step::Search(cells))
     }
 
-    fn first_step_of_writer(&self, cx: &Context, position: ClientPosition) -> Result<Step, Stop> {
+    fn first_step_of_writer(
+        &mut self,
+        cx: &Context,
+        position: ClientPosition,
+    ) -> Result<Step, Stop> {
         let client = &cx.client;
         let is_promoted =
             |upstream: &Arc<Upstream>| client.mount(upstream).meaning.had_tag(position.tag);
         match &client.tagged(position.tag)[..] {
-            [] if client.upstreams().iter().any(is_promoted) => Ok(Step::Over(Verdict::Expired)),
+            [] if client.upstreams().iter().any(is_promoted) => {
+                Ok(expire(cx, "its first cell has a new primary"))
+            }
             [] => self.refuse(
                 cx,
                 "its first cell is not configured here, or has another root or local cell",
@@ -138,7 +150,10 @@ impl Takeover {
             _ if position.records == ClientPosition::MAX_RECORDS => {
                 Ok(Step::Search(client.upstreams()))
             }
-            [home] => Ok(Step::ReadRecords(home.clone())),
+            [home] => {
+                self.homes.push(home.name().into());
+                self.next_home(cx)
+            }
             several => Ok(Step::Search(several.to_vec())),
         }
     }
@@ -146,7 +161,7 @@ impl Takeover {
     /// Closes the connection without a reply. A client that no gateway has accepted for T has expired.
     fn refuse(&self, cx: &Context, reason: &str) -> Result<Step, Stop> {
         if self.has_tried_for_a_timeout(cx) {
-            return Ok(Step::Over(Verdict::Expired));
+            return Ok(expire(cx, reason));
         }
         cx.client.log_refusal(format!("its session cannot resume here: {reason}"));
         Err(Stop::Disconnect)
@@ -154,7 +169,7 @@ impl Takeover {
 
     /// Notes an attempt to resume. Returns the time since the first one; `None` if this is the first.
     fn note_attempt(&self, cx: &Context) -> Option<std::time::Duration> {
-        let ticket = cx.client.presented().filter(|_| self.occasion != Occasion::Adoption)?;
+        let ticket = cx.client.presented().filter(|_| !self.is_adoption())?;
         cx.client.core.sessions.note_attempt(cx.client.id, ticket, cx.clock.now)
     }
 
@@ -163,9 +178,9 @@ impl Takeover {
     }
 
     /// Returns the verdict on sessions that cannot be attached.
-    fn lost(&self) -> Result<Step, Stop> {
+    fn lost(&self, cx: &Context, reason: &str) -> Result<Step, Stop> {
         match self.occasion {
-            Occasion::Resume(_) => Ok(Step::Over(Verdict::Expired)),
+            Occasion::Resume(_) => Ok(expire(cx, reason)),
             // The client has never heard of them. It must not see their nodes, which are about to go.
             Occasion::Adoption => Err(Stop::Disconnect),
         }
@@ -180,12 +195,23 @@ impl Takeover {
         let command = match &self.step {
             Step::CheckPosition(upstream) => look_up(upstream, Vec::new()),
             Step::Search(cells) => {
-                let cells = cells.iter().map(|it| (it.clone(), client.give_up_at(it, now)));
-                Command::Search(cells.collect(), client.password.record_path(0))
+                let search = |cell: &Arc<Upstream>| {
+                    (
+                        cell.clone(),
+                        client.password.record_path(cell.name(), 0),
+                        client.give_up_at(cell, now),
+                    )
+                };
+                Command::Search(cells.iter().map(search).collect())
             }
             Step::ReadRecords(home) => {
                 let numbers = self.next_numbers();
-                look_up(home, numbers.map(|number| client.password.record_path(number)).collect())
+                look_up(
+                    home,
+                    numbers
+                        .map(|number| client.password.record_path(home.name(), number))
+                        .collect(),
+                )
             }
             Step::Attach(number) => {
                 let record = self.list.records.get(*number).ok_or(Stop::Disconnect)?;
@@ -216,7 +242,7 @@ impl Takeover {
         self.step = match (&self.step, outcome) {
             (Step::CheckPosition(upstream), Outcome::LookedUp(lookup)) => {
                 let is_ahead = is_ahead_of(cx, upstream, &lookup);
-                Step::Over(if is_ahead { Verdict::Expired } else { Verdict::Alive })
+                if is_ahead { expire(cx, RESTORED) } else { Step::Over(Verdict::Alive) }
             }
             // The position is checked again before the client reads that cell.
             (Step::CheckPosition(_), _) => Step::Over(Verdict::Alive),
@@ -241,10 +267,19 @@ impl Takeover {
                     _ => self.bind(cx)?,
                 }
             }
-            _ if self.list.is_doomed => Step::Over(Verdict::Expired),
+            _ if self.list.is_doomed => expire(cx, RESTORED),
             // Sessions outlast an outage of their home, as they do on its servers.
-            _ => {
-                cx.client.log_refusal("its session cannot resume here: one of its cells is down");
+            (step, _) => {
+                let cell = match step {
+                    Step::ReadRecords(home) => home.name(),
+                    Step::Attach(number) => {
+                        self.list.records.get(*number).map_or("a cell", SessionRecord::cell)
+                    }
+                    _ => "a cell",
+                };
+                cx.client.log_refusal(format!(
+                    "its session cannot resume here: {cell} is down, accepts no connection, or denies access to its records"
+                ));
                 return Err(Stop::Disconnect);
             }
         };
@@ -270,23 +305,36 @@ impl Takeover {
             }
         }
         match self.occasion {
-            Occasion::Resume(_) if self.homes.is_empty() && !is_complete => {
+            _ if !self.homes.is_empty() => self.next_home(cx),
+            Occasion::Adoption => Ok(Step::Over(Verdict::Alive)),
+            Occasion::Resume(Evidence::WasReader) => {
+                Ok(first_step_of_reader(cx, cx.client.position))
+            }
+            Occasion::Resume(_) if !is_complete => {
                 self.refuse(cx, "a cell is down, and may have its records")
             }
             // Only the gateway that it comes from knows whether it has only read. It may try that one next.
-            Occasion::Resume(None) if self.homes.is_empty() && self.note_attempt(cx).is_none() => {
+            Occasion::Resume(Evidence::None) if self.note_attempt(cx).is_none() => {
                 Err(Stop::Disconnect)
             }
-            Occasion::Resume(_) if self.homes.is_empty() => Ok(Step::Over(Verdict::Expired)),
-            _ => self.next_home(cx),
+            Occasion::Resume(_) => Ok(expire(cx, "no cell has a record of it")),
         }
     }
 
     /// Goes on with the records of the next home, if there is one.
     fn next_home(&mut self, cx: &Context) -> Result<Step, Stop> {
         self.list = RecordList { is_stored: true, ..RecordList::default() };
-        let Some(name) = self.homes.pop() else { return Ok(Step::Over(Verdict::Alive)) };
-        match cx.client.upstream(&name) {
+        let Some(name) = self.homes.get(self.homes_read) else {
+            // Copies that only point to each other have led to no session.
+            let is_lost = cx.routes.sessions().next().is_none();
+            return if is_lost {
+                self.lost(cx, "no cell has its records")
+            } else {
+                Ok(Step::Over(Verdict::Alive))
+            };
+        };
+        self.homes_read += 1;
+        match cx.client.upstream(name) {
             Some(home) => Ok(Step::ReadRecords(home)),
             None => self.refuse(cx, &format!("the cell {name} is not configured")),
         }
@@ -307,14 +355,18 @@ impl Takeover {
         self.list.records.extend(opened);
         match self.list.records.first() {
             Some(first) if first.cell() == home.name() => {}
-            _ => return self.lost(),
+            _ => return self.lost(cx, &format!("{} has no record of it", home.name())),
+        }
+        // The sessions of this list have been added to another home.
+        if let Some(copy) = self.list.records.iter().find(|record| record.is_copy).cloned() {
+            self.sight(home.name(), copy);
+            return self.next_home(cx);
         }
         if self.list.records.len() == numbers.end {
             return Ok(Step::ReadRecords(home));
         }
         if self.lacks_a_record(cx) {
-            home.warn(format_args!("a record in {DIRECTORY} was deleted, so its session expires"));
-            return Ok(Step::Over(Verdict::Expired));
+            return Ok(expire(cx, &format!("one of its records in {} was deleted", home.name())));
         }
         self.check_records(cx)
     }
@@ -345,7 +397,7 @@ impl Takeover {
                     && Meaning { epoch: here.epoch, ..record.meaning.clone() } == *here;
                 let reason =
                     format!("{cell} has another root or primary, or the local cell differs");
-                return if is_promoted { self.lost() } else { self.refuse(cx, &reason) };
+                return if is_promoted { self.lost(cx, &reason) } else { self.refuse(cx, &reason) };
             }
             self.list.is_doomed |= upstream.shared.was_restored_since(record.zxid, cx.clock.now);
             if !upstream.is_up() {
@@ -359,15 +411,15 @@ impl Takeover {
                 .is_some_and(|it| it.cell() == copy.cell() && it.session != copy.session)
         };
         match down {
-            _ if self.occasion == Occasion::Adoption
-                && self.sightings.iter().any(is_stale_copy) =>
-            {
-                self.lost()
+            _ if self.is_adoption() && self.sightings.iter().any(is_stale_copy) => {
+                Err(Stop::Disconnect)
             }
-            Some(_) if self.list.is_doomed => self.lost(),
+            Some(_) if self.list.is_doomed => self.lost(cx, RESTORED),
             Some(cell) => self.refuse(cx, &format!("the cell {cell} is down")),
             // Each attempt of a client that never gets its greeting would renew its locks.
-            None if self.has_tried_for_a_timeout(cx) => Ok(Step::Over(Verdict::Expired)),
+            None if self.has_tried_for_a_timeout(cx) => {
+                Ok(expire(cx, "it has tried to resume for a session timeout"))
+            }
             None => self.next_attach(cx),
         }
     }
@@ -385,14 +437,14 @@ impl Takeover {
         let home = cx.client.upstream(first.cell()).ok_or(Stop::Disconnect)?;
         if self.list.is_doomed {
             // The sessions are closed, because another gateway may not know of the restore.
-            return Ok(Step::Over(Verdict::Expired));
+            return Ok(expire(cx, RESTORED));
         }
         if !std::mem::replace(&mut self.list.is_final, true) {
             // The former gateway could add a record until the home session was attached.
             return Ok(Step::ReadRecords(home));
         }
         let route = cx.routes.to(&cx.client, home);
-        let may_be_unused = self.occasion == Occasion::Adoption
+        let may_be_unused = self.is_adoption()
             && self.list.records.len() == 1
             && cx
                 .routes
@@ -409,14 +461,14 @@ impl Takeover {
     ) -> Result<Step, Stop> {
         let record = self.list.records.get(number).ok_or(Stop::Disconnect)?;
         if greeting.response.timeout <= 0 || greeting.response.session_id != record.session {
-            return self.lost();
+            return self.lost(cx, &format!("{} no longer knows it", record.cell()));
         }
         let upstream = cx.client.upstream(record.cell()).ok_or(Stop::Disconnect)?;
         let granted = greeting.timeout();
         // Rule 5: the timeout can change only in a handshake.
         if granted < cx.client.timeout {
             upstream.set_max_timeout(granted);
-            if self.occasion == Occasion::Adoption {
+            if self.is_adoption() {
                 return Err(Stop::Disconnect);
             }
             cx.client.timeout = granted;
@@ -432,7 +484,7 @@ impl Takeover {
     }
 
     /// Makes the cell of the list the client's home, unless it has one. The sessions of another list stay unlisted, and
-    /// are added to the home before the next request.
+    /// are added to the home next.
     fn bind(&mut self, cx: &mut Context) -> Result<Step, Stop> {
         let RecordList { records, is_stored, .. } = &self.list;
         if cx.client.home.is_none() {
@@ -448,6 +500,12 @@ impl Takeover {
         }
         self.next_home(cx)
     }
+}
+
+/// Logs why the client's session ends.
+fn expire(cx: &Context, reason: &str) -> Step {
+    cx.client.log_refusal(format!("its session has expired: {reason}"));
+    Step::Over(Verdict::Expired)
 }
 
 /// A reader has no sessions to attach, and only a restore of its main cell can expire it.

@@ -386,7 +386,7 @@ mod outages {
             let mut client = Raw::connect(fleet, 0).await;
             client.call(get("/zk/nyc/a")).await.unwrap();
             begin(fleet, stall(SJC), T * 10).await;
-            sleep(T * 2).await;
+            assert_eq!(client.time_to_disconnect().await, None);
             let session = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
             Raw::handshake(fleet, 0, &session).await.unwrap().call(get("/zk/nyc/a")).await.unwrap();
         });
@@ -607,6 +607,52 @@ mod resumes {
     }
 
     #[test]
+    fn an_old_password_without_a_zxid_leads_to_the_sessions_that_came_later() {
+        scenario(async |fleet| {
+            let mut first = Raw::connect(fleet, 0).await;
+            let saved = first.session.clone();
+            first.call(get("/zk/nyc/a")).await.unwrap();
+            Raw::handshake(fleet, 1, &first.session)
+                .await
+                .unwrap()
+                .call(lock("sjc"))
+                .await
+                .unwrap();
+            for _ in 0..2 {
+                let mut client = Raw::handshake(fleet, 0, &saved).await.unwrap();
+                assert_eq!(client.time_to_disconnect().await, None);
+                assert!(has_lock(fleet, SJC).await);
+            }
+        });
+    }
+
+    #[test]
+    fn a_cell_with_a_fence_is_not_taken_for_the_home() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(get("/zk/sjc/a")).await.unwrap();
+            let mut client = Raw::handshake(fleet, 1, &client.session).await.unwrap();
+            client.call_all(&[sync("/zk/sjc"), lock("nyc"), set("/zk/sjc/a", "1")]).await;
+            // The search finds the fence, and does not wait for nyc.
+            fleet.set_latency(gateway_host(2), NYC, Duration::from_millis(200));
+            let session = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
+            let mut client = Raw::handshake(fleet, 2, &session).await.unwrap();
+            assert_eq!(client.time_to_disconnect().await, None);
+            assert!(has_lock(fleet, NYC).await);
+        });
+    }
+
+    #[test]
+    fn a_writer_stays_connected_to_a_cell_that_is_slower_than_a_sixth_of_its_timeout() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(lock("nyc")).await.unwrap();
+            fleet.set_latency(gateway_host(0), NYC, T / 10);
+            assert_eq!(client.time_to_disconnect().await, None);
+        });
+    }
+
+    #[test]
     fn a_session_lasts_for_its_whole_timeout_after_the_last_ping() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
@@ -702,6 +748,37 @@ mod reads {
                 reading.await.unwrap();
             });
         }
+    }
+
+    #[test]
+    fn restored_watches_on_large_nodes_do_not_fill_the_shared_link() {
+        scenario(async |fleet| {
+            let large = many_nodes(fleet, 60, 500_000).await;
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(get("/zk/nyc/b")).await.unwrap();
+            fleet.network.change((NYC, gateway_host(0)), |path| path.rate = 1500);
+            let mut client = client.resume_watching(fleet, 0, large).await;
+            for _ in 0..20 {
+                let start = Instant::now();
+                client.call(sync("/zk/nyc")).await.unwrap();
+                assert!(start.elapsed() < SECOND);
+                sleep(SECOND).await;
+            }
+        });
+    }
+
+    #[test]
+    fn the_shared_link_drops_the_watches_of_a_client_that_has_left() {
+        with_gateways(&[Configuration::default()], async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            let watches =
+                (0..6000).map(|it| Request::Exists { path: format!("/zk/nyc/{it}"), watch: true });
+            client.pipeline(&watches.collect::<Vec<_>>()).await;
+            sleep(SECOND * 4).await;
+            drop(client);
+            sleep(SECOND * 20).await;
+            assert_eq!(fleet.cells[NYC].ensemble.status(0).watches, 0);
+        });
     }
 
     #[test]

@@ -17,11 +17,16 @@ use crate::runtime::backoff::Backoff;
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
+/// A call that fails this long after the last one starts with the shortest pause again.
+const FAILED_CALL_MEMORY: Duration = Duration::from_secs(3);
+
 /// Where and when to dial.
 pub(crate) struct Dials {
     hosts: Arc<Hosts>,
     resolver: Arc<HostResolver>,
     pauses: Backoff,
+    /// The pauses after connections on which a call has failed, and when the last of those has ended.
+    after_failed_calls: (Backoff, Option<Moment>),
     /// Why the last dial has failed; `None` after a success.
     failure: Option<DialError>,
     reach: Reachability,
@@ -44,6 +49,7 @@ impl Dials {
             resolver: HostResolver::new(&hosts, lookup),
             hosts,
             pauses: PAUSES,
+            after_failed_calls: (PAUSES, None),
             failure: None,
             reach: Reachability::Untried,
             attachment: None,
@@ -90,6 +96,17 @@ impl Dials {
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
         self.pauses.next_delay()
+    }
+
+    /// Returns the pause after a connection on which a call has failed with `ConnectionLoss`.
+    ///
+    /// These pauses grow although the dials succeed, because a gateway accepts each retry for a cell that is down.
+    pub(crate) fn pause_after_failed_call(&mut self, now: Moment) -> Duration {
+        let (pauses, last) = &mut self.after_failed_calls;
+        if last.replace(now).is_none_or(|last| last.plus(FAILED_CALL_MEMORY) < now) {
+            pauses.reset();
+        }
+        pauses.next_delay()
     }
 
     pub(crate) fn succeeded(&mut self) {
