@@ -298,10 +298,11 @@ impl Fleet {
             Fault::Restore { cell } => {
                 let ensemble = &self.cells[cell].ensemble;
                 let copy = ensemble.snapshot();
+                let first_lost = self.history.lock().next_number();
                 ensemble.skip_zxids(LOST_TRANSACTIONS);
                 sleep(duration).await;
                 ensemble.restore_with_sessions(&copy);
-                self.history.lock().restored(cell);
+                self.history.lock().restored(cell, first_lost);
             }
         }
         self.history.lock().note(format_args!("end of {fault:?}"));

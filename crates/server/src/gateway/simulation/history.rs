@@ -142,7 +142,11 @@ impl History {
         self.renewed[cell] = Instant::now();
     }
 
-    pub(super) fn restored(&mut self, cell: usize) {
+    /// Notes that `cell` has lost the values from `first_lost` on. A watcher that reads afterwards gets no event for them.
+    pub(super) fn restored(&mut self, cell: usize, first_lost: u64) {
+        for (_, changes) in self.changes.iter_mut().filter(|(node, _)| node.0 == cell) {
+            changes.retain(|(_, value)| *value < first_lost);
+        }
         self.is_restored[cell] = true;
         // The clients are about to notice that their connections have broken.
         self.holders.retain(|_, held| held.0 != cell);

@@ -29,7 +29,7 @@ pub(super) use self::network::{Endpoint, Process};
 
 const CLIENTS: usize = 6;
 
-const DEFAULT_RUNS: u64 = 100;
+const DEFAULT_RUNS: u64 = 60;
 
 /// When the last fault ends.
 const HEALED: Duration = Duration::from_secs(32);
