@@ -309,7 +309,7 @@ async fn a_closed_ensemble_stays_closed_and_its_administrator_can_delete_everyth
     let anonymous =
         Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).build().unwrap();
     let anonymous = Gateway::builder(anonymous).with_root(nyc_name());
-    let problems = anonymous.check().await;
+    let problems = anonymous.quick_check().await;
     assert!(problems.iter().any(|it| it.to_string().contains("no credentials")), "{problems:?}");
     let anonymous = Running::start(anonymous).await;
     assert_eq!(
@@ -373,4 +373,17 @@ async fn a_writer_resumes_and_reads_another_cell_on_the_same_ensemble() {
     let mut client = RawClient::resume(&running.main, &client.session).await.unwrap();
     client.call(get("/zk/global/a")).await.unwrap();
     assert!(direct.exists("/lock").await.unwrap().is_some());
+}
+
+/// `ZkConn` sends no zxid, and takes the new password only once the first request of a connection is answered.
+#[tokio::test]
+async fn a_reader_keeps_its_session_after_a_dial_that_it_has_given_up() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut first = RawClient::connect(&running.main).await;
+    first.call(get("/a")).await.unwrap();
+    let session = zkcells_wire::ConnectRequest { last_zxid_seen: 0, ..first.session.clone() };
+    for _ in 0..3 {
+        RawClient::resume(&running.main, &session).await.unwrap().call(get("/a")).await.unwrap();
+    }
 }

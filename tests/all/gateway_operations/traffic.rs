@@ -7,7 +7,7 @@ use std::time::Instant;
 use tempfile::TempDir;
 use tokio::process::Command;
 use zkcells::{Auth, Secret, SessionOptions, ZkConn};
-use zkcells_wire::MultiRequest;
+use zkcells_wire::{ConnectRequest, MultiRequest};
 
 use super::*;
 use crate::support::raw::{ALICE, add_auth, delete};
@@ -228,7 +228,8 @@ async fn metrics_count_what_clients_see() {
     .await;
     proxy.down();
     running.until_isro("ro").await;
-    reader.call(get("/a")).await.unwrap();
+    let lenient = ConnectRequest { session_id: 0, read_only: Some(true), ..reader.session.clone() };
+    RawClient::resume(&running.main, &lenient).await.unwrap().call(get("/a")).await.unwrap();
     expect(&[(r#"stale_replies_total{cell="nyc"}"#, 1)]).await;
 }
 

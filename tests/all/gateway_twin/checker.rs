@@ -9,7 +9,8 @@
 //!   the watch and before the data that shows the change, and none is lost or invented.
 //!
 //! At a reconnect, and when a client leaves the shared link, watches are set again. There each watch must
-//! fire once if its node differs, in any order.
+//! fire once if its node differs, in any order. A client leaves the shared link for good when it writes. It may leave it
+//! for a while when it reads in bulk, or sends a `sync` after a reconnect.
 
 mod timeline;
 
@@ -97,6 +98,8 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
     let mut is_shared = history.starts_on_shared_link;
     let mut events = Vec::new();
     let mut has_credentials = false;
+    let mut has_resumed = false;
+    let mut may_be_away = false;
     for (place, seen) in history.seen.iter().enumerate() {
         let call = match seen {
             Seen::Event(event, at) => {
@@ -114,9 +117,13 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
         let moves = is_shared && (has_credentials || needs_session);
         is_shared &= !moves;
         let resumes = matches!(request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
+        has_resumed |= resumes;
+        may_be_away &= !resumes;
+        may_be_away |= has_resumed && matches!(request, Request::Sync { .. });
+        may_be_away |= !resumes && is_in_bulk(history, call);
         let start = session.positions[0];
         let watches = session.watches.clone();
-        let verdict = if moves {
+        let verdict = if moves || (is_shared && may_be_away) {
             session.pass_gap(&events, call)
         } else if resumes {
             // If the old connection ended with the reply to an `auth`, its last events precede the gap.
@@ -135,6 +142,12 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
         events.clear();
     }
     Ok(())
+}
+
+/// Whether `call` was sent with reads of more than 16 values. With so few nodes, that takes three multi-reads.
+fn is_in_bulk(history: &History, call: &Call) -> bool {
+    let batch = calls(history).filter(|other| other.sent == call.sent);
+    batch.filter(|other| matches!(other.request, Request::MultiRead { .. })).count() >= 3
 }
 
 /// What the checker knows of a session.

@@ -42,7 +42,7 @@ struct KnownSession {
     peer: Option<Arc<Peer>>,
     /// When the session is forgotten, unless it has a connection.
     until: Moment,
-    /// The ticket of the last connection; and the ticket before it, while the client may have missed the greeting.
+    /// The ticket of the last connection; and the ticket that the client has presented for it.
     tickets: [Option<Ticket>; 2],
     continuity: Option<Continuity>,
     attempts: Option<Attempts>,
@@ -118,10 +118,7 @@ impl KnownSessions {
 
     /// Notes that the client has got the greeting with `ticket`.
     pub(super) fn confirm(&self, session: i64, ticket: Ticket) {
-        self.with_ticket(session, ticket, |known| {
-            known.tickets = [Some(ticket), None];
-            known.attempts = None;
-        });
+        self.with_ticket(session, ticket, |known| known.attempts = None);
     }
 
     fn with_ticket(&self, session: i64, ticket: Ticket, change: impl FnOnce(&mut KnownSession)) {

@@ -189,7 +189,8 @@ impl Client {
 
     /// Notes that the client is about to get its greeting.
     pub(super) fn issue_ticket(&self) {
-        // If the greeting is lost, the client returns with the ticket that it has presented.
+        // The client returns with the ticket that it has presented if the greeting is lost. So does `ZkConn` if it gives
+        // up a dial while it waits for its first reply.
         let earlier = self.presented().filter(|_| matches!(self.origin, Origin::Returned(_)));
         self.core.sessions.issue(
             self.id,
