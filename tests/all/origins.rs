@@ -1,6 +1,7 @@
 //! Backups and copies of chroots, whole ensembles and cells behind a gateway, and what a backup says about itself.
 
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -19,8 +20,10 @@ const TREE: &str = r#"{"/cfg/kafka/hosts": "k", "/cfg/zookeeper/config": "z", "/
 struct Site {
     dir: Workdir,
     server: Server,
-    gateway: Gateway,
-    _runtime: Runtime,
+    cells: Cells,
+    /// Starts at its first use, because it creates `/zkcells/sessions` in both cells.
+    gateway: OnceLock<Gateway>,
+    runtime: Runtime,
 }
 
 impl Site {
@@ -34,18 +37,23 @@ impl Site {
             "sjc": "memory:",
         });
         let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
-        let gateway =
-            runtime.block_on(Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0"));
         let dir = Workdir::new(&config.to_string());
-        Site { dir, server, gateway: gateway.unwrap(), _runtime: runtime }
+        Site { dir, server, cells: cells.build().unwrap(), gateway: OnceLock::new(), runtime }
+    }
+
+    fn gateway(&self) -> &Gateway {
+        let starting = Gateway::builder(self.cells.clone()).bind("127.0.0.1:0");
+        self.gateway.get_or_init(|| self.runtime.block_on(starting).unwrap())
     }
 
     /// Runs `zk` with the addresses for `HOST` and `GATEWAY`, checks its exit code, and returns all its output.
     #[track_caller]
     fn zk(&self, line: &str, expected: i32) -> String {
         let host = self.server.address().to_string();
-        let gateway = self.gateway.address().to_string();
-        let line = line.replace("HOST", &host).replace("GATEWAY", &gateway);
+        let mut line = line.replace("HOST", &host);
+        if line.contains("GATEWAY") {
+            line = line.replace("GATEWAY", &self.gateway().address().to_string());
+        }
         let (code, output, errors) = self.dir.run(&Vec::from_iter(line.split(' ')));
         assert_eq!(code, Some(expected), "{line}: {output}{errors}");
         (output + &errors).replace(&host, "HOST")
@@ -75,7 +83,7 @@ fn header(backup: &str) -> Value {
 #[test]
 fn reserved_names_are_ordinary_nodes_below_a_chroot() {
     let site = Site::new();
-    for args in ["--server HOST/cfg /", "/zk/nyc", "--server GATEWAY/zk/nyc /"] {
+    for args in ["--server HOST/cfg /", "/zk/nyc"] {
         assert!(site.backup(args).contains("backup: 7 saved"), "{args}");
     }
     site.zk("--server HOST/cfg backup / -o cfg", 0);
@@ -83,6 +91,8 @@ fn reserved_names_are_ordinary_nodes_below_a_chroot() {
     assert!(site.zk("--server HOST/cfg diff cfg /", 3).contains("~ /zookeeper/config"));
     assert!(site.backup("--offline cfg /").contains("backup: 7 saved"));
     assert!(site.zk("--server HOST/empty restore cfg / --yes", 0).contains("6 created"));
+    // A gateway takes `/zkcells` for its records, and hides it.
+    assert!(site.backup("--server GATEWAY/zk/nyc /").contains("backup: 5 saved"));
     site.zk("--server HOST/cfg mv /zookeeper /moved", 0);
 }
 

@@ -89,11 +89,14 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
         "{errors}"
     );
 
-    // A gateway passes on no read-only session, whatever the client and the configuration allow.
+    // A gateway passes on a read-only session only if the client allows it.
     let cells = Cells::builder().config_json(cell.to_string()).build().unwrap();
     let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
-    until_error(&port.to_string(), allowed(), "no server reached").await;
+    until_error(&port.to_string(), SessionOptions::default(), "no server reached").await;
+    let relayed = ZkConn::new(&port.to_string(), allowed()).unwrap();
+    until("a relayed read", || async { relayed.get("/a").await.is_ok() }).await;
+    assert!(relayed.session("/").await.unwrap().is_read_only());
 
     // The other servers form a quorum, while the first stays read-only.
     ensemble.cut_from_peers(1);

@@ -194,11 +194,11 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
     let shared = *proxy.sessions().last().unwrap();
     let _writers = soon("three writers", fill(&running)).await;
+    let mut fresh = RawClient::connect(&running.main).await.session;
+    fresh.session_id = 0;
     // Another process takes the place of the shared link.
     proxy.refuse();
     assert!(server.expire(shared));
-    let mut fresh = RawClient::connect(&running.main).await.session;
-    fresh.session_id = 0;
     let _other = RawClient::resume(&address, &fresh).await.unwrap();
     running.until_isro("ro").await;
     proxy.accept();

@@ -68,7 +68,8 @@ async fn check_cell(
     }
     let top = Cells::path_of(cell);
     if config.allow_read_only && conn.session(&top).await?.is_read_only() {
-        let why = "its servers have no quorum, and a gateway does not use read-only servers";
+        let why =
+            "its servers have no quorum, so only clients that allow read-only mode are served";
         return Err(Error::new("serve", top.as_str(), ErrorKind::NotSent).with_detail(why));
     }
     check_acls(conn, &config, scope, problems).await?;
