@@ -3,6 +3,7 @@
 //! Rule 2: a request starts when all earlier ones are answered, or were sent on the same link. So replies,
 //! events and writes keep their order.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -47,6 +48,9 @@ const MAX_WATCH_BYTES: usize = 32 << 20;
 const MAX_CREDENTIALS: usize = 64;
 const MAX_CREDENTIAL_BYTES: usize = 16 << 10;
 
+/// In how many unknown cells one client may restore watches.
+const MAX_UNWATCHED_CELLS: usize = 4096;
+
 /// The directory in which the participants of Apache Helix announce themselves.
 const HELIX_DIRECTORY: &str = "/LIVEINSTANCES/";
 
@@ -87,6 +91,8 @@ pub(super) struct Dispatcher {
     has_searched: bool,
     /// Whether the client has used a cell that this gateway does not know.
     has_missed_a_cell: bool,
+    /// The unknown cells whose watches were not restored. If a reload adds one, a read could overtake its event.
+    unwatched_cells: BTreeSet<String>,
 }
 
 /// The order of requests, and their failures.
@@ -141,6 +147,10 @@ impl Dispatcher {
         let need = need(cx, index, step);
         let route = &mut cx.routes[index];
         route.has_synced |= step.request().is_some_and(is_barrier);
+        if !self.unwatched_cells.is_empty() && self.unwatched_cells.remove(route.upstream().name())
+        {
+            route.harm = Harm::Deaf;
+        }
         let may_read_stale =
             need == Need::SharedLink && cx.client.accepts_stale() && !route.upstream().is_up();
         let stage = route.session.as_ref().map(|session| session.stage);
@@ -786,6 +796,10 @@ impl Dispatcher {
                 Place::Unknown(name) => {
                     self.miss_cell(cx, &name);
                     cx.clock.leave_within(cx.client.timeout * 2 / 3);
+                    self.unwatched_cells.insert(name.as_str().into());
+                    if self.unwatched_cells.len() > MAX_UNWATCHED_CELLS {
+                        return Err(Stop::Disconnect);
+                    }
                 }
                 Place::Cell(index) => {
                     weigh_restored_watch(&mut cx.routes[index], &path);

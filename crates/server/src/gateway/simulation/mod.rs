@@ -269,6 +269,12 @@ fn promises_hold_under_random_faults() {
     assert!(found.is_empty(), "repeat a run with ZKCELLS_SEED=… ZKCELLS_RUNS=1");
 }
 
+/// In this run, a reload adds a cell while a read of it waits behind the `setWatches` that has missed the cell.
+#[test]
+fn a_read_of_a_new_cell_does_not_overtake_its_event() {
+    assert_eq!(run(300_358, |_| {}).0, []);
+}
+
 #[test]
 fn a_seed_repeats_its_run_exactly() {
     for seed in 0..4 {
