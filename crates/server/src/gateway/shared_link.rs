@@ -190,7 +190,7 @@ struct SharedLinkState {
     /// The same, unless that only marks the start of an epoch.
     last_transaction: i64,
     replies: u64,
-    /// When the cell last came back with a lower zxid, and that zxid.
+    /// When the cell last recovered with a lower zxid, and that zxid.
     restored: Option<(Moment, i64)>,
     is_retired: bool,
 }

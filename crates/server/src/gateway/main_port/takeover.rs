@@ -11,7 +11,7 @@
 //!  a record that is found later ────┘               └──▶ ListNodes ──────▶ Alive
 //! ```
 //!
-//! Rule 11: all checks come before the first attach, because an attach renews a session. While the answer is undecided,
+//! Rule 11: all checks come before the first attach, because an attach renews a session. While the result is undecided,
 //! the connection closes without a reply, and the client tries another gateway.
 
 use std::sync::Arc;
