@@ -23,6 +23,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach the cell {{ $labels.cell }}."
 
+      # A busy tree can be in doubt for moments, so this looks at the share of the time.
+      - alert: ZkcellsFailoverWouldBeRefused
+        expr: avg by (cell) (avg_over_time(zkcells_failover_ready[10m])) < 0.9
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover of the cell {{ $labels.cell }} would be refused; zk global status says why."
+
       - alert: ZkcellsStaleReplies
         expr: rate(zkcells_gateway_stale_replies_total[2m]) > 0
         for: 3m

@@ -99,6 +99,7 @@
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
 //! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::EnsembleStatus`] |
+//! | `zkcells_failover_ready` | `cell` | gauge of a replicated cell, updated every 15 s: 1 if [a failover](GlobalConn::plan_failover) would succeed without accepting a loss |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
@@ -139,7 +140,10 @@ mod spy;
 pub mod unstable;
 #[doc = include_str!("../etc/docs/replication.md")]
 pub mod replication {
-    pub use crate::conn::global::{EnsembleStatus, Existing, Lag, Promotion, Replicate, Role};
+    pub use crate::conn::global::{
+        EnsembleStatus, Existing, Lag, Progress, Promotion, PromotionPlan, Replicate, Risk,
+        RiskKind, Role, Setup,
+    };
 }
 pub mod tree;
 pub mod view;

@@ -31,7 +31,7 @@ pub(super) struct FileEntries {
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
 const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request or allow_read_only, or for a replicated cell \
-                      replicas, require and reads instead of addrs";
+                      replicas, require, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
 
@@ -158,6 +158,7 @@ fn read_cell(
     let mut replicas = None;
     let mut require = None;
     let mut reads = None;
+    let mut excluded = None;
     let mut allow_read_only = false;
     for (key, value) in fields {
         match key.as_str() {
@@ -174,6 +175,7 @@ fn read_cell(
             }
             "require" => require = Some(replicas::parse_require(value)?),
             "reads" => reads = Some(replicas::parse_reads(value)?),
+            "exclude" => excluded = Some(replicas::parse_exclude(value)?),
             "root" => {
                 let text = read_string("root", value, "a path such as \"/app\"")?;
                 root = Some(ZkPath::new(&text).map_err(|err| {
@@ -225,20 +227,16 @@ fn read_cell(
         (Some(_), Some(_)) => {
             return Err(format!("addrs and replicas exclude each other; {EXPECTED_CELL}"));
         }
-        (Some(_), None) if require.is_some() || reads.is_some() => {
+        (Some(_), None) if require.is_some() || excluded.is_some() || reads.is_some() => {
             return Err(
-                "require and reads are for replicated cells; use replicas instead of addrs".into(),
-            );
-        }
-        (None, Some(_)) if allow_read_only => {
-            return Err(
-                "a replicated cell cannot use read-only servers; remove allow_read_only".into()
+                "require, exclude and reads are for replicated cells; use replicas instead of addrs".into(),
             );
         }
         (Some(address), None) => address,
         (None, Some(replicas)) => Address::Replicated(Replicas {
             require: require.unwrap_or_default(),
             reads: reads.unwrap_or_default(),
+            excluded: excluded.unwrap_or_default(),
             ..replicas
         }),
         (None, None) => return Err(format!("addrs is missing; {EXPECTED_CELL}")),

@@ -5,6 +5,10 @@ use std::path::Path;
 
 use super::address::Address;
 use super::json::ConfigValue;
+use crate::model::ZkPath;
+
+/// How many subtrees may be excluded. Each event is compared with all of them.
+const MAX_EXCLUDED: usize = 256;
 
 /// How many replicas must confirm a write, in addition to the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -39,6 +43,8 @@ pub struct Replicas {
     pub require: Require,
     /// Which ensembles serve reads.
     pub reads: Reads,
+    /// The subtrees that are not replicated, relative to the cell: `/locks` is `/zk/<cell>/locks`.
+    pub excluded: Vec<ZkPath>,
 }
 
 const EXPECTED: &str = "expected the ensembles, the primary first: \
@@ -61,7 +67,12 @@ impl Replicas {
         if ensembles.is_empty() {
             return Err(format!("the list is empty; {EXPECTED}"));
         }
-        Ok(Replicas { ensembles, require: Require::All, reads: Reads::Primary })
+        Ok(Replicas {
+            ensembles,
+            require: Require::All,
+            reads: Reads::Primary,
+            excluded: Vec::new(),
+        })
     }
 
     /// Whether all ensembles are in memory.
@@ -84,6 +95,32 @@ pub(super) fn parse_require(value: ConfigValue) -> Result<Require, String> {
         "require: found {}; expected \"all\" or a number of replicas, such as 1",
         value.describe()
     ))
+}
+
+pub(super) fn parse_exclude(value: ConfigValue) -> Result<Vec<ZkPath>, String> {
+    const EXPECTED: &str =
+        "expected paths within the cell, such as [\"/locks\"] for /zk/<cell>/locks";
+    let ConfigValue::Array(items) = value else {
+        return Err(format!("exclude: found {}; {EXPECTED}", value.describe()));
+    };
+    if items.len() > MAX_EXCLUDED {
+        return Err(format!(
+            "exclude: found {} paths; expected at most {MAX_EXCLUDED}",
+            items.len()
+        ));
+    }
+    let parse = |item: ConfigValue| {
+        let path = match &item {
+            ConfigValue::Text(text) if !text.starts_with("/zk/") && !text.contains(['*', '?']) => {
+                ZkPath::new(text).ok().filter(|path| !path.is_root())
+            }
+            _ => None,
+        };
+        path.ok_or_else(|| {
+            format!("exclude: found {}; {EXPECTED}, without wildcards", item.describe())
+        })
+    };
+    items.into_iter().map(parse).collect()
 }
 
 pub(super) fn parse_reads(value: ConfigValue) -> Result<Reads, String> {

@@ -65,6 +65,12 @@ pub(crate) enum Ack {
     Primary,
     /// The primary, and as many replicas as the cell requires.
     Replicas,
+    /// For a `sync`: as many replicas as the cell requires must have all earlier writes.
+    EarlierWrites,
+    /// Like `EarlierWrites`, but at least one replica, whatever the cell requires. The path must be replicated.
+    EarlierWritesAlways,
+    /// For a `sync`: as many replicas as a grant needs must show that the primary has not been replaced.
+    CurrentPrimary,
 }
 
 /// Whether a read leaves a [`Watch`].
@@ -414,6 +420,17 @@ impl Request {
     /// Whether the primary of a replicated cell may confirm the write without waiting for replicas.
     pub(crate) fn is_acked_by_primary(&self) -> bool {
         self.ack == Some(Ack::Primary)
+    }
+
+    /// Whether this `sync` asks a replicated cell whether it could make a grant.
+    pub(crate) fn checks_primary(&self) -> bool {
+        matches!(self.op, Op::Sync) && self.ack == Some(Ack::CurrentPrimary)
+    }
+
+    /// Whether this `sync` asks a replicated cell to confirm earlier writes.
+    pub(crate) fn confirms_earlier_writes(&self) -> bool {
+        matches!(self.op, Op::Sync)
+            && matches!(self.ack, Some(Ack::EarlierWrites | Ack::EarlierWritesAlways))
     }
 
     /// Fails with `SessionExpired` if the request is for another session than `id`.

@@ -158,7 +158,8 @@ impl Barrier {
             return Err(err.with_detail("a barrier cannot have a sequential mode"));
         }
         let mut attempt = SetAttempt::of(self);
-        let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(OP));
+        let closed = self.conn.confirmed(&path, self.close(&path, &attempt)).await;
+        let closed = closed.map_err(|err| err.with_op(OP));
         attempt.settled = match &closed {
             Ok(()) => true,
             Err(err) if err.kind() == ErrorKind::NodeExists => true,
@@ -213,13 +214,21 @@ impl Barrier {
     ///
     /// `NoNode` if it was open, or another client opened it first. `NotEmpty` if the node has children: then it
     /// is not a barrier. `OutcomeUnknown` if the reply was lost and the outcome cannot be determined.
+    /// `NotReplicated` if it is open on the primary of a replicated cell, but a failover could close it again.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the barrier may be open or not.
     pub async fn unset(&self) -> Result<()> {
+        let path = self.path("unset")?;
+        self.conn
+            .confirmed(&path, self.open(path.clone()))
+            .await
+            .map_err(|err| err.with_op("unset"))
+    }
+
+    async fn open(&self, path: ZkPath) -> Result<()> {
         const OP: &str = "unset";
-        let path = self.path(OP)?;
         // The czxid of the node whose deletion has an unknown outcome.
         let mut in_doubt = None;
         loop {

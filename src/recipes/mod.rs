@@ -91,9 +91,10 @@
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
 //! - Foreign children of a directory are ignored, except that semaphores refuse the paths of locks, and locks
 //!   those of native semaphores. If another client deletes this client's node, the guard reports it.
-//! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. Unreachable replicas do
-//!   not delay a recipe: they get its own writes later. The caller's writes through a guard wait for replicas
-//!   as configured.
+//! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. A grant then waits until enough
+//!   replicas have shown that it is still the primary; a release waits for none. Replicas confirm the writes on which
+//!   a promise rests: the caller's writes through a guard, barriers, limits of semaphores, and the record of a lock
+//!   with a delay.
 
 mod barrier;
 mod common;

@@ -58,6 +58,8 @@ const MAX_ATOMIC_REQUEST: usize = 512 << 10;
 const MAX_REPLY_BYTES: usize = 8 << 20;
 /// The most nodes that are read without asking for their sizes first.
 const MAX_UNKNOWN_SIZES: usize = 8;
+/// The most nodes that are read by their sizes in earlier cuts, if those are kept. Each may have grown to 1 MB.
+const MAX_EARLIER_SIZES: usize = 32;
 /// The number of paths in a round of ordinary reads.
 const CHUNK_PATHS: usize = 256;
 /// The most paths whose events or values are remembered.
@@ -134,17 +136,21 @@ pub struct Tracker {
     busy: Vec<ZkPath>,
     /// The full and nearly full directories, which every multi-read includes.
     full: BTreeSet<ZkPath>,
+    /// Other nodes that every multi-read includes.
+    always_read: BTreeSet<ZkPath>,
     events: Arc<Mutex<Events>>,
     known: KnownNodes,
 }
 
-/// The ACLs that were read since the last cut.
+/// The ACLs that were read since the last cut, and perhaps earlier.
 ///
 /// ZooKeeper cannot batch requests for ACLs, so reading them again would make a round longer, and more paths late.
 #[derive(Default)]
 struct AclCache {
     /// Whether values have ACLs at all.
     is_enabled: bool,
+    /// How many ACLs may be kept from one cut to the next.
+    max_kept: usize,
     by_path: HashMap<ZkPath, (Arc<[Acl]>, Stat)>,
     /// The ACL that was remembered last, which the next node probably shares.
     last: Arc<[Acl]>,
@@ -247,6 +253,8 @@ impl KnownNodes {
         if let Ok(Some(entry)) = &value {
             self.include(last_change(&entry.stat));
             self.acls.remember(entry);
+        } else {
+            self.acls.forget(path);
         }
         self.marked.remove(path);
         self.bytes += size(&value);
@@ -259,7 +267,9 @@ impl KnownNodes {
 
     /// Returns the values as a cut, and begins the next one.
     fn take_cut(&mut self) -> Changes {
-        self.acls.by_path = HashMap::new();
+        if self.acls.by_path.len() > self.acls.max_kept {
+            self.acls.by_path = HashMap::new();
+        }
         self.bytes = 0;
         Changes { zxid: self.zxid, nodes: std::mem::take(&mut self.values) }
     }
@@ -276,8 +286,8 @@ struct HotPaths {
 }
 
 impl HotPaths {
-    fn new(full: &BTreeSet<ZkPath>) -> Self {
-        HotPaths { nodes: full.clone(), listed: full.clone(), replaced: BTreeSet::new() }
+    fn new(full: &BTreeSet<ZkPath>, always_read: &BTreeSet<ZkPath>) -> Self {
+        HotPaths { nodes: full | always_read, listed: full.clone(), replaced: BTreeSet::new() }
     }
 
     /// Forgets a deleted node. Otherwise the short-lived nodes of a queue would fill the multi-read.
@@ -304,6 +314,7 @@ impl Tracker {
             budget: usize::MAX,
             busy: Vec::new(),
             full: BTreeSet::new(),
+            always_read: BTreeSet::new(),
             events: Arc::default(),
             known: KnownNodes { acls, ..KnownNodes::default() },
         }
@@ -312,6 +323,16 @@ impl Tracker {
     /// Makes each cut give up after `rounds` rounds.
     pub(crate) fn limit_rounds(&mut self, rounds: usize) {
         self.max_rounds = rounds;
+    }
+
+    /// Keeps up to `count` ACLs from one cut to the next. Each is used only for the same node with the same `aversion`.
+    pub(crate) fn keep_acls(&mut self, count: usize) {
+        self.known.acls.max_kept = count;
+    }
+
+    /// Makes each cut have the nodes `paths`, which may be outside of the scope.
+    pub(crate) fn always_read(&mut self, paths: impl IntoIterator<Item = ZkPath>) {
+        self.always_read.extend(paths);
     }
 
     /// Makes cuts give up before they have sent more than `requests` requests in total.
@@ -369,7 +390,7 @@ impl Tracker {
     /// `Contended` if the tree is too busy or events are missing, and the errors of reads. A later call
     /// continues the work, unless events are missing.
     pub async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes> {
-        let mut hot = HotPaths::new(&self.full);
+        let mut hot = HotPaths::new(&self.full, &self.always_read);
         let mut last_shrunk = usize::MAX;
         let mut slow_shrinks = 0;
         for _ in 0..self.max_rounds {
@@ -382,7 +403,7 @@ impl Tracker {
                 self.known.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
             if is_shrinking || !self.fits_one_request(conn, &dirty).await? {
                 last_shrunk = dirty.len();
-                hot = HotPaths::new(&self.full);
+                hot = HotPaths::new(&self.full, &self.always_read);
                 self.busy = dirty;
                 slow_shrinks += usize::from(!is_shrinking);
                 if slow_shrinks > MAX_SLOW_SHRINKS {
@@ -436,10 +457,19 @@ impl Tracker {
 
     /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
     async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>> {
-        let mut sizes: Vec<_> =
-            paths.iter().filter_map(|path| self.known.values.get(path).map(size)).collect();
-        let unknown = paths.iter().filter(|path| !self.known.values.contains_key(*path));
-        let reads: Vec<_> = unknown.cloned().map(Read::Exists).collect();
+        // A size from an earlier cut may be far too low, so it counts only in a small multi-read.
+        let trusts_earlier = self.known.acls.max_kept > 0 && paths.len() <= MAX_EARLIER_SIZES;
+        let mut sizes = Vec::new();
+        let mut reads = Vec::new();
+        for path in paths {
+            match (self.known.values.get(path), self.known.acls.by_path.get(path)) {
+                (Some(value), _) => sizes.push(size(value)),
+                (None, Some((_, stat))) if trusts_earlier => {
+                    sizes.push(stat.data_length.unsigned_abs() as usize);
+                }
+                (None, _) => reads.push(Read::Exists(path.clone())),
+            }
+        }
         if reads.len() <= MAX_UNKNOWN_SIZES {
             return Ok(sizes);
         }
@@ -909,7 +939,7 @@ mod tests {
         let mut events = BTreeMap::from([(path("/d"), counts)]);
         events.extend(late.iter().map(|read| (read.path.clone(), read.counts)));
         let mut known = KnownNodes::default();
-        let mut hot = HotPaths::new(&BTreeSet::new());
+        let mut hot = HotPaths::new(&BTreeSet::new(), &BTreeSet::new());
         let mut round = Round::new(&scope, &atomic, &mut known, &mut hot);
         round.find_hidden_zxids(&[path("/d")], &events);
         round.accept_dirty(path("/d"), Some(value));

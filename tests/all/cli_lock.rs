@@ -195,7 +195,7 @@ fn the_exit_code_of_the_command_is_passed_on() {
 #[test]
 fn the_command_knows_its_token_and_later_grants_have_greater_ones() {
     let zk = Site::new();
-    let script = "echo $ZK_TOKEN $ZK_TOKEN_ZXID $ZK_LOCK_PATH";
+    let script = "echo $ZK_TOKEN $ZK_TOKEN_NUMBER $ZK_LOCK_PATH";
     let mut zxids = Vec::new();
     for names in ["vitess", "curator", "kazoo", "zksync"] {
         let (code, output, _) = zk.lock(&["--names", names], script);
@@ -236,7 +236,7 @@ fn one_command_runs_at_a_time() {
     let zk = Site::new();
     std::fs::write(zk.dir.join("count"), "0").unwrap();
     let script = r#"mkdir alone || exit 99
-        read n < count; echo $((n + 1)) > count; echo $ZK_TOKEN_ZXID >> tokens; rmdir alone"#;
+        read n < count; echo $((n + 1)) > count; echo $ZK_TOKEN_NUMBER >> tokens; rmdir alone"#;
     let all: Vec<Running> = (0..6)
         .map(|n| zk.start(&["--names", ["vitess", "kazoo", "curator"][n % 3]], script))
         .collect();

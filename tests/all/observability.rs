@@ -425,6 +425,28 @@ fn metrics_show_the_lag_of_a_replica_that_is_away() {
     });
 }
 
+#[test]
+fn the_metric_of_the_alert_shows_whether_a_failover_would_succeed() {
+    in_own_process(the_metric_of_the_alert_shows_whether_a_failover_would_succeed, async {
+        const NAME: &str = "zkcells_failover_ready";
+        assert!(include_str!("../../etc/alerts.yml").contains(NAME));
+        let recorder = DebuggingRecorder::new();
+        let snapshots = recorder.snapshotter();
+        recorder.install().unwrap();
+        tokio::time::pause();
+        let lines = [(); 2].map(|()| Arc::new(MemoryEnsemble::new().connect()));
+        let conn = GlobalConn::new(lines.clone(), GlobalOptions::default());
+        conn.init().await.unwrap();
+        for expected in [1.0, 0.0] {
+            tokio::time::sleep(Duration::from_secs(40)).await;
+            let all = snapshots.snapshot().into_vec();
+            let (.., value) = all.into_iter().find(|it| it.0.key().name() == NAME).unwrap();
+            assert!(matches!(value, DebugValue::Gauge(it) if it.0 == expected), "{value:?}");
+            lines[1].lose_connection();
+        }
+    });
+}
+
 mod real_time {
     use super::*;
 

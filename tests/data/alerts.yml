@@ -5,6 +5,7 @@ tests:
     input_series:
       - { series: 'up{instance="a",job="zkcells"}', values: 1x30 }
       - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 1x30 }
+      - { series: 'zkcells_failover_ready{instance="a",cell="global"}', values: 1x15 0 1x14 }
       - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
@@ -23,6 +24,7 @@ tests:
     input_series:
       - { series: 'up{instance="a",job="zkcells"}', values: 0x30 }
       - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 0x30 }
+      - { series: 'zkcells_failover_ready{instance="a",cell="global"}', values: 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 }
       - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+540x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
@@ -75,6 +77,11 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
             exp_annotations: { summary: "a refuses connections; its log has the reason." }
+      - alertname: ZkcellsFailoverWouldBeRefused
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { cell: global, severity: warning }
+            exp_annotations: { summary: "A failover of the cell global would be refused; zk global status says why." }
       - alertname: ZkcellsClientThrottled
         eval_time: 25m
         exp_alerts:

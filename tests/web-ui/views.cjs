@@ -23,6 +23,8 @@ module.exports = {
     assert.match(await card.innerText(), /3\.\d+\.\d+/);
     await card.locator("path[d*=L]").first().waitFor({ state: "attached" });
     await page.shows(/Ensemble 2: replica, lag [\d.]+ s, 0 writes behind/);
+    await page.shows("Failover: would succeed, to ensemble 2");
+    await page.shows("may lack what other tools");
     await page.says("live");
     await inspect(page, "overview");
   },

@@ -71,7 +71,7 @@ fn bad_values_are_errors() {
         ca_password, server_name and properties, each optional";
     let duration = "expected a duration such as \"15s\" or \"500ms\"";
     let fields = "expected addrs, root, auth, tls, acl, session_timeout, max_request or allow_read_only, or for a replicated cell \
-                  replicas, require and reads instead of addrs";
+                  replicas, require, exclude and reads instead of addrs";
     let address = "expected \"host:port,host:port\", perhaps with /chroot after it, or \
                    \"memory:\" or \"memory:tree.json\"";
     let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
@@ -112,7 +112,8 @@ fn bad_values_are_errors() {
         ),
         (
             object("\"require\": 1"),
-            "require and reads are for replicated cells; use replicas instead of addrs".into(),
+            "require, exclude and reads are for replicated cells; use replicas instead of addrs"
+                .into(),
         ),
         (
             "{\"replicas\": [\"a:1\"], \"require\": -1}".into(),

@@ -6,13 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 
-use super::apply::CHUNK_SIZE;
+use super::nodes::LowCounter;
 use super::route::Route;
-use super::{GlobalConn, ReplicatedCell};
+use super::{GlobalConn, GlobalOptions, ReplicatedCell};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Op, Request, Result, ZkPath, if_exists};
 use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree, get_all};
+
+/// How many nodes are read at once.
+pub(super) const CHUNK_SIZE: usize = 256;
+/// How many low sequence counters a comparison names.
+const MAX_NAMED_COUNTERS: usize = 16;
 
 /// Nodes of the primary and a replica, parents first. `None` marks a node without read permission.
 pub(super) type Pairs = BTreeMap<ZkPath, Option<Pair>>;
@@ -94,10 +99,12 @@ impl GlobalConn {
 
 impl ReplicatedCell {
     /// Counts the nodes in which the ensemble `index` differs from the ensemble `primary`.
+    ///
+    /// Sequence counters are left out: the replicator records those that are low.
     pub(super) async fn count_differences(&self, primary: usize, index: usize) -> Result<u32> {
         let top = &self.options.top;
         let (source, target) = self.trees(primary, index, top);
-        let differences = tree::diff(&source, &target, Aspects::default());
+        let differences = tree::diff(&source, &target, without_counters());
         let count =
             differences.try_fold(0_u32, |count, _| futures::future::ok(count.saturating_add(1)));
         match if_exists(count.await)? {
@@ -107,7 +114,39 @@ impl ReplicatedCell {
         }
     }
 
+    /// Returns the first few counters of the ensemble `index` that are over `min_steps` below those of `primary`.
+    pub(super) async fn find_low_counters(
+        &self,
+        primary: usize,
+        index: usize,
+        min_steps: u32,
+    ) -> Result<Vec<LowCounter>> {
+        let (source, target) = self.trees(primary, index, &self.options.top);
+        let mut differences = tree::diff(&source, &target, Aspects::default());
+        let mut found = Vec::new();
+        while let Some(pair) = if_exists(differences.try_next().await)?.flatten() {
+            let children = |entry: &Option<Entry>| {
+                entry.as_ref().map_or(0, |it| it.stat.num_children.unsigned_abs())
+            };
+            // Each child that is still to be copied raises the counter.
+            let steps = pair
+                .counter_lag()
+                .saturating_sub(children(&pair.source).saturating_sub(children(&pair.target)));
+            if let Some(source) =
+                pair.source.filter(|_| steps > min_steps && found.len() < MAX_NAMED_COUNTERS)
+            {
+                found.push(LowCounter {
+                    path: pair.path,
+                    next: source.stat.next_sequence(),
+                    steps,
+                });
+            }
+        }
+        Ok(found)
+    }
+
     /// Makes the replicator copy each node in which the replica `index` differs, and returns the count.
+    /// A sequence counter is not counted, because it may take many rounds.
     ///
     /// Unlike `GlobalConn::repair`, it includes nodes that change meanwhile, and `primary` may be sealed.
     pub(super) async fn copy_differences(&self, primary: &Route, index: usize) -> Result<usize> {
@@ -120,9 +159,10 @@ impl ReplicatedCell {
                 Some(pairs) => pairs,
                 None => self.read_differences(primary, index, [top.clone()].into()).await?,
             };
-            let paths: Vec<_> = pairs.into_iter().map(|pair| pair.path).collect();
+            let paths: Vec<_> = pairs.iter().map(|pair| pair.path.clone()).collect();
             self.flush(primary, &paths, |have| have.contains(&index)).await?;
-            count += paths.len();
+            count +=
+                pairs.into_iter().filter_map(|it| it.into_difference(without_counters())).count();
         }
         Ok(count)
     }
@@ -205,7 +245,8 @@ impl ReplicatedCell {
         paths: BTreeSet<ZkPath>,
     ) -> Result<Vec<Pair>> {
         let pairs =
-            self.read_pairs(self.ensemble(route.index), self.ensemble(index), paths).await?;
+            read_pairs(&self.options, self.ensemble(route.index), self.ensemble(index), paths)
+                .await?;
         Ok(pairs
             .into_values()
             .filter_map(|pair| pair?.into_difference(Aspects::default()))
@@ -226,23 +267,26 @@ impl ReplicatedCell {
         let again = self.read_differences(route, index, paths).await?;
         Ok(again.into_iter().filter(|pair| pairs.contains(pair)).collect())
     }
+}
 
-    /// Reads the replicated `paths` on both ensembles. Ephemeral nodes of the primary count as absent.
-    pub(super) async fn read_pairs(
-        &self,
-        primary: &dyn Conn,
-        replica: &dyn Conn,
-        paths: BTreeSet<ZkPath>,
-    ) -> Result<Pairs> {
-        let paths: Vec<_> =
-            paths.into_iter().filter(|path| self.options.is_replicated(path)).collect();
-        let (sources, targets) = tokio::join!(read(primary, &paths), read(replica, &paths));
-        let mut pairs = Pairs::new();
-        for (path, (source, target)) in paths.into_iter().zip(sources.into_iter().zip(targets)) {
-            pairs.insert(path.clone(), pair(path, source, target)?);
-        }
-        Ok(pairs)
+pub(super) fn without_counters() -> Aspects {
+    Aspects { counters: false, ..Aspects::default() }
+}
+
+/// Reads the replicated `paths` on both ensembles. Ephemeral nodes of the primary count as absent.
+pub(super) async fn read_pairs(
+    options: &GlobalOptions,
+    primary: &dyn Conn,
+    replica: &dyn Conn,
+    paths: BTreeSet<ZkPath>,
+) -> Result<Pairs> {
+    let paths: Vec<_> = paths.into_iter().filter(|path| options.is_replicated(path)).collect();
+    let (sources, targets) = tokio::join!(read(primary, &paths), read(replica, &paths));
+    let mut pairs = Pairs::new();
+    for (path, (source, target)) in paths.into_iter().zip(sources.into_iter().zip(targets)) {
+        pairs.insert(path.clone(), pair(path, source, target)?);
     }
+    Ok(pairs)
 }
 
 /// Joins the reads of one node on the primary and a replica. Returns `None` if either lacks permission.

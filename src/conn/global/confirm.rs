@@ -2,9 +2,9 @@
 //!
 //! One observer per replica reads its position (the last applied write) for all waiting writes.
 //!
-//! A replica has a write if its position and its heartbeat on the primary are both at least that write.
-//! The position alone is not enough, because a restored primary reuses old zxids. Such a primary
-//! gets no more heartbeats, so the observer reads both values after the write.
+//! A restored primary reuses old zxids, so a position from before the restore would seem to include new writes. Such
+//! a primary gets no more heartbeats. So on each new route, a position counts only up to the replica's heartbeat,
+//! until the observer has seen that heartbeat change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
 use crate::model::{ErrorKind, Moment, Result, ZkPath};
-use crate::runtime::background::sleep;
+use crate::runtime::background::{or_pending, sleep};
 
 /// How long `close` waits for replicas to get the last write.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,18 +29,48 @@ pub(super) struct Confirmations {
     pub(super) written: watch::Sender<Option<Position>>,
     /// Has a receiver for each write that needs confirmation and has not returned yet.
     pub(super) in_progress: watch::Sender<()>,
-    /// The number of `wait_for` calls that had to wait. Each one makes the observers read again.
-    waits: watch::Sender<u64>,
-    /// The progress of each replica, by ensemble index.
+    /// The newest write that a caller has waited for. Observers read until their replica has it.
+    awaited: watch::Sender<Option<Position>>,
+    /// The progress of each replica on the current route, by ensemble index.
     seen: watch::Sender<BTreeMap<usize, ReplicaProgress>>,
 }
 
-/// The progress of one replica, as its observer last read it.
+/// The progress of one replica.
+#[derive(Default)]
 struct ReplicaProgress {
-    /// The value of `Confirmations::waits` before the read. Later waits must not rely on this read.
-    waits: u64,
     position: Option<Position>,
     skipped: Vec<ZkPath>,
+}
+
+/// What an observer knows about the heartbeat of its replica on one route.
+#[derive(Clone, Copy)]
+enum HeartbeatState {
+    Unread,
+    /// It has had this zxid in all reads.
+    Unchanged(Option<i64>),
+    Changed,
+}
+
+impl Confirmations {
+    /// Forgets what was seen on an earlier route.
+    pub(super) fn reset(&self) {
+        self.seen.send_modify(BTreeMap::clear);
+    }
+
+    /// Notes a round of this connection's replicator, which has checked the history of the replica `index`.
+    pub(super) fn note_own_round(&self, index: usize, applied: &Applied) {
+        let progress =
+            ReplicaProgress { position: applied.position, skipped: applied.skipped.clone() };
+        self.seen.send_modify(|seen| advance(seen, index, progress));
+    }
+}
+
+/// Stores `progress` for the replica `index`, unless a later one is known.
+fn advance(seen: &mut BTreeMap<usize, ReplicaProgress>, index: usize, progress: ReplicaProgress) {
+    let known = seen.entry(index).or_default();
+    if progress.position >= known.position {
+        *known = progress;
+    }
 }
 
 impl ReplicatedCell {
@@ -52,18 +82,14 @@ impl ReplicatedCell {
         enough: impl Fn(&[usize]) -> bool,
         deadline: Moment,
     ) -> Result<()> {
-        let Confirmations { written, waits, seen, .. } = &self.confirmations;
+        let Confirmations { written, awaited, seen, .. } = &self.confirmations;
         written.send_modify(|newest| *newest = Some(position).max(*newest));
         if enough(&[]) {
             return Ok(());
         }
-        let mut number = 0;
-        waits.send_modify(|waits| {
-            *waits += 1;
-            number = *waits;
-        });
+        awaited.send_modify(|newest| *newest = Some(position).max(*newest));
         let reached = |it: &ReplicaProgress| {
-            it.waits >= number && it.position.is_some_and(|at| at.0 == position.0 && at >= position)
+            it.position.is_some_and(|at| at.0 == position.0 && at >= position)
         };
         let skipped = |it: &ReplicaProgress| {
             it.skipped.iter().find(|top| paths.iter().any(|path| path.is_in(top))).cloned()
@@ -96,7 +122,7 @@ impl ReplicatedCell {
         let reasons =
             lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
                 (Err(err), _) => reason(&err),
-                (_, Some(path)) => self.skipped_message(index, &path),
+                (_, Some(path)) => self.skipped_message(index, &[path]),
                 _ => {
                     format!(
                         "ensemble {} has not caught up; see `zk global status {name}`",
@@ -113,10 +139,11 @@ impl ReplicatedCell {
         until(&self.route, |now| now.as_ref().is_some_and(is_other).then_some(())).await;
     }
 
-    pub(super) fn skipped_message(&self, index: usize, path: &ZkPath) -> String {
+    pub(super) fn skipped_message(&self, index: usize, paths: &[ZkPath]) -> String {
         let name = self.name();
+        let paths = super::risk::list(paths);
         format!(
-            "the replicator cannot copy {path} to ensemble {}; \
+            "the replicator cannot copy {paths} to ensemble {}; \
              run `zk global follow {name}` with all permissions",
             index + 1
         )
@@ -164,43 +191,63 @@ impl ReplicatedCell {
 
     /// Reads the position of the replica `index` whenever a write waits for it.
     pub(super) async fn observe(&self, index: usize) {
-        until(&self.confirmations.waits, |waits| (*waits > 0).then_some(())).await;
+        until(&self.confirmations.awaited, |it| *it).await;
         loop {
             let (route, member) = self.next_replica(index).await;
             tokio::select! {
+                biased;
                 () = self.route_lost(&route) => {}
-                observed = self.observe_once(&route, index, &member) => {
-                    // The survey reports what is wrong with the replica.
-                    if observed.is_err() {
-                        sleep(Duration::from_millis(100)).await;
-                    }
-                }
+                // The survey reports what is wrong with the replica.
+                _ = self.observe_on(&route, index, &member) => sleep(Duration::from_millis(100)).await,
             }
         }
     }
 
-    /// Publishes the position of the replica `index`, and waits until a reread is due.
-    async fn observe_once(&self, route: &Route, index: usize, member: &str) -> Result<()> {
-        let Confirmations { written, waits, seen, .. } = &self.confirmations;
-        let before = *waits.borrow();
-        let wanted = *written.borrow();
-        let ((beat, next_beat), (applied, next_batch)) = tokio::try_join!(
-            self.ensemble(route.index).exists_watch(self.options.heartbeat(member)),
-            self.ensemble(index).get_watch(self.options.applied()),
-        )?;
-        let Applied { position: applied, skipped, .. } = parse(&self.options.home, &applied.data)?;
-        let beat = beat.map(|stat| (route.identity.term, stat.mzxid));
-        let position = applied.filter(|(term, _)| *term == route.identity.term).min(beat);
-        let lacks_writes = applied < wanted || !skipped.is_empty();
-        seen.send_modify(|seen| {
-            seen.insert(index, ReplicaProgress { waits: before, position, skipped });
-        });
-        tokio::select! {
+    /// Publishes the position of the replica `index` for as long as it is the valid replica `member`.
+    async fn observe_on(&self, route: &Arc<Route>, index: usize, member: &str) -> Result<()> {
+        let Confirmations { awaited, seen, .. } = &self.confirmations;
+        let term = route.identity.term;
+        let mut heartbeat = HeartbeatState::Unread;
+        loop {
+            let is_behind = |awaited: &Option<Position>| {
+                let seen = seen.borrow();
+                let has = |it: &ReplicaProgress| it.position >= *awaited && it.skipped.is_empty();
+                (!seen.get(&index).is_some_and(has)).then_some(())
+            };
+            until(awaited, is_behind).await;
+            if self.next_replica(index).await.1 != member {
+                return Ok(());
+            }
+            let beat = match heartbeat {
+                HeartbeatState::Changed => None,
+                _ => Some(self.ensemble(route.index).exists_watch(self.options.heartbeat(member))),
+            };
+            let (node, next_batch) = self.ensemble(index).get_watch(self.options.applied()).await?;
+            let Applied { position, skipped, .. } = parse(&self.options.home, &node.data)?;
+            let applied = position.filter(|(of, _)| *of == term);
+            let mut position = applied;
+            let mut next_beat = None;
+            if let Some(beat) = beat {
+                let (stat, watch) = beat.await?;
+                let zxid = stat.map(|stat| stat.mzxid);
+                heartbeat = match heartbeat {
+                    HeartbeatState::Unchanged(first) if first != zxid => HeartbeatState::Changed,
+                    _ => HeartbeatState::Unchanged(zxid),
+                };
+                position = applied.min(zxid.map(|zxid| (term, zxid)));
+                next_beat = (position < applied).then_some(watch);
+            }
+            seen.send_modify(|seen| {
+                // `reset` follows each change of the route.
+                if self.is_current(route) {
+                    advance(seen, index, ReplicaProgress { position, skipped });
+                }
+            });
             // A round writes its heartbeat before its batch, so it is usually enough to wait for the batch.
-            _ = next_batch, if lacks_writes => {}
-            _ = next_beat, if beat < applied => {}
-            () = until(waits, |now| (*now > before).then_some(())) => {}
+            tokio::select! {
+                _ = next_batch => {}
+                _ = or_pending(next_beat) => {}
+            }
         }
-        Ok(())
     }
 }

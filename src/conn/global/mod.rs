@@ -5,12 +5,12 @@
 //! | `nodes` | what each ensemble stores about itself |
 //! | `topology` | which ensemble is the primary, and which are valid replicas |
 //! | `route` | where a call goes, and when it must wait |
+//! | `witness` | whether the primary has been replaced |
 //! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
-//! | `replicator`, `apply` | which process copies changes to a replica, and how |
-//! | `undo` | how a promotion takes back a round that was applied in part |
+//! | `replicator`, `round` | which process copies changes to a replica, and how |
 //! | `relayed` | how a gateway finds the primary, and has its clients' writes confirmed |
-//! | `compare` | where replicas differ |
-//! | `admin`, `promote` | how operators change the cell |
+//! | `compare`, `status` | where replicas differ, and what is wrong with them |
+//! | `admin`, `promote`, `risk` | how operators change the cell, and what that may lose |
 //!
 //! | term | meaning | explained in |
 //! |---|---|---|
@@ -18,16 +18,14 @@
 //! | term, position | the period of one primary; a write's term and zxid | `nodes` |
 //! | survey | one read of the metadata of all ensembles | `topology` |
 //! | route, gate | the verified primary; the queue of calls that wait for it | `route` |
+//! | term check, witness | a read of the replicas' identities; a replica that shows no later seal | `witness` |
 //! | guard, note | the operations added to each write; a request to copy a node | `write` |
-//! | round, heartbeat | one pass of the replicator; the write that starts it | `replicator` |
-//! | cut | a state that the primary really had; each round ends at one | `replicator` |
-//! | record | the saved state of a replica's node at the last cut | `undo` |
+//! | round, heartbeat, cut, batch, undo record | how the replicator copies changes | `round` |
 //! | seal | to make a member reject the writes of older terms | `promote` |
 //!
 //! An `index` counts the ensembles from 0. A `number`, as users see it, counts them from 1.
 
 mod admin;
-mod apply;
 mod compare;
 mod confirm;
 mod nodes;
@@ -35,24 +33,33 @@ mod options;
 mod promote;
 pub(crate) mod relayed;
 mod replicator;
+mod risk;
+mod round;
 mod route;
+#[cfg(test)]
+mod simulation;
+pub(crate) mod status;
 mod topology;
-mod undo;
+mod witness;
 mod write;
 
 use std::fmt;
 use std::sync::{Arc, Once};
 
-use futures::future::{join, join_all, join3};
+use futures::future::{join_all, join3, join4};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-pub use self::admin::{EnsembleStatus, Existing, Lag, Role};
+pub use self::admin::{Existing, Setup};
 pub use self::options::{GlobalOptions, Replicate};
 pub use self::promote::Promotion;
+pub use self::risk::{PromotionPlan, Risk, RiskKind};
+pub use self::status::{EnsembleStatus, Lag, Progress, Role};
 
 use self::confirm::Confirmations;
 use self::route::{Gate, Route};
+use self::status::Report;
+use self::witness::Witnesses;
 use super::{Conn, Pending};
 use crate::model::{Error, ErrorKind, Reply, Request, Result};
 use crate::runtime::background::Background;
@@ -67,7 +74,7 @@ static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_r
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{ ConnExt, GlobalConn, GlobalOptions, MemoryEnsemble, Mode};
+/// use zkcells::{ConnExt, GlobalConn, GlobalOptions, MemoryEnsemble, Mode};
 /// let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
 /// let conns = ensembles.iter().map(MemoryEnsemble::connect);
 /// let conn = GlobalConn::new(conns, GlobalOptions::default());
@@ -75,7 +82,7 @@ static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_r
 /// conn.create("/motd", "hello", Mode::Persistent).await?;
 /// assert_eq!(ensembles[1].connect().get("/motd").await?.data, "hello");
 ///
-/// assert_eq!(conn.promote(Default::default()).await?, 2);
+/// assert_eq!(conn.promote(Default::default()).await?.ensemble, 2);
 /// assert_eq!(conn.get("/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
@@ -88,13 +95,16 @@ struct ReplicatedCell {
     gate: Mutex<Gate>,
     /// Signals that a call has been queued in the `Gate`.
     queued: Notify,
+    /// Signals that the route needs a term check.
+    needs_check: Notify,
     /// The verified primary.
     route: watch::Sender<Option<Arc<Route>>>,
     /// For each ensemble: its member id if it is a valid replica, or else why not.
     replicas: watch::Sender<Vec<Result<String>>>,
     confirmations: Confirmations,
-    /// The state of each ensemble, as the metrics last reported it.
-    reported: Mutex<Vec<EnsembleStatus>>,
+    witnesses: Witnesses,
+    /// What the metrics last reported.
+    reported: Mutex<Report>,
     started: Once,
     is_stopped: watch::Sender<bool>,
 }
@@ -110,9 +120,11 @@ impl GlobalConn {
         GlobalConn(Arc::new(ReplicatedCell {
             gate: Mutex::default(),
             queued: Notify::new(),
+            needs_check: Notify::new(),
             route: watch::Sender::new(None),
             replicas: watch::Sender::new(Vec::new()),
             confirmations: Confirmations::default(),
+            witnesses: Witnesses::default(),
             reported: Mutex::default(),
             started: Once::new(),
             is_stopped: watch::Sender::new(false),
@@ -133,12 +145,13 @@ impl ReplicatedCell {
 
     /// Runs all background work until the connection is closed.
     async fn run(self: Arc<Self>) {
-        let each = |index| join(self.observe(index), self.replicate(index));
+        let each =
+            |index| join3(self.answer_checks(index), self.observe(index), self.replicate(index));
         let replicas = join_all((0..self.ensembles.len()).map(each));
         tokio::select! {
             biased;
             () = self.stopped() => {}
-            _ = join3(self.supervise(), replicas, self.report_lag()) => {}
+            _ = join4(self.supervise(), self.check_routes(), replicas, self.report_metrics()) => {}
         }
     }
 

@@ -5,12 +5,14 @@
 //! | `/zkcells/global` | all | [`MemberIdentity`]; each write of a client or replicator checks its version |
 //! | `…/applied` | replicas | [`Applied`]; each batch sets it with a version check |
 //! | `…/undo/*` | replicas | the old states of the nodes that an unfinished round has changed |
-//! | `…/follower-<session>` | replicas | ephemeral: a running process that has completed a round as replicator |
+//! | `…/follower-<session>` | replicas | ephemeral: a running process that has completed a round as replicator; its [`Definition`] |
 //! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
 //! | `…/heartbeat-<member>` | primary | [`Heartbeat`] |
 //! | `…/replicator-<member>` | primary | ephemeral: the process that copies to this replica |
 //! | `…/note-<path>` | primary | created and deleted at once: the event names a node to copy |
+//! | `…/probe-<random>` | primary | created and deleted at once: only a superuser may read it |
 
+use std::fmt;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -45,6 +47,9 @@ pub(super) struct MemberIdentity {
     pub(super) members: Vec<String>,
     pub(super) primary: String,
     pub(super) term: Term,
+    pub(super) definition: Definition,
+    /// Whether the definition has grown since this replica's node `applied` was written.
+    pub(super) needs_scan: bool,
     /// How many replicas confirm a write.
     pub(super) require: usize,
     /// How many members a promotion must seal to find every confirmed write.
@@ -53,6 +58,44 @@ pub(super) struct MemberIdentity {
     pub(super) sealed: Option<Term>,
     /// Set if this ensemble needs operator intervention.
     pub(super) blocked: Option<Blocked>,
+}
+
+/// Which nodes a cell replicates. Writers and replicators must agree on it, or a confirmed write is never copied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Definition {
+    pub(super) root: ZkPath,
+    /// Sorted. None contains another.
+    pub(super) excluded: Vec<ZkPath>,
+    /// Whether `/zookeeper` is an ordinary node in the root, because all ensembles have a chroot.
+    pub(super) includes_zookeeper: bool,
+}
+
+impl Definition {
+    pub(super) fn contains(&self, path: &ZkPath) -> bool {
+        path.is_in(&self.root)
+            && !self.excluded.iter().any(|excluded| path.is_in(excluded))
+            && (self.includes_zookeeper || path.components().next() != Some("zookeeper"))
+    }
+
+    /// Whether it contains a node that `old` does not contain.
+    pub(super) fn exceeds(&self, old: &Definition) -> bool {
+        let zookeeper = ZkPath::root().child("zookeeper");
+        let mut borders = [&self.root, &zookeeper].into_iter().chain(&old.excluded);
+        borders.any(|path| self.contains(path) && !old.contains(path))
+    }
+}
+
+impl fmt::Display for Definition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.root)?;
+        if self.includes_zookeeper {
+            f.write_str(" of a chroot")?;
+        }
+        if !self.excluded.is_empty() {
+            write!(f, " without {}", super::risk::list(&self.excluded))?;
+        }
+        Ok(())
+    }
 }
 
 /// The reason why an ensemble is out of use until an operator acts.
@@ -77,11 +120,40 @@ pub(super) struct Applied {
     pub(super) newest: i64,
     /// Subtrees that the replicator may not read or write.
     pub(super) skipped: Vec<ZkPath>,
-    /// Whether sequence counters need more replication rounds to catch up.
-    pub(super) counters_lag: bool,
+    #[serde(default, skip_serializing_if = "LowCounters::is_empty")]
+    pub(super) low_counters: LowCounters,
+    /// Whether the replicator of the last complete round was a superuser, from whom no ACL hides a node.
+    pub(super) sees_all_nodes: bool,
+    /// How many nodes a catch-up has scanned since the last complete round.
+    pub(super) scanned: u64,
     /// Whether the tree is a state that the primary had. Each batch keeps this true.
-    #[serde(default)]
     pub(super) integrity: Integrity,
+}
+
+/// The sequence counters that are lower on a replica than on the primary at the replica's position.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LowCounters {
+    pub(super) listed: Vec<LowCounter>,
+    /// Subtrees with more such counters than can be listed.
+    pub(super) unlisted: Vec<ZkPath>,
+    /// The steps that all of them need.
+    pub(super) steps: u64,
+    /// How fast they have risen; 0 if that is not known yet.
+    pub(super) steps_per_second: u32,
+}
+
+impl LowCounters {
+    pub(super) fn is_empty(&self) -> bool {
+        self.listed.is_empty() && self.unlisted.is_empty()
+    }
+}
+
+/// The sequence counter of the directory `path` is `steps` below its value `next` on the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LowCounter {
+    pub(super) path: ZkPath,
+    pub(super) next: u32,
+    pub(super) steps: u32,
 }
 
 /// How the tree of a replica relates to the states that the primary had.
@@ -104,7 +176,7 @@ impl Applied {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.position.is_some() && self.skipped.is_empty() && !self.counters_lag
+        self.position.is_some() && self.skipped.is_empty() && self.low_counters.is_empty()
     }
 }
 
@@ -132,15 +204,22 @@ pub(super) fn age(millis: i64) -> Duration {
     wall_clock().saturating_sub(Duration::from_millis(millis.unsigned_abs()))
 }
 
-/// The last two replication rounds of a replica, stored on the primary.
+/// The last replication rounds of a replica, stored on the primary.
 ///
-/// If the replica's `Applied` names neither round, one of the two ensembles was restored.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+/// If the replica's `Applied` names none of them, one of the two ensembles was restored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     /// The last complete round.
     pub(super) finished: Beat,
-    /// The id of the round that was started last.
-    pub(super) started: u32,
+    /// The ids of the one or two rounds that were started since.
+    pub(super) started: Vec<u32>,
+}
+
+impl Heartbeat {
+    /// Whether a replica whose last complete round is `beat` has the history of this primary.
+    pub(super) fn knows(&self, beat: &Beat) -> bool {
+        beat.id.is_none_or(|id| Some(id) == self.finished.id || self.started.contains(&id))
+    }
 }
 
 pub(super) fn random() -> u32 {
@@ -206,12 +285,25 @@ impl GlobalOptions {
     /// Returns the replicated nodes at and below `root`.
     pub(super) fn scope(&self, root: &ZkPath) -> Scope {
         let reserved = Scope::reserved(&ZkPath::root()).into_iter();
-        let excluded = reserved.filter(|path| self.is_reserved(path)).chain([self.home.clone()]);
+        let reserved = reserved.filter(|path| self.is_reserved(path));
+        let excluded = reserved.chain([self.home.clone()]).chain(self.excluded.iter().cloned());
         Scope { roots: vec![root.clone()], excluded: excluded.collect() }
     }
 
     pub(super) fn is_replicated(&self, path: &ZkPath) -> bool {
-        path.is_in(&self.top) && !path.is_in(&self.home) && !self.is_reserved(path)
+        path.is_in(&self.top)
+            && !path.is_in(&self.home)
+            && !self.is_reserved(path)
+            && !self.excluded.iter().any(|excluded| path.is_in(excluded))
+    }
+
+    pub(super) fn definition(&self) -> Definition {
+        let is_near_zookeeper = self.top.components().next().is_none_or(|it| it == "zookeeper");
+        Definition {
+            root: self.top.clone(),
+            excluded: Scope::new(self.excluded.iter().cloned()).roots,
+            includes_zookeeper: self.has_chroots && is_near_zookeeper,
+        }
     }
 
     /// Whether `op` stores an application's data in a `/zookeeper` that is not replicated. Quotas belong there.
@@ -226,5 +318,35 @@ impl GlobalOptions {
     fn is_reserved(&self, path: &ZkPath) -> bool {
         let name = path.components().next();
         name == Some("zkcells") || (name == Some("zookeeper") && !self.has_chroots)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn definition(root: &str, excluded: &[&str]) -> Definition {
+        let path = |text: &&str| ZkPath::new(text).unwrap();
+        let options = GlobalOptions::default().with_top(path(&root));
+        options.with_excluded(excluded.iter().map(path)).definition()
+    }
+
+    #[test]
+    fn the_order_and_nesting_of_exclusions_do_not_matter() {
+        assert_eq!(definition("/", &["/b", "/a/x", "/a"]), definition("/", &["/a", "/b"]));
+    }
+
+    #[test]
+    fn a_wider_root_or_a_dropped_exclusion_exceeds_a_definition() {
+        let old = definition("/a", &["/a/locks"]);
+        for (root, excluded, exceeds) in [
+            ("/a", &["/a/locks", "/a/more"][..], false),
+            ("/a/b", &[], false),
+            ("/a", &["/a/locks/one"], true),
+            ("/a/locks/one", &[], true),
+            ("/", &["/a/locks"], true),
+        ] {
+            assert_eq!(definition(root, excluded).exceeds(&old), exceeds, "{root} {excluded:?}");
+        }
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::cells::{Reads, Require};
 use crate::model::{Acl, DEFAULT_TIMEOUT, ZkPath, largest_request};
 
-/// Options of a [`GlobalConn`](super::GlobalConn). All clients of a cell need the same `home` and `top`.
+/// Options of a [`GlobalConn`](super::GlobalConn). All clients of a cell need the same `home`.
+///
+/// `init` stores `top` and `excluded` in the cell. A connection with other values gets the error `Config`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GlobalOptions {
@@ -22,6 +24,11 @@ pub struct GlobalOptions {
     pub home: ZkPath,
     /// The replicated subtree. Default: `/`.
     pub top: ZkPath,
+    /// Subtrees of `top` that are not replicated. Each ensemble keeps its own nodes there. Default: none.
+    pub excluded: Vec<ZkPath>,
+    /// Whether a session may read from a primary that may have been replaced, because too few replicas reply.
+    /// Default: no.
+    pub allow_stale_reads: bool,
     /// The `jute.maxbuffer` of the servers in bytes, if it is not their default.
     pub max_request: Option<usize>,
     /// How long `init`, `status`, `promote` and `repair` wait for an ensemble. Default: 10 s.
@@ -32,8 +39,6 @@ pub struct GlobalOptions {
     pub(crate) auto_init: bool,
     /// Whether all ensembles have a chroot, below which `/zookeeper` is an ordinary node.
     pub(crate) has_chroots: bool,
-    /// Whether replication rounds end at cuts. Only the controls of tests turn that off.
-    pub(crate) takes_cuts: bool,
 }
 
 /// Whether a connection becomes the replicator.
@@ -57,12 +62,13 @@ impl Default for GlobalOptions {
             replicate: Replicate::IfNeeded,
             home: ZkPath::root().child("zkcells").child("global"),
             top: ZkPath::root(),
+            excluded: Vec::new(),
+            allow_stale_reads: false,
             max_request: None,
             wait: DEFAULT_TIMEOUT,
             acl: Vec::new(),
             auto_init: false,
             has_chroots: false,
-            takes_cuts: true,
         }
     }
 }
@@ -92,12 +98,10 @@ impl GlobalOptions {
         GlobalOptions { top, ..self }
     }
 
-    /// Makes the replicator copy without cuts and undo records, so that a test can show that it detects this.
-    #[cfg(feature = "unstable")]
-    #[doc(hidden)]
+    /// Sets [`excluded`](Self::excluded).
     #[must_use]
-    pub fn without_cuts(self) -> Self {
-        GlobalOptions { takes_cuts: false, ..self }
+    pub fn with_excluded(self, excluded: impl IntoIterator<Item = ZkPath>) -> Self {
+        GlobalOptions { excluded: excluded.into_iter().collect(), ..self }
     }
 
     /// Returns the size in bytes up to which a round is one `multi`. A server's log needs more than the request.

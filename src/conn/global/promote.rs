@@ -2,26 +2,32 @@
 //!
 //! A member is an ensemble of the cell. *Sealing* a member makes it reject writes of older terms.
 //!
-//! A promotion first seals enough members that the old primary can no longer get a write confirmed. Each
-//! confirmed write is then on the sealed member with the highest position. An interrupted promotion
-//! leaves members sealed, and the next promotion seals them again with a higher term.
+//! 1. The promotion makes a plan; see `risk`. If that is refused, nothing has changed.
+//! 2. If the old primary works, it is sealed first, and the new one gets its whole tree. Positions do not show
+//!    changes that raise no event, such as an ACL set by another tool, so the trees are compared.
+//! 3. It seals enough members that the old primary can no longer get a write or a grant confirmed. Each confirmed
+//!    write is then on the sealed member with the highest position.
+//! 4. It undoes an unfinished round on the new primary, raises its sequence counters, and makes the plan again.
+//! 5. It writes the new primary's identity.
 //!
-//! The new primary is then taken back to its last cut, if a round was applied only in part; see `undo`.
-//!
-//! Positions do not show changes that raise no event, such as an ACL set by another tool. So if the old
-//! primary works, its whole tree is also compared with the new primary.
+//! An interrupted promotion leaves members sealed, and the next promotion seals them again with a higher term.
+
+use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
 
-use super::apply::Copier;
-use super::nodes::{FOLLOWER_PREFIX, Integrity, MemberIdentity, Term, json, random};
+use super::nodes::{FOLLOWER_PREFIX, Integrity, LowCounters, MemberIdentity, Term, json, random};
+use super::risk::{MAX_PROMOTION_STEPS, PromotionPlan, Risk, RiskKind};
+use super::round::Copier;
 use super::topology::{GRACE, MemberState, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, ZkPath};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, if_exists};
 
 /// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
+/// How often a promotion begins again because a session has ended, or another client has changed an identity.
+const MAX_ATTEMPTS: usize = 5;
 
 /// The operator's choices for [`GlobalConn::promote`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,15 +35,23 @@ const MAX_SEALED_COMPARISONS: usize = 3;
 pub struct Promotion {
     /// The number of the new primary. Default: the replica with the newest writes.
     pub ensemble: Option<usize>,
-    /// Confirms that an unreachable old primary is shut down. Otherwise its clients keep their locks.
+    /// Confirms that an unreachable old primary is shut down. Otherwise its lock holders keep their locks.
     pub old_primary_is_off: bool,
-    /// Accepts that the new primary may lack confirmed writes, or writes by other tools, or may have a part
-    /// of a `multi`.
+    /// Accepts all [risks](super::Risk) that would stop the promotion.
     pub accept_loss: bool,
 }
 
+/// Whether the old primary's tree was copied to the new primary.
+enum HandOver {
+    Untried,
+    /// It has failed, and the operator accepts that.
+    Failed(Risk),
+}
+
 impl GlobalConn {
-    /// Makes another ensemble the primary, and returns its number. All clients follow, in new sessions.
+    /// Makes another ensemble the primary. All clients follow, in new sessions.
+    ///
+    /// Returns what was done. Show its risks and next steps to the operator.
     ///
     /// If the old primary works, it becomes a replica and no write of a `GlobalConn` is lost. Both
     /// trees are compared and repaired, ACLs included: first while writes continue, then while they are rejected.
@@ -47,214 +61,356 @@ impl GlobalConn {
     ///
     /// # Errors
     ///
-    /// `WrongEnsemble` if writes could be lost or the old primary could still be in use. If the primary is
-    /// lost, a process that has replicated to the new primary must still be running: otherwise the writes of
-    /// other tools may be missing there. Also `WrongEnsemble`, with the paths in doubt, if the replica cannot be
-    /// taken back to such a state.
+    /// `WrongEnsemble` if the old primary could still be in use, or with the text of each risk that
+    /// [needs `accept_loss`](RiskKind::needs_accept_loss). `Config` if the cell replicates other subtrees than this
+    /// connection expects.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped or an ensemble fails, writes may be rejected until another promotion has finished.
+    /// If the future is dropped or an ensemble fails, calls may be rejected until another promotion has finished.
     /// The next promotion may also choose the old primary.
-    pub async fn promote(&self, promotion: Promotion) -> Result<usize> {
-        for _ in 0..3 {
-            match self.promote_once(promotion).await {
+    pub async fn promote(&self, promotion: Promotion) -> Result<PromotionPlan> {
+        let mut hand_over = HandOver::Untried;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.0.promote_once(promotion, &mut hand_over).await {
                 // Clients may still act on an earlier promotion.
-                Err(err)
-                    if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::BadVersion) => {}
+                Err(err) if is_conflict(&err) && attempts < MAX_ATTEMPTS => {}
                 done => return done.map_err(Error::after_write),
             }
         }
-        self.promote_once(promotion).await.map_err(Error::after_write)
     }
 
-    async fn promote_once(&self, mut promotion: Promotion) -> Result<usize> {
+    /// Returns what [`promote`](Self::promote) would do now: a dry run.
+    ///
+    /// If the old primary works, the plan assumes that its last writes can be copied, and reads both trees to see
+    /// whether they can be compared. `promotion.accept_loss` does not change the plan.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `promote`, except that risks are returned in the plan.
+    pub async fn plan_promotion(&self, promotion: Promotion) -> Result<PromotionPlan> {
         let cell = &self.0;
-        promotion.ensemble.map(|number| cell.index(number)).transpose()?;
-        if cell.route.borrow().is_some() {
-            // After an earlier promotion, this connection ends its session on the old primary. Let that
-            // happen now, not in the middle of this promotion.
-            let _ = tokio::time::timeout(GRACE, cell.current_route()).await;
+        let survey = cell.survey_for(promotion).await?;
+        let chosen = cell.choose(&survey, promotion.ensemble)?;
+        let mut risks = cell.risks_before_seal(&survey, chosen).await?;
+        if let Some(old) = working_primary(&survey).filter(|old| old.index != chosen.index) {
+            match cell.find_low_counters(old.index, chosen.index, MAX_PROMOTION_STEPS).await {
+                Err(err) => risks.push(not_compared(&explain_unreadable(err, chosen))),
+                Ok(_) if risks.iter().any(|risk| risk.kind == RiskKind::LowCounters) => {}
+                Ok(listed) => {
+                    let counters = LowCounters { listed, ..LowCounters::default() };
+                    risks.extend(Risk::low_counters(
+                        chosen.index + 1,
+                        &counters,
+                        MAX_PROMOTION_STEPS,
+                    ));
+                }
+            }
         }
-        let mut survey = MemberSurvey::take(cell, |it| {
-            promotion.old_primary_is_off
-                && !promotion.accept_loss
-                && cell.choose(it, promotion).is_ok()
-        })
-        .await;
-        let newest = survey.newest()?.clone();
-        let epochs = survey
-            .members()
-            .into_iter()
-            .map(|it| it.identity.sealed.unwrap_or(it.identity.term).epoch);
-        let term = Term { epoch: epochs.max().unwrap_or_default() + 1, id: random() };
+        cell.plan_with(&survey, chosen, next_epoch(&survey), risks)
+    }
+
+    /// Returns what a promotion would do if the primary were lost at this moment.
+    ///
+    /// A replicator that is lost together with the primary counts as running until its session expires. After that,
+    /// the promotion also has the risk [`NoReplicator`](RiskKind::NoReplicator).
+    ///
+    /// # Errors
+    ///
+    /// `WrongEnsemble` if no replica could be promoted, even with `accept_loss`.
+    pub async fn plan_failover(&self) -> Result<PromotionPlan> {
+        let cell = &self.0;
+        let survey = MemberSurvey::take(cell, |_| false).await.without_primary();
+        let chosen = cell.choose_for_failover(&survey)?;
+        let risks = cell.risks_before_seal(&survey, chosen).await?;
+        cell.plan_with(&survey, chosen, next_epoch(&survey), risks)
+    }
+}
+
+fn is_conflict(err: &Error) -> bool {
+    matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::BadVersion)
+}
+
+/// Returns the primary if no promotion has begun.
+fn working_primary<'a>(survey: &'a MemberSurvey) -> Option<&'a MemberState> {
+    let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
+    survey.primary().ok().filter(|_| is_unsealed)
+}
+
+fn next_epoch(survey: &MemberSurvey) -> u64 {
+    let terms =
+        survey.members().into_iter().map(|it| it.identity.sealed.unwrap_or(it.identity.term));
+    terms.map(|term| term.epoch).max().unwrap_or_default() + 1
+}
+
+fn not_compared(err: &Error) -> Risk {
+    Risk::new(RiskKind::NotCompared, reason(err))
+}
+
+/// Adds advice to an error of a comparison with `replica` that comes from missing permissions.
+fn explain_unreadable(err: Error, replica: &MemberState) -> Error {
+    if err.kind() != ErrorKind::NoAuth {
+        return err;
+    }
+    let why = format!(
+        "ensemble {} cannot be compared with the primary, because {} may not be read; \
+         use --auth with all permissions",
+        replica.index + 1,
+        err.path()
+    );
+    err.with_detail(why)
+}
+
+// The plan.
+impl ReplicatedCell {
+    /// Reads all ensembles for `promotion`. Fails if the old primary may still be in use.
+    async fn survey_for(&self, promotion: Promotion) -> Result<MemberSurvey<'_>> {
+        promotion.ensemble.map(|number| self.index(number)).transpose()?;
+        // Only a lost primary is not waited for. A slow replica may have the newest writes.
+        let is_enough = |survey: &MemberSurvey| {
+            let replicas = survey.members().iter().filter(|it| !it.is_primary()).count();
+            promotion.old_primary_is_off && replicas + 1 >= self.ensembles.len()
+        };
+        let survey = MemberSurvey::take(self, is_enough).await;
+        let newest = survey.newest()?;
         let has_old_primary =
             survey.members().iter().any(|it| it.identity.member == newest.primary);
         if !has_old_primary && !promotion.old_primary_is_off {
             let why = "the old primary was not found; make sure that no client reaches it, \
                        and add --old-primary-is-off";
-            return Err(cell.error(ErrorKind::WrongEnsemble, why));
+            return Err(self.error(ErrorKind::WrongEnsemble, why));
         }
-        let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
-        match survey.primary().cloned() {
-            Ok(old) if is_unsealed && !promotion.accept_loss => {
-                cell.check_count(&survey, promotion)?;
-                let index =
-                    cell.choose(&survey, Promotion { accept_loss: true, ..promotion })?.index;
-                promotion.ensemble = Some(index + 1);
-                let sealed = self.hand_over(&old, &survey, index, term).await?;
-                survey.replies[old.index] = Ok(Some(sealed));
-            }
-            // Checks the choice before sealing, so that a refused promotion changes nothing.
-            primary => {
-                let chosen = cell.choose(&survey, promotion)?;
-                match primary {
-                    _ if promotion.accept_loss => {}
-                    Ok(old) => cell.check_equal(&old, chosen.index).await?,
-                    Err(_) => {
-                        cell.check_undoable(chosen).await?;
-                        cell.check_followed(chosen).await?;
-                    }
-                }
-            }
-        }
-        let unsealed = survey.members().into_iter().filter(|it| it.identity.sealed != Some(term));
-        let seals: Vec<_> = unsealed.map(|it| cell.seal(it, term)).collect();
-        for member in try_join_all(seals).await? {
-            let index = member.index;
-            survey.replies[index] = Ok(Some(member));
-        }
-        let chosen = cell.choose(&survey, promotion)?;
-        let winner = &cell.return_to_cut(chosen, survey.primary().ok(), promotion).await?;
-        let state = Multi::new()
-            .set(cell.options.applied(), json(&winner.state()), Version::Any)
-            .set(cell.options.writes(), "", Version::Any);
-        let member = winner.identity.member.clone();
-        let primary = winner.identity.member.clone();
-        let identity =
-            MemberIdentity { member, primary, term, sealed: None, blocked: None, ..newest };
-        cell.update_identity(winner, state, |it| *it = identity).await?;
-        cell.adopt_others(&survey, winner.index, term).await;
-        cell.route.send_replace(None);
-        Ok(winner.index + 1)
+        Ok(survey)
     }
 
-    /// Seals the working primary `old`, and waits until the ensemble `index` has the same tree.
-    ///
-    /// If that fails, `old` is unsealed again.
-    async fn hand_over(
+    fn choose_for_failover<'a>(&self, survey: &'a MemberSurvey) -> Result<&'a MemberState> {
+        if survey.members().is_empty() && !survey.is_new() {
+            return Err(self.error(ErrorKind::WrongEnsemble, "the cell has no reachable replica"));
+        }
+        self.choose(survey, None)
+    }
+
+    /// Like `GlobalConn::plan_failover`, but assumes that the operator may read all undo records.
+    pub(super) async fn forecast(&self, survey: MemberSurvey<'_>) -> Result<PromotionPlan> {
+        let survey = survey.without_primary();
+        let chosen = self.choose_for_failover(&survey)?;
+        let risks = self.recorded_risks(&survey, chosen, MAX_PROMOTION_STEPS).await?;
+        self.plan_with(&survey, chosen, next_epoch(&survey), risks)
+    }
+
+    /// Returns the risks that the metadata shows. Counters within `max_steps` can still be raised.
+    async fn recorded_risks(
         &self,
-        old: &MemberState,
         survey: &MemberSurvey<'_>,
-        index: usize,
-        term: Term,
-    ) -> Result<MemberState> {
-        let cell = &self.0;
-        if index == old.index {
-            return cell.seal(old, term).await;
+        chosen: &MemberState,
+        max_steps: u32,
+    ) -> Result<Vec<Risk>> {
+        let state = chosen.state();
+        let mut risks = Vec::from_iter(Self::count_risk(survey, chosen)?);
+        risks.extend(self.copy_risks(chosen.index, &state, max_steps));
+        // A hand-over brings the replica up to date.
+        let will_catch_up = working_primary(survey).is_some()
+            && survey.replica(chosen.index).is_ok()
+            && state.position.is_some();
+        if !will_catch_up {
+            risks.extend(self.position_risk(survey, chosen)?);
+            if let Integrity::InDoubt(paths) = state.integrity {
+                risks.push(Risk::partial_multi(chosen.index + 1, paths, ""));
+            }
         }
-        cell.check_complete(survey.replica(index)?)?;
-        // The replica catches up before the seal, so that most refusals do not interrupt writes.
-        let route = cell.current_route().await?;
-        cell.flush(&route, &[], |have| have.contains(&index)).await?;
-        cell.repair_replica(&route, index).await?;
-        let sealed = cell.seal(old, term).await?;
-        let Err(err) = cell.finish_copy(&sealed, index).await else { return Ok(sealed) };
-        // No other member has this seal yet. If another promotion has replaced it, the version check fails.
-        if cell.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
-            return Err(err);
+        if survey.primary().is_err() {
+            risks.extend(self.failover_risks(chosen, self.is_followed(chosen).await?));
         }
-        let name = cell.name();
-        let why = format!(
-            "{}; ensemble {} may still be sealed, and `zk global promote {name} {}` unseals it",
-            reason(&err),
-            old.index + 1,
-            old.index + 1
+        Ok(risks)
+    }
+
+    /// Returns all risks that are known before anything is changed.
+    async fn risks_before_seal(
+        &self,
+        survey: &MemberSurvey<'_>,
+        chosen: &MemberState,
+    ) -> Result<Vec<Risk>> {
+        let mut risks = self.recorded_risks(survey, chosen, MAX_PROMOTION_STEPS).await?;
+        match survey.primary() {
+            Ok(_) if working_primary(survey).is_some() => {}
+            Ok(old) => risks.extend(self.difference_risk(old, chosen).await?),
+            Err(_) if matches!(chosen.state().integrity, Integrity::Undoable { .. }) => {
+                let copier = self.with_records(chosen).await?;
+                if !copier.can_read_records().await {
+                    risks.push(cannot_undo(&copier));
+                }
+            }
+            Err(_) => {}
+        }
+        Ok(risks)
+    }
+
+    /// Whether a process that has replicated to `replica` is still running, with the cell's present definition.
+    ///
+    /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be queried.
+    async fn is_followed(&self, replica: &MemberState) -> Result<bool> {
+        let conn = self.ensemble(replica.index);
+        let home = &self.options.home;
+        let definition = json(&replica.identity.definition);
+        for name in
+            conn.children(home).await?.names.iter().filter(|it| it.starts_with(FOLLOWER_PREFIX))
+        {
+            if if_exists(conn.get(home.child(name)).await)?.is_some_and(|it| it.data == definition)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the risk that `chosen` differs from `primary`, after an interrupted promotion.
+    ///
+    /// The replica may be sealed already, so it cannot be repaired.
+    async fn difference_risk(
+        &self,
+        primary: &MemberState,
+        chosen: &MemberState,
+    ) -> Result<Option<Risk>> {
+        if chosen.index == primary.index {
+            return Ok(None);
+        }
+        let problem = match self.count_differences(primary.index, chosen.index).await {
+            Ok(0) => return Ok(None),
+            Ok(_) => "differs from the primary".into(),
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                format!("cannot be compared with the primary ({err})")
+            }
+            Err(err) => return Err(err),
+        };
+        let name = self.name();
+        let text = format!(
+            "ensemble {} {problem}; run `zk global promote {name} {}` first",
+            chosen.index + 1,
+            primary.index + 1
         );
-        Err(cell.error(ErrorKind::NotSent, why))
+        Ok(Some(Risk::new(RiskKind::NotCompared, text)))
+    }
+
+    /// Fails with the `risks` that `promotion` does not accept.
+    fn refuse(&self, risks: &[Risk], promotion: Promotion) -> Result<()> {
+        let refused = risks.iter().filter(|risk| risk.kind.needs_accept_loss());
+        let refused: Vec<_> = refused.map(Risk::to_string).collect();
+        if refused.is_empty() || promotion.accept_loss {
+            return Ok(());
+        }
+        let why = format!("{}; to promote anyway, add --accept-loss", refused.join("; "));
+        Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 }
 
+fn cannot_undo(copier: &Copier) -> Risk {
+    let advice = "; use --auth with all permissions to undo that part";
+    Risk::partial_multi(copier.replica.index + 1, copier.saved_subtrees(), advice)
+}
+
+// The promotion.
 impl ReplicatedCell {
-    /// Makes the other members replicas of the ensemble `index`, if it is still the primary of `term`.
-    async fn adopt_others(&self, survey: &MemberSurvey<'_>, index: usize, term: Term) {
-        let Ok(Some(primary)) = self.read(index).await else { return };
-        let mut others = survey.members();
-        others.retain(|it| {
-            it.index != index
-                && primary.identity.term == term
-                && self.check_replica(&primary.identity, it).is_ok()
-        });
-        let adoptions: Vec<_> = others.into_iter().map(|it| self.adopt(&primary, it)).collect();
-        // If an adoption fails, the replicator of that replica repeats it.
-        join_all(adoptions).await;
-    }
-
-    /// Returns a copier that only works on the undo records of `replica`.
-    async fn with_records(&self, replica: &MemberState) -> Result<Copier<'_>> {
-        let mut copier = Copier::new(self, &**self.ensemble(replica.index), replica.clone());
-        copier.load_records().await?;
-        Ok(copier)
-    }
-
-    /// Fails with the paths in doubt if `replica` is known to have no way back to a cut.
-    async fn check_undoable(&self, replica: &MemberState) -> Result<()> {
-        let copier = self.with_records(replica).await?;
-        let is_undoable = matches!(replica.applied.integrity, Integrity::Undoable { .. });
-        if is_undoable && copier.can_read_records().await {
-            return Ok(());
+    async fn promote_once(
+        self: &Arc<Self>,
+        mut promotion: Promotion,
+        hand_over: &mut HandOver,
+    ) -> Result<PromotionPlan> {
+        if self.route.borrow().is_some() {
+            // After an earlier promotion, this connection ends its session on the old primary. Let that
+            // happen now, not in the middle of this promotion.
+            let _ = tokio::time::timeout(GRACE, self.current_route()).await;
         }
-        self.check_at_cut(&copier)
+        let mut survey = self.survey_for(promotion).await?;
+        let term = Term { epoch: next_epoch(&survey), id: random() };
+        let chosen = self.choose(&survey, promotion.ensemble)?.clone();
+        let mut unchecked = self.risks_before_seal(&survey, &chosen).await?;
+        self.refuse(&unchecked, promotion)?;
+        // The other risks are found again after the seal.
+        unchecked.retain(|risk| risk.kind == RiskKind::NotCompared);
+        if survey.primary().is_ok() {
+            // The comparisons are about this ensemble.
+            promotion.ensemble = Some(chosen.index + 1);
+        }
+        if let HandOver::Failed(risk) = hand_over {
+            unchecked.push(risk.clone());
+        } else if let Some(old) = working_primary(&survey).cloned() {
+            match self.hand_over(&old, &chosen, term, promotion).await {
+                Ok(sealed) => survey.replies[old.index] = Ok(Some(sealed)),
+                Err(err) if is_conflict(&err) => return Err(err),
+                Err(err) => {
+                    let risk = not_compared(&explain_unreadable(err, &chosen));
+                    self.refuse(std::slice::from_ref(&risk), promotion)?;
+                    *hand_over = HandOver::Failed(risk);
+                    return Err(self.error(ErrorKind::BadVersion, "the survey is out of date"));
+                }
+            }
+        }
+        self.seal_all(&mut survey, term).await?;
+        let finished = self.finish_on_sealed(&mut survey, promotion, term, unchecked).await;
+        finished.map_err(|err| {
+            if is_conflict(&err) {
+                return err;
+            }
+            let mut why =
+                format!("{}; the cell stays sealed until a promotion succeeds", reason(&err));
+            if let Ok(old) = survey.primary() {
+                let name = self.name();
+                why += &format!(", such as `zk global promote {name} {}`", old.index + 1);
+            }
+            self.error(err.kind(), why)
+        })
     }
 
-    /// Undoes an unfinished round on the sealed member `chosen`, and returns its state after that.
-    async fn return_to_cut(
-        &self,
+    /// Seals the working primary `old`, and waits until `chosen` has the same tree.
+    ///
+    /// If that fails, `old` is unsealed again.
+    async fn hand_over(
+        self: &Arc<Self>,
+        old: &MemberState,
         chosen: &MemberState,
-        old: Option<&MemberState>,
+        term: Term,
         promotion: Promotion,
     ) -> Result<MemberState> {
-        if chosen.state().integrity == Integrity::AtCut {
-            return Ok(chosen.clone());
+        let index = chosen.index;
+        if index == old.index {
+            return self.seal(old, term).await;
         }
-        let mut copier = self.with_records(chosen).await?;
-        if let Some(old) = old
-            && matches!(self.count_differences(old.index, chosen.index).await, Ok(0))
-        {
-            // The round had written everything. An undo would take back what the comparison has seen.
-            copier.replica.applied.integrity = Integrity::AtCut;
-            copier.clear_records().await?;
-        } else if matches!(chosen.applied.integrity, Integrity::Undoable { .. }) {
-            copier.undo().await?;
+        // The replica catches up before the seal, so that most refusals do not interrupt writes.
+        let route = self.current_route().await?;
+        self.flush(&route, &[], |have| have.contains(&index)).await?;
+        self.copy_differences(&route, index).await?;
+        self.check_copy(index, promotion).await?;
+        let sealed = self.seal(old, term).await?;
+        let finished = async {
+            self.finish_copy(&sealed, index).await?;
+            self.check_copy(index, promotion).await
+        };
+        let Err(err) = finished.await else { return Ok(sealed) };
+        // No other member has this seal yet. If another promotion has replaced it, the version check fails.
+        if self.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
+            return Err(err);
         }
-        match self.check_at_cut(&copier) {
-            Err(err) if !promotion.accept_loss => return Err(err),
-            Err(err) => {
-                crate::runtime::reports::send(tracing::Level::WARN, move || {
-                    tracing::warn!(target: "zkcells::conn::global", reason = %err, "loss accepted");
-                });
-            }
-            Ok(()) => {}
-        }
-        Ok(copier.replica)
+        let name = self.name();
+        let why = format!(
+            "{}; ensemble {1} may still be sealed, and `zk global promote {name} {1}` unseals it",
+            reason(&explain_unreadable(err, chosen)),
+            old.index + 1,
+        );
+        Err(self.error(ErrorKind::NotSent, why))
     }
 
-    /// Fails with the paths in doubt unless the replica of `copier` is at a cut.
-    fn check_at_cut(&self, copier: &Copier<'_>) -> Result<()> {
-        let (paths, advice) = match copier.replica.state().integrity {
-            Integrity::AtCut => return Ok(()),
-            Integrity::Undoable { .. } => {
-                (copier.saved_subtrees(), "use --auth with all permissions to undo it, or ")
-            }
-            Integrity::InDoubt(paths) => (paths, ""),
-        };
-        let paths: Vec<_> = paths.iter().map(ZkPath::as_str).collect();
-        let why = format!(
-            "may have only a part of a transaction; subtrees in doubt: {}; \
-             {advice}add --accept-loss and check them afterwards",
-            paths.join(", ")
-        );
-        Err(self.wrong_ensemble(copier.replica.index, &why))
+    /// Fails if the replicator has found a gap in the replica `index` for which `promotion` would be refused.
+    ///
+    /// Once the replica is sealed, no replicator could close that gap.
+    async fn check_copy(&self, index: usize, promotion: Promotion) -> Result<()> {
+        let replica = self.read_fresh(index).await?.ok_or_else(|| self.empty_error(index))?;
+        let risks = self.copy_risks(index, &replica.state(), MAX_PROMOTION_STEPS);
+        match risks.first().filter(|_| !promotion.accept_loss) {
+            Some(risk) => Err(self.error(ErrorKind::WrongEnsemble, risk.to_string())),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the replica `index` has the last write and the tree of the primary `sealed`.
@@ -263,7 +419,7 @@ impl ReplicatedCell {
         let deadline = Moment::after(self.options.wait);
         self.wait_for(last, &[], |have| have.contains(&index), deadline).await?;
         for _ in 0..MAX_SEALED_COMPARISONS {
-            if self.repair_replica(sealed, index).await? == 0 {
+            if self.copy_differences(sealed, index).await? == 0 {
                 return Ok(());
             }
         }
@@ -271,59 +427,15 @@ impl ReplicatedCell {
         Err(self.wrong_ensemble(index, why))
     }
 
-    /// Repairs the replica `index`, and returns how many nodes differed. Fails if its copy is incomplete.
-    async fn repair_replica(&self, primary: &MemberState, index: usize) -> Result<usize> {
-        let replica = self.read_fresh(index).await?;
-        let replica = replica.ok_or_else(|| self.wrong_ensemble(index, "has lost its identity"))?;
-        self.check_complete(&replica)?;
-        self.copy_differences(primary, index).await.map_err(|err| {
-            if err.kind() != ErrorKind::NoAuth {
-                return err;
-            }
-            let why = format!(
-                "cannot be compared with the primary, because {} may not be read; \
-                 use --auth with all permissions, or add --accept-loss",
-                err.path()
-            );
-            self.wrong_ensemble(index, &why)
-        })
-    }
-
-    /// Fails if the replicator has recorded that `replica` lacks a part of the tree.
-    fn check_complete(&self, replica: &MemberState) -> Result<()> {
-        if let Some(path) = replica.applied.skipped.first() {
-            let why = self.skipped_message(replica.index, path);
-            return Err(self.error(ErrorKind::WrongEnsemble, why));
-        }
-        if !replica.applied.is_complete() {
-            let name = self.name();
-            let why = &format!("has no complete copy yet; `zk global init {name}` waits for it");
-            return Err(self.wrong_ensemble(replica.index, why));
+    /// Seals all members of `survey`, and updates it.
+    async fn seal_all(&self, survey: &mut MemberSurvey<'_>, term: Term) -> Result<()> {
+        let unsealed = survey.members().into_iter().filter(|it| it.identity.sealed != Some(term));
+        let seals: Vec<_> = unsealed.map(|it| self.seal(it, term)).collect();
+        for member in try_join_all(seals).await? {
+            let index = member.index;
+            survey.replies[index] = Ok(Some(member));
         }
         Ok(())
-    }
-
-    /// Fails unless the ensemble `index` has the tree of `primary`, after an interrupted promotion.
-    ///
-    /// The replica may be sealed already, so it cannot be repaired.
-    async fn check_equal(&self, primary: &MemberState, index: usize) -> Result<()> {
-        if index == primary.index {
-            return Ok(());
-        }
-        let problem = match self.count_differences(primary.index, index).await {
-            Ok(0) => return Ok(()),
-            Ok(_) => "differs from the primary".into(),
-            Err(err) if err.kind() == ErrorKind::NoAuth => {
-                format!("cannot be compared with the primary ({err})")
-            }
-            Err(err) => return Err(err),
-        };
-        let name = self.name();
-        let why = format!(
-            "{problem}; run `zk global promote {name} {}` first, or add --accept-loss",
-            primary.index + 1
-        );
-        Err(self.wrong_ensemble(index, &why))
     }
 
     /// Seals `member`, and returns its state after that.
@@ -343,91 +455,88 @@ impl ReplicatedCell {
         now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
     }
 
-    /// Fails unless a process that has replicated to `replica` is still running.
-    ///
-    /// Positions do not show what other tools wrote without a replicator, and a lost primary cannot be queried.
-    async fn check_followed(&self, replica: &MemberState) -> Result<()> {
-        let names = self.ensemble(replica.index).children(&self.options.home).await?.names;
-        if names.iter().any(|name| name.starts_with(FOLLOWER_PREFIX)) {
-            return Ok(());
-        }
-        let beat = replica.applied.beat;
-        let since = match beat.id {
-            Some(_) => format!("in the last {} s", beat.age().as_secs()),
-            None => "since the last promotion".into(),
-        };
-        let why = format!(
-            "has all confirmed writes, but no running replicator, \
-             so it lacks what other tools wrote {since}; \
-             add --accept-loss if they wrote nothing, or to do without it"
-        );
-        Err(self.wrong_ensemble(replica.index, &why))
-    }
-
-    /// Fails if a confirmed write may be only on ensembles that have not replied.
-    fn check_count(&self, survey: &MemberSurvey, promotion: Promotion) -> Result<()> {
-        let needed = survey.members().iter().map(|it| it.identity.needed).max().unwrap_or(1);
-        let count = candidates(survey)?.len();
-        if count >= needed || promotion.accept_loss {
-            return Ok(());
-        }
-        let why = format!(
-            "to find all confirmed writes, {needed} complete ensembles must be reachable, not {count}; \
-             recover others, or add --accept-loss"
-        );
-        Err(self.error(ErrorKind::WrongEnsemble, why))
-    }
-
-    /// Chooses the new primary. Fails if it may lack writes, unless `accept_loss` is set.
-    fn choose<'a>(
+    /// Runs steps 4 and 5. `risks` are those that the sealed members do not show.
+    async fn finish_on_sealed(
         &self,
-        survey: &'a MemberSurvey,
+        survey: &mut MemberSurvey<'_>,
         promotion: Promotion,
-    ) -> Result<&'a MemberState> {
-        self.check_count(survey, promotion)?;
-        let candidates = candidates(survey)?;
-        let rank = |it: &&&MemberState| {
-            let is_sure = !matches!(it.state().integrity, Integrity::InDoubt(_));
-            (it.state().position, is_sure, std::cmp::Reverse(it.index))
-        };
-        // Replicators can still move positions after the last write of a sealed primary.
-        let best = survey.primary().ok().or(candidates.iter().max_by_key(rank).copied());
-        let chosen = match promotion.ensemble {
-            Some(number) => survey.members().into_iter().find(|it| it.index + 1 == number),
-            None => candidates.iter().filter(|it| !it.is_primary()).max_by_key(rank).copied(),
-        };
-        let name = self.name();
-        let why = &format!("no matching replica is reachable; see `zk global status {name}`");
-        let chosen = chosen.ok_or_else(|| self.error(ErrorKind::WrongEnsemble, why))?;
-        let is_complete =
-            candidates.iter().any(|it| it.index == chosen.index) && chosen.state().is_complete();
-        let promote =
-            |best: &MemberState| format!("run `zk global promote {name} {}`", best.index + 1);
-        let problem = match best {
-            _ if promotion.accept_loss => return Ok(chosen),
-            Some(best) if chosen.state().position < best.state().position => {
-                format!("lacks writes; {}", promote(best))
+        term: Term,
+        mut risks: Vec<Risk>,
+    ) -> Result<PromotionPlan> {
+        let mut winner = self.choose(survey, promotion.ensemble)?.clone();
+        if !winner.is_primary() {
+            let copier = self.complete_copy(&winner, survey.primary().ok()).await?;
+            if matches!(copier.replica.applied.integrity, Integrity::Undoable { .. }) {
+                risks.push(cannot_undo(&copier));
             }
-            _ if is_complete => return Ok(chosen),
-            Some(best) if best.state().is_complete() => {
-                format!("has no complete copy; {}", promote(best))
-            }
-            _ => "has no complete copy; choose another".into(),
-        };
-        Err(self.wrong_ensemble(chosen.index, &format!("{problem}, or add --accept-loss")))
-    }
-}
+            winner = copier.replica;
+            survey.replies[winner.index] = Ok(Some(winner.clone()));
+        }
+        risks.extend(self.recorded_risks(survey, &winner, 0).await?);
+        let plan = self.plan_with(survey, &winner, term.epoch, risks)?;
+        self.refuse(&plan.risks, promotion)?;
 
-/// Returns the members whose positions can be trusted.
-fn candidates<'a>(survey: &'a MemberSurvey) -> Result<Vec<&'a MemberState>> {
-    let newest = survey.newest()?;
-    let mut members = survey.members();
-    members.retain(|it| {
-        let is_restored = it.identity.member == newest.primary && it.identity.term < newest.term;
-        newest.members.contains(&it.identity.member)
-            && it.identity.blocked.is_none()
-            && !is_restored
-            && it.state().position.is_some()
-    });
-    Ok(members)
+        let state = Multi::new()
+            .set(self.options.applied(), json(&winner.state()), Version::Any)
+            .set(self.options.writes(), "", Version::Any);
+        let identity = MemberIdentity {
+            member: winner.identity.member.clone(),
+            primary: winner.identity.member.clone(),
+            definition: winner.identity.definition.clone(),
+            term,
+            sealed: None,
+            blocked: None,
+            needs_scan: false,
+            ..survey.newest()?.clone()
+        };
+        self.update_identity(&winner, state, |it| *it = identity).await?;
+        self.adopt_others(survey, winner.index, term).await;
+        self.route.send_replace(None);
+        Ok(plan)
+    }
+
+    /// Returns a copier that only works on the undo records and the counters of `replica`.
+    async fn with_records(&self, replica: &MemberState) -> Result<Copier<'_>> {
+        let ensemble = self.ensemble(replica.index).clone();
+        let mut copier = Copier::new(&self.options, ensemble, replica.clone());
+        copier.load_records().await?;
+        Ok(copier)
+    }
+
+    /// Undoes an unfinished round on the sealed replica `chosen`, and raises its counters, as far as possible.
+    async fn complete_copy(
+        &self,
+        chosen: &MemberState,
+        old: Option<&MemberState>,
+    ) -> Result<Copier<'_>> {
+        let mut copier = self.with_records(chosen).await?;
+        let integrity = &chosen.applied.integrity;
+        if let Some(old) = old.filter(|_| *integrity != Integrity::AtCut)
+            && matches!(self.count_differences(old.index, chosen.index).await, Ok(0))
+        {
+            // The round had written everything. An undo would take back what the comparison has seen.
+            copier.replica.applied.integrity = Integrity::AtCut;
+            copier.clear_records().await?;
+        } else if matches!(integrity, Integrity::Undoable { .. }) {
+            copier.undo().await?;
+        }
+        if !copier.replica.applied.low_counters.is_empty() {
+            copier.raise_counters(MAX_PROMOTION_STEPS).await?;
+        }
+        Ok(copier)
+    }
+
+    /// Makes the other members replicas of the ensemble `index`, if it is still the primary of `term`.
+    async fn adopt_others(&self, survey: &MemberSurvey<'_>, index: usize, term: Term) {
+        let Ok(Some(primary)) = self.read(index).await else { return };
+        let mut others = survey.members();
+        others.retain(|it| {
+            it.index != index
+                && primary.identity.term == term
+                && self.check_replica(&primary.identity, it.index, &it.identity).is_ok()
+        });
+        let adoptions: Vec<_> = others.into_iter().map(|it| self.adopt(&primary, it)).collect();
+        // If an adoption fails, the replicator of that replica repeats it.
+        join_all(adoptions).await;
+    }
 }

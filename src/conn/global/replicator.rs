@@ -2,43 +2,32 @@
 //!
 //! For each replica, the clients elect one process as its replicator.
 //!
-//! The replicator works in *rounds*. A round writes a *heartbeat*, a node on the primary, and takes a *cut* at or
-//! after that write: the values that all changed nodes had at one zxid. It then writes them to the replica and
-//! advances its position, in one `multi` if they fit. The module `undo` covers larger rounds, and `nodes`
-//! describes positions, terms, and the metadata nodes `applied`, `writes` and `heartbeat-<member>`.
-//!
-//! After lost events or very many changes, a round first *catches up*: it copies nodes in chunks, as they are at
-//! that moment. The cut then corrects the nodes that have changed meanwhile. If the tree is too busy for a cut,
-//! the round catches up instead, and names those nodes as in doubt. So writes are confirmed under any load.
+//! It checks that both have the same history, watches the primary, and runs rounds; see `round`. Beside them, an
+//! *audit* compares the whole trees from time to time.
 //!
 //! The election only avoids duplicate work. A replaced replicator can do no harm, because its batches depend
 //! on the version of `applied`. So an unresponsive replicator is replaced long before its session expires.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::StreamExt as _;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::apply::{Copier, RoundEnd};
-use super::compare::Nodes;
-use super::nodes::{Applied, Beat, Blocked, Heartbeat, Integrity, json, random};
+use super::nodes::{Blocked, Heartbeat, json, random};
+use super::round::{Copier, Inbox, Rounds};
 use super::route::Route;
 use super::topology::MemberState;
-use super::undo::covering;
-use super::{GlobalOptions, Replicate, ReplicatedCell, until};
+use super::{Replicate, ReplicatedCell, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, Mode, Moment, Multi, Result, TreeEvent, TreeWatch, Version,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Perms, Result, TreeWatch, Version,
     ZkPath, if_exists,
 };
 use crate::runtime::backoff::Backoff;
-use crate::tree::cut::Tracker;
 use crate::tree::{self, Entries, ScanOptions, Scope, Source, Subtree};
 
 /// How often a replicator rewrites its election node. After three intervals without a write, it is replaced.
@@ -47,84 +36,8 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two audits of the whole tree. Audits take at most 5 % of the time.
 const MIN_AUDIT_INTERVAL: Duration = Duration::from_secs(10);
-/// How many changed paths are remembered. If there are more, the tree is scanned for them.
-const MAX_CHANGED_PATHS: usize = 100_000;
-/// The most changed paths at the start of a cut, which holds their data in memory. More are copied in chunks.
-const MAX_CUT_PATHS: usize = 4096;
-/// How often a round tries to read a cut. Writers wait meanwhile.
-const MAX_CUT_TRIES: usize = 10;
 /// The suffix of the election node's data if the replicator has [`Replicate::Preferred`].
 const PREFERRED_SUFFIX: &str = " (follow)";
-
-/// The changes that the next round must copy.
-#[derive(Default)]
-struct RoundInput {
-    /// All paths that have changed since the last cut, and perhaps others.
-    paths: BTreeSet<ZkPath>,
-    /// Whether events were lost.
-    has_gap: bool,
-    /// Whether to scan `Copier::skipped` again: the subtrees that earlier rounds could not copy.
-    retries_skipped: bool,
-    /// Passes events to the current `Tracker`.
-    recorder: Option<Box<dyn FnMut(TreeEvent) + Send>>,
-}
-
-impl RoundInput {
-    fn record(&mut self, event: Event) {
-        self.paths.insert(event.path.clone());
-        if let Some(recorder) = &mut self.recorder {
-            recorder(TreeEvent::Changed(event));
-        }
-    }
-
-    /// Treats `paths` as changed, although they have had no event.
-    fn mark(&mut self, paths: impl IntoIterator<Item = ZkPath>) {
-        for path in paths {
-            self.record(Event::new(EventKind::DataChanged, path));
-        }
-    }
-}
-
-/// Collects `RoundInput` for the next round, and wakes the replicator.
-#[derive(Default)]
-struct Inbox {
-    work: Mutex<RoundInput>,
-    wake: Notify,
-}
-
-impl Inbox {
-    fn add(&self, change: impl FnOnce(&mut RoundInput)) {
-        let mut work = self.work.lock();
-        change(&mut work);
-        if work.paths.len() > MAX_CHANGED_PATHS {
-            work.paths.clear();
-            work.has_gap = true;
-        }
-        self.wake.notify_one();
-    }
-
-    fn changed(&self) -> BTreeSet<ZkPath> {
-        self.work.lock().paths.clone()
-    }
-
-    /// Takes all changes so far, and returns them with a tracker of the later changes.
-    fn restart(&self, options: &GlobalOptions) -> (RoundInput, Tracker) {
-        let mut tracker = Tracker::new(options.scope(&options.top), true);
-        tracker.limit_rounds(MAX_CUT_TRIES);
-        let recorder: Option<Box<dyn FnMut(TreeEvent) + Send>> = Some(Box::new(tracker.recorder()));
-        let next = RoundInput { recorder, ..RoundInput::default() };
-        (std::mem::replace(&mut *self.work.lock(), next), tracker)
-    }
-}
-
-/// What a replicator keeps from one round to the next.
-struct Rounds<'a> {
-    copier: Copier<'a>,
-    inbox: &'a Inbox,
-    tracker: Tracker,
-    /// The version of the heartbeat node.
-    heartbeat: i32,
-}
 
 impl ReplicatedCell {
     /// Copies changes to the ensemble `index` whenever it is a replica and this connection is elected.
@@ -230,24 +143,45 @@ impl ReplicatedCell {
         let primary = self.bound_primary(route);
         let inbox = Arc::new(Inbox::default());
         let (replica, heartbeat) = self.verify(route, index, member).await?;
-        let mut copier = Copier::new(self, &primary, replica);
-        let _watches = tokio::try_join!(
+        let mut copier = Copier::new(&self.options, self.ensemble(index).clone(), replica);
+        let (_tree, _metadata, (), is_superuser) = tokio::try_join!(
             self.watch(&primary, &self.options.top, &inbox),
             self.watch(&primary, &self.options.home, &inbox),
-            copier.start()
+            copier.start(),
+            self.is_superuser(&primary),
         )?;
-        let (_, tracker) = inbox.restart(&self.options);
-        inbox.add(|work| {
-            work.has_gap = true;
-            work.retries_skipped = true;
-        });
-        let mut rounds = Rounds { copier, inbox: &inbox, tracker, heartbeat };
-        rounds.run_one().await?;
-        backoff.reset();
+        copier.sees_all_nodes = is_superuser;
+        let raiser = copier.raiser();
+        let mut rounds = Rounds::new(&primary, &inbox, copier, heartbeat);
+        let has_ended_round = watch::Sender::new(false);
+        let on_end = |copier: &Copier| {
+            backoff.reset();
+            has_ended_round.send_if_modified(|it| !std::mem::replace(it, true));
+            self.confirmations.note_own_round(index, &copier.replica.applied);
+        };
+        let audit = async {
+            until(&has_ended_round, |it| it.then_some(())).await;
+            self.audit(route, index, &inbox).await
+        };
         tokio::select! {
-            ended = rounds.run() => ended,
-            never = self.audit(route, index, &inbox) => Ok(never),
+            biased;
+            ended = rounds.run(on_end) => ended,
+            ended = raiser.run(&inbox) => ended,
+            never = audit => Ok(never),
         }
+    }
+
+    /// Whether the session on `primary` may read a node whose ACL lets nobody read it.
+    async fn is_superuser(&self, primary: &dyn Conn) -> Result<bool> {
+        let path = self.options.home.child(&format!("probe-{:x}", random()));
+        let options =
+            CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::CREATE)]);
+        let (created, read, deleted) = tokio::join!(
+            primary.create(&path, "", options),
+            primary.get(&path),
+            primary.delete(&path, Version::Any)
+        );
+        created.and(deleted).map(|()| read.is_ok())
     }
 
     /// Waits until the election node `path` is free or may be taken over, and then creates it.
@@ -293,8 +227,12 @@ impl ReplicatedCell {
             let replica = self.read_fresh(index).await?.filter(|it| it.identity.member == member);
             let replica =
                 replica.ok_or_else(|| self.wrong_ensemble(index, "has lost its identity"))?;
-            self.check_replica(&route.identity, &replica)?;
-            if replica.identity.term != route.identity.term {
+            self.check_replica(&route.identity, index, &replica.identity)?;
+            let is_same_term = replica.identity.term == route.identity.term;
+            if is_same_term {
+                self.check_definition(&replica)?;
+            }
+            if !is_same_term || replica.identity.needs_scan {
                 self.adopt(route, &replica).await?;
                 continue;
             }
@@ -307,11 +245,7 @@ impl ReplicatedCell {
                     primary.create(path, json(&Heartbeat::default()), Mode::Persistent).await?;
                     return Ok((replica, 0));
                 }
-                Some((known, stat))
-                    if [None, known.finished.id, Some(known.started)].contains(&beat.id) =>
-                {
-                    return Ok((replica, stat.version));
-                }
+                Some((known, stat)) if known.knows(&beat) => return Ok((replica, stat.version)),
                 // The replica is older than the heartbeat, so it was restored. The version check fails if
                 // another replicator has advanced the replica since it was read.
                 Some((_, stat)) if stat.mzxid > beat.zxid => {
@@ -336,22 +270,8 @@ impl ReplicatedCell {
     ) -> Result<TreeWatch> {
         let inbox = inbox.clone();
         let options = self.options.clone();
-        let writes = self.options.writes();
         let mut watch = primary.watch_tree(top).await?;
-        watch.deliver_to(move |event| {
-            let TreeEvent::Changed(event) = event else {
-                return inbox.add(|work| work.has_gap = true);
-            };
-            if options.is_replicated(&event.path) {
-                inbox.add(|work| work.record(event));
-            } else if event.path == writes {
-                inbox.wake.notify_one();
-            } else if let Some(path) = options.path_of_note(&event.path)
-                && options.is_replicated(&path)
-            {
-                inbox.add(|work| work.mark([path]));
-            }
-        });
+        watch.deliver_to(move |event| inbox.receive(&options, event));
         Ok(watch)
     }
 
@@ -366,123 +286,16 @@ impl ReplicatedCell {
             let mut differences = tree::diff(&source, &target, Default::default());
             while let Some(found) = differences.next().await {
                 let path = found.map(|pair| pair.path).or_else(|err| ZkPath::new(err.path()));
-                inbox.add(|work| work.mark(path.ok()));
-                while inbox.work.lock().paths.len() > MAX_CHANGED_PATHS / 2 {
+                if let Ok(path) = path {
+                    inbox.mark(path);
+                }
+                while inbox.is_half_full() {
                     sleep(KEEPALIVE_INTERVAL).await;
                 }
             }
             sleep(MIN_AUDIT_INTERVAL.max(start.elapsed() * 20)).await;
-            inbox.add(|work| work.retries_skipped = true);
+            inbox.retry_skipped();
         }
-    }
-}
-
-impl Rounds<'_> {
-    /// Runs a round after each change, until an error.
-    async fn run(&mut self) -> Result<Infallible> {
-        loop {
-            // Without changes, a round shows that the replica is up to date.
-            let _ = timeout(IDLE_ROUND_INTERVAL, self.inbox.wake.notified()).await;
-            // The other events of the same transaction arrive meanwhile.
-            sleep(Duration::from_millis(1)).await;
-            self.run_one().await?;
-        }
-    }
-
-    /// Runs one replication round.
-    async fn run_one(&mut self) -> Result<()> {
-        let cell = self.copier.cell;
-        let primary = self.copier.primary;
-        let inbox = self.inbox;
-        let options = &cell.options;
-        let id = random();
-        let Applied { position: before, term, beat: finished, .. } = self.copier.replica.applied;
-        if self.is_far_behind() {
-            self.catch_up().await?;
-        }
-        // This round covers all earlier wake-ups.
-        futures::FutureExt::now_or_never(inbox.wake.notified());
-        let early = Vec::from_iter(std::mem::take(&mut inbox.work.lock().paths));
-        let heartbeat_path = options.heartbeat(&self.copier.replica.identity.member);
-        let data = json(&Heartbeat { finished, started: id });
-        // The server processes these in order. The cut reads the heartbeat, so it is not older than that write.
-        let writes = primary.get(options.writes());
-        let stat = primary.set(&heartbeat_path, data, Version::Exact(self.heartbeat));
-        self.tracker.mark(heartbeat_path);
-        let copier = &self.copier;
-        // Meanwhile, the nodes that the cut will probably contain are read on the replica.
-        let read_ahead = async {
-            let first = early.get(..MAX_CUT_PATHS).unwrap_or(&early);
-            let (writes, stat, known) =
-                tokio::join!(writes, stat, copier.read_replica(first, Nodes::new()));
-            let late: Vec<_> =
-                inbox.work.lock().paths.iter().take(MAX_CUT_PATHS).cloned().collect();
-            (writes, stat, copier.read_replica(&late, known).await)
-        };
-        let (cut, (writes, stat, known)) = tokio::join!(self.tracker.cut(primary), read_ahead);
-        let writes = writes?;
-        let stat = stat?;
-        self.heartbeat = stat.version;
-        let pairs = match cut {
-            Err(err) if err.kind() != ErrorKind::Contended => return Err(err),
-            Ok(cut) if options.takes_cuts && !inbox.work.lock().has_gap => {
-                copier.pair_with_replica(cut.nodes, known).await?
-            }
-            _ => None,
-        };
-        let mut integrity = Integrity::AtCut;
-        if pairs.is_none() {
-            inbox.work.lock().paths.extend(early);
-            // A scan can miss a node that changes while it runs, so only a later round may move the position.
-            let has_scanned = self.catch_up().await?;
-            let changed = inbox.changed();
-            if has_scanned || inbox.work.lock().has_gap {
-                inbox.wake.notify_one();
-                return Ok(());
-            }
-            if !changed.is_empty() && options.takes_cuts {
-                integrity = Integrity::InDoubt(covering(changed));
-            }
-        }
-        let beat =
-            Beat { id: Some(id), zxid: stat.mzxid, time: stat.mtime, writes: writes.stat.version };
-        let end = RoundEnd { position: (term, writes.stat.mzxid), beat, integrity };
-        let unfinished = self.copier.commit(pairs.unwrap_or_default(), &end).await?;
-        let is_ahead = self.copier.replica.applied.newest > end.position.1;
-        if is_ahead && before == Some(end.position) {
-            // A client without `GlobalConn` has written. Setting `writes` gives that change a position.
-            primary.set(options.writes(), "", Version::Any).await?;
-        }
-        if is_ahead || !unfinished.is_empty() {
-            inbox.add(|work| work.mark(unfinished));
-        }
-        Ok(())
-    }
-
-    /// Whether the next round needs a scan, or has too many changes for a cut.
-    fn is_far_behind(&self) -> bool {
-        let mut work = self.inbox.work.lock();
-        work.retries_skipped &= !self.copier.skipped.is_empty();
-        work.has_gap || work.retries_skipped || work.paths.len() > MAX_CUT_PATHS
-    }
-
-    /// Copies all changes so far in chunks. Only nodes that change meanwhile may differ afterwards.
-    ///
-    /// Returns whether that took a scan.
-    async fn catch_up(&mut self) -> Result<bool> {
-        let cell = self.copier.cell;
-        let copier = &mut self.copier;
-        let options = &cell.options;
-        let (work, tracker) = self.inbox.restart(options);
-        self.tracker = tracker;
-        let applied = &copier.replica.applied;
-        let since = if applied.counters_lag { 0 } else { applied.beat.zxid };
-        let mut scans = Vec::from_iter(work.has_gap.then(|| (options.top.clone(), since)));
-        if work.retries_skipped {
-            scans.extend(copier.skipped.drain(..).map(|path| (path, 0)));
-        }
-        let has_scans = !scans.is_empty();
-        copier.copy_many(scans, Vec::from_iter(work.paths)).await.map(|()| has_scans)
     }
 }
 

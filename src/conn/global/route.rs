@@ -1,7 +1,11 @@
 //! Routes the calls of a `GlobalConn` to the primary. Until a primary is verified, they queue in the `Gate`.
 //!
 //! A *route* is the primary as a survey found it, together with the session in which its identity was read.
-//! Calls are bound to that session, so no call reaches an ensemble that has lost its data since then.
+//! Calls are bound to that session, so no call reaches an ensemble that has lost its data since then. A disconnect
+//! ends the route.
+//!
+//! A primary that was down cannot know whether it was replaced. So a new route carries calls only after a term
+//! check, and each grant has another one; see `witness`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,12 +15,13 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
 use super::topology::{GRACE, MemberState, MemberSurvey};
-use super::{Existing, ReplicatedCell, until, write};
+use super::witness::Purpose;
+use super::{ReplicatedCell, Setup, reason, until, write};
 use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Moment, Op, Reply, Request, Result, Session, SessionState,
-    Watch,
+    DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Moment, Op, Reply, Request, Result, Session,
+    SessionState, Watch,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -36,9 +41,58 @@ pub(super) struct Gate {
     calls: u64,
     /// The last verified primary.
     pub(super) last: Option<Arc<Route>>,
-    /// The reason why there is no route. A call that times out in the gate reports this.
+    trust: Trust,
+    /// The number of calls before the last survey began. Only these may be rejected because of it.
+    surveyed_calls: u64,
+    /// The reason why calls are not sent. A call that times out in the gate reports this.
     problem: Option<Error>,
     is_closed: bool,
+}
+
+/// Whether the primary of the route is known not to have been replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Trust {
+    /// Too few replicas are known so far, or a promotion is under way.
+    #[default]
+    Waiting,
+    /// All ensembles have replied or failed, and too few of them are replicas of this primary.
+    Refused,
+    /// The term check is under way.
+    Checking,
+    Checked,
+}
+
+/// What a survey shows about the replicas of a primary.
+#[derive(Clone, Copy, Debug)]
+enum Evidence {
+    EnoughReplicas,
+    /// Too few replicas, and a member is sealed for a later term.
+    LaterSeal,
+    TooFewSoFar,
+    TooFew,
+}
+
+impl Trust {
+    /// Returns the trust in the same route after a survey.
+    fn after(self, evidence: Evidence) -> Trust {
+        match (self, evidence) {
+            (_, Evidence::LaterSeal) => Trust::Waiting,
+            // The loss of a replica does not stop a session that has been connected since its check.
+            (Trust::Checked, _) => Trust::Checked,
+            (_, Evidence::EnoughReplicas) | (Trust::Checking, Evidence::TooFewSoFar) => {
+                Trust::Checking
+            }
+            (_, Evidence::TooFewSoFar) => Trust::Waiting,
+            (_, Evidence::TooFew) => Trust::Refused,
+        }
+    }
+}
+
+/// What the gate does with a call.
+enum Admission {
+    Send,
+    Wait,
+    Reject(Error),
 }
 
 /// A request that waits in the `Gate`.
@@ -69,7 +123,7 @@ impl ReplicatedCell {
         }
         let route = self.route.borrow().clone().filter(|route| {
             route.session.state() == SessionState::Connected
-                && (route.identity.sealed.is_none() || !request.op.is_write())
+                && matches!(self.admit(&gate, route, &request), Admission::Send)
         });
         if let Some(route) = route
             && origin.is_none()
@@ -89,6 +143,21 @@ impl ReplicatedCell {
         gate.waiting.push_back(call);
         self.queued.notify_one();
         Pending::new(self.clone().wait_in_gate(released, deadline, not_sent))
+    }
+
+    /// Decides whether `route` may carry `request` now.
+    fn admit(&self, gate: &Gate, route: &Route, request: &Request) -> Admission {
+        let is_write = request.op.is_write() || request.confirms_earlier_writes();
+        let may_be_stale = self.options.allow_stale_reads && !is_write && !is_grant(request);
+        match (gate.trust, &gate.problem) {
+            _ if is_write && route.identity.sealed.is_some() => {
+                Admission::Reject(self.sealed_error(route.index))
+            }
+            (Trust::Checked, _) => Admission::Send,
+            (Trust::Waiting | Trust::Refused, _) if may_be_stale => Admission::Send,
+            (Trust::Refused, Some(problem)) => Admission::Reject(problem.clone()),
+            _ => Admission::Wait,
+        }
     }
 
     /// Awaits the reply to a queued call. Fails with `not_sent` if the call is still queued at `deadline`.
@@ -118,6 +187,8 @@ impl ReplicatedCell {
             Request { session: request.session.or(Some(route.session.id())), ..request.clone() };
         let reply = if request.op.is_write() {
             self.write(route, bound)
+        } else if request.confirms_earlier_writes() {
+            self.confirm_earlier(route, bound)
         } else {
             self.ensemble(route.index).call(bound)
         };
@@ -132,7 +203,13 @@ impl ReplicatedCell {
         number: u64,
         reply: Pending<Reply>,
     ) -> Result<Reply> {
-        let reply = reply.await;
+        let mut reply = reply.await;
+        if is_grant(&request)
+            && reply.is_ok()
+            && let Err(err) = self.check_grant(&route, request.deadline()).await
+        {
+            reply = Err(err.with_op(request.op.name()).at(&request.path));
+        }
         if shows_outdated_route(&request, &reply) {
             self.invalidate_route(&route);
             // A write must not be repeated after later calls.
@@ -184,10 +261,14 @@ impl ReplicatedCell {
         until(&self.route, |now| (!now.as_ref().is_some_and(is_current)).then_some(())).await;
     }
 
+    pub(super) fn is_current(&self, route: &Arc<Route>) -> bool {
+        self.route.borrow().as_ref().is_some_and(|now| Arc::ptr_eq(now, route))
+    }
+
     /// Rejects waiting and new calls. Returns `false` if the gate was closed already.
     pub(super) fn close_gate(&self) -> bool {
         let mut gate = self.gate.lock();
-        gate.release(u64::MAX, |call| Err(call.request.error(ErrorKind::Closed)));
+        gate.reject(u64::MAX, &ErrorKind::Closed.into());
         !std::mem::replace(&mut gate.is_closed, true)
     }
 
@@ -198,6 +279,34 @@ impl ReplicatedCell {
             tokio::select! {
                 () = self.keep_surveying() => {}
                 () = self.next_route_lost() => {}
+            }
+        }
+    }
+
+    /// Runs the term check of each new route, and then sends the calls that have waited for it.
+    pub(super) async fn check_routes(self: &Arc<Self>) {
+        // A stopped connection fails each check at once.
+        while !*self.is_stopped.borrow() {
+            let route = {
+                let gate = self.gate.lock();
+                self.route.borrow().clone().filter(|_| gate.trust == Trust::Checking)
+            };
+            let Some(route) = route else {
+                self.needs_check.notified().await;
+                continue;
+            };
+            let checked = tokio::select! {
+                biased;
+                () = self.route_lost(&route) => continue,
+                checked = self.check_term(&route, Purpose::Session, Moment::after(RETRY_INTERVAL * 5)) => checked,
+            };
+            let mut gate = self.gate.lock();
+            if self.is_current(&route) && gate.trust == Trust::Checking {
+                gate.problem = checked.err();
+                if gate.problem.is_none() {
+                    gate.trust = Trust::Checked;
+                    self.release_calls(&mut gate, &route);
+                }
             }
         }
     }
@@ -225,30 +334,37 @@ impl ReplicatedCell {
         let read = |index| async move { (index, self.read_and_watch(index).await) };
         let mut reads: FuturesUnordered<_> = (0..self.ensembles.len()).map(read).collect();
         let mut changes = FuturesUnordered::new();
+        // When to read the ensembles again that have failed. That waits for a route that needs the other reads.
+        let mut retry = None::<Moment>;
         // When to decide without the ensembles that have not replied yet.
         let mut grace = None::<Moment>;
         let started = Moment::now();
         let mut has_decided = false;
         loop {
+            let lacks_replicas =
+                self.route.borrow().is_some() && self.gate.lock().trust == Trust::Waiting;
+            let may_retry = reads.is_empty() || !lacks_replicas;
             tokio::select! {
                 biased;
                 Some(()) = changes.next() => return,
+                () = or_pending(retry.map(|at| sleep(at.remaining()))), if may_retry => return,
                 Some((index, read)) = reads.next() => {
-                    let (reply, watch) = match read {
-                        Ok((member, watch)) => (Ok(member), Some(watch)),
-                        Err(err) => (Err(err), None),
-                    };
-                    survey.replies[index] = reply;
-                    changes.push(until_stale(watch));
+                    survey.replies[index] = read.map(|(member, watch)| {
+                        changes.push(watch.until_stale());
+                        member
+                    });
+                    if survey.replies[index].is_err() {
+                        retry = retry.or(Some(Moment::after(RETRY_INTERVAL)));
+                    }
                 }
                 () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
                 // A call is rejected only because of replies that are newer than the call.
                 () = self.queued.notified(), if has_decided => {
-                    if self.gate.lock().waiting.is_empty() {
-                        continue;
+                    if !self.send_waiting_calls() {
+                        return;
                     }
-                    return;
+                    continue;
                 }
             }
             match survey.primary() {
@@ -265,14 +381,14 @@ impl ReplicatedCell {
             }
             if reads.is_empty() || grace.is_some_and(Moment::is_past) {
                 if self.options.auto_init
-                    && self.enroll(Existing::Refuse).await.is_ok_and(|changed| changed)
+                    && self.enroll(Setup::default()).await.is_ok_and(|changed| changed)
                 {
                     return;
                 }
                 if survey.block_outdated().await.is_err() {
                     return sleep(RETRY_INTERVAL / 10).await;
                 }
-                self.decide(&survey, calls);
+                self.decide(&survey, calls, reads.len());
                 has_decided = true;
             }
         }
@@ -289,30 +405,115 @@ impl ReplicatedCell {
         Ok((member, IdentityWatch { watch, session }))
     }
 
+    /// Sends the calls that the last decision admits. Returns `false` if it would reject one.
+    fn send_waiting_calls(self: &Arc<Self>) -> bool {
+        let mut gate = self.gate.lock();
+        let route = self.route.borrow().clone();
+        let Some(route) = route.filter(|it| it.session.state() == SessionState::Connected) else {
+            return gate.waiting.is_empty();
+        };
+        self.release_calls(&mut gate, &route);
+        let is_rejected = |call: &QueuedCall| {
+            matches!(self.admit(&gate, &route, &call.request), Admission::Reject(_))
+        };
+        !gate.waiting.iter().any(is_rejected)
+    }
+
     /// Publishes the result of `survey`, and sends or rejects waiting calls.
     ///
-    /// If the primary rejects writes, only the calls up to the number `calls` leave the gate.
-    fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64) {
-        let replicas = (0..self.ensembles.len())
-            .map(|index| survey.replica(index).map(|it| it.identity.member.clone()));
-        self.replicas.send_replace(replicas.collect());
+    /// The survey began after `calls` calls, and still waits for `unanswered` ensembles.
+    fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64, unanswered: usize) {
+        let replicas: Vec<_> = (0..self.ensembles.len())
+            .map(|index| survey.replica(index).map(|it| it.identity.member.clone()))
+            .collect();
+        self.replicas.send_replace(replicas.clone());
         let mut gate = self.gate.lock();
-        let route = survey.primary().and_then(|primary| self.route_to(primary, &mut gate.last));
-        self.route.send_replace(route.clone().ok());
-        gate.problem = route.clone().err();
-        let is_writable = route.as_ref().is_ok_and(|route| route.identity.sealed.is_none());
-        let last_released = if is_writable { u64::MAX } else { calls };
-        // Until `init` has run, the first ensemble serves reads.
-        let is_unused = gate.last.is_none() && survey.is_new();
-        gate.release(last_released, |call| {
-            if is_unused && !call.request.op.is_write() {
-                return Ok(self.ensemble(0).call(call.request.clone()));
+        gate.surveyed_calls = calls;
+        let primary = survey.primary().and_then(|it| self.check_definition(it).map(|()| it));
+        let route = primary.and_then(|primary| self.route_to(primary, &mut gate.last));
+        if !route.as_ref().is_ok_and(|route| self.is_current(route)) {
+            gate.trust = Trust::Waiting;
+            self.route.send_replace(None);
+            self.confirmations.reset();
+            self.route.send_replace(route.clone().ok());
+        }
+        match route {
+            Ok(route) => {
+                self.update_trust(&mut gate, &route, survey, &replicas, unanswered);
+                self.release_calls(&mut gate, &route);
             }
-            self.send_queued(&route.clone()?, call)
-        });
+            Err(err) => {
+                // Until `init` has run, the first ensemble serves reads.
+                if gate.last.is_none() && survey.is_new() {
+                    gate.release(|call| {
+                        let is_served = call.number <= calls && !call.request.op.is_write();
+                        is_served.then(|| self.ensemble(0).call(call.request.clone()))
+                    });
+                }
+                gate.reject(calls, &err);
+                gate.problem = Some(err);
+            }
+        }
         if !gate.waiting.is_empty() {
             self.queued.notify_one();
         }
+    }
+
+    /// Updates the trust in `route` by the `replicas` that `survey` has found.
+    fn update_trust(
+        &self,
+        gate: &mut Gate,
+        route: &Route,
+        survey: &MemberSurvey,
+        replicas: &[Result<String>],
+        unanswered: usize,
+    ) {
+        let needed = Purpose::Session.witnesses(&route.identity);
+        let others = || replicas.iter().enumerate().filter(|(index, _)| *index != route.index);
+        let problems: Vec<_> =
+            others().filter_map(|(_, it)| it.as_ref().err().map(reason)).collect();
+        let is_sealed = |it: &&MemberState| it.identity.sealed > Some(route.identity.term);
+        let evidence = if others().count() - problems.len() >= needed {
+            Evidence::EnoughReplicas
+        } else if survey.members().iter().any(is_sealed) {
+            Evidence::LaterSeal
+        } else if unanswered > 0 {
+            Evidence::TooFewSoFar
+        } else {
+            Evidence::TooFew
+        };
+        gate.trust = if needed == 0 { Trust::Checked } else { gate.trust.after(evidence) };
+        match gate.trust {
+            Trust::Checked => gate.problem = None,
+            Trust::Checking => {
+                let problems = ["they have not replied again yet".into()];
+                gate.problem = Some(self.unchecked_error(route.index, &problems));
+                self.needs_check.notify_one();
+            }
+            _ => gate.problem = Some(self.unchecked_error(route.index, &problems)),
+        }
+    }
+
+    /// Sends the waiting calls that `route` may carry, and rejects those that it will not.
+    fn release_calls(self: &Arc<Self>, gate: &mut Gate, route: &Arc<Route>) {
+        let admissions: Vec<_> =
+            gate.waiting.iter().map(|call| self.admit(gate, route, &call.request)).collect();
+        let mut admissions = admissions.into_iter();
+        let surveyed_calls = gate.surveyed_calls;
+        // No call may overtake an earlier one that still waits.
+        let mut is_blocked = false;
+        gate.release(|call| {
+            let reply = match admissions.next()? {
+                _ if call.sent.is_closed() => Some(call.fail(ErrorKind::Cancelled.into())),
+                Admission::Send if !is_blocked => {
+                    Some(self.send_queued(route, call).unwrap_or_else(|err| call.fail(err)))
+                }
+                Admission::Reject(err) if call.number <= surveyed_calls => Some(call.fail(err)),
+                _ => None,
+            };
+            is_blocked |= reply.is_none();
+            reply
+        });
     }
 
     /// Sends a call that has waited in the gate, unless `route` cannot take it.
@@ -321,9 +522,6 @@ impl ReplicatedCell {
         route: &Arc<Route>,
         call: &QueuedCall,
     ) -> Result<Pending<Reply>> {
-        if call.request.op.is_write() && route.identity.sealed.is_some() {
-            return Err(self.sealed_error(route.index));
-        }
         let is_other_primary = call.origin.as_ref().is_some_and(|it| it.index != route.index);
         if is_other_primary && write::is_conditional(&call.request) {
             let why = "the new primary has other versions; read again";
@@ -368,6 +566,12 @@ impl ReplicatedCell {
     }
 }
 
+/// Whether the reply to `request` lets a recipe hold something.
+fn is_grant(request: &Request) -> bool {
+    matches!(request.op, Op::Lease { from, .. } if from != LeaseFrom::Nothing)
+        || request.checks_primary()
+}
+
 /// Whether `reply` shows that the route of `request` was out of date, so that nothing was done.
 fn shows_outdated_route(request: &Request, reply: &Result<Reply>) -> bool {
     let is_outdated = |err: &Error| match err.kind() {
@@ -386,25 +590,59 @@ struct IdentityWatch {
     session: Session,
 }
 
-/// Waits until an ensemble must be read again. `watch` is `None` if the last read has failed.
-async fn until_stale(watch: Option<IdentityWatch>) {
-    let Some(IdentityWatch { watch, session }) = watch else { return sleep(RETRY_INTERVAL).await };
-    tokio::select! {
-        _ = watch => {}
-        () = session.disconnected() => {}
+impl IdentityWatch {
+    /// Waits until the ensemble must be read again.
+    async fn until_stale(self) {
+        tokio::select! {
+            biased;
+            _ = self.watch => {}
+            () = self.session.disconnected() => {}
+        }
+    }
+}
+
+impl QueuedCall {
+    fn fail(&self, err: Error) -> Pending<Reply> {
+        Pending::ready(Err(err.with_op(self.request.op.name()).at(&self.request.path)))
     }
 }
 
 impl Gate {
-    /// Sends or rejects the waiting calls up to the number `last`.
-    fn release(&mut self, last: u64, send: impl Fn(&QueuedCall) -> Result<Pending<Reply>>) {
-        let count = self.waiting.partition_point(|call| call.number <= last);
-        for call in self.waiting.drain(..count).filter(|call| !call.sent.is_closed()) {
-            let Request { op, path, .. } = &call.request;
-            let reply = send(&call)
-                .unwrap_or_else(|err| Pending::ready(Err(err.with_op(op.name()).at(path))));
-            // The caller may have just dropped its future.
-            let _ = call.sent.send(reply);
+    /// Passes on the reply that `answer` has for each waiting call, in order. The other calls keep waiting.
+    fn release(&mut self, mut answer: impl FnMut(&QueuedCall) -> Option<Pending<Reply>>) {
+        for call in std::mem::take(&mut self.waiting) {
+            match answer(&call) {
+                // The caller may have just dropped its future.
+                Some(reply) => drop(call.sent.send(reply)),
+                None => self.waiting.push_back(call),
+            }
         }
+    }
+
+    /// Rejects the waiting calls up to the number `last`.
+    fn reject(&mut self, last: u64, err: &Error) {
+        self.release(|call| (call.number <= last).then(|| call.fail(err.clone())));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Evidence::*;
+    use super::Trust::*;
+
+    #[test]
+    fn no_survey_alone_makes_a_route_trusted() {
+        for trust in [Waiting, Refused, Checking] {
+            for evidence in [EnoughReplicas, LaterSeal, TooFewSoFar, TooFew] {
+                assert_ne!(trust.after(evidence), Checked);
+            }
+            assert_eq!(trust.after(EnoughReplicas), Checking);
+        }
+    }
+
+    #[test]
+    fn only_a_later_seal_ends_the_trust_in_a_checked_route() {
+        assert_eq!(Checked.after(TooFew), Checked);
+        assert_eq!(Checked.after(LaterSeal), Waiting);
     }
 }

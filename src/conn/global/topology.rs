@@ -40,11 +40,15 @@ impl MemberState {
     /// Returns the progress of the ensemble. The position of a primary is its last write.
     pub(super) fn state(&self) -> Applied {
         let term = self.identity.term;
-        if self.is_primary() {
+        let mut state = if self.is_primary() {
             Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
         } else {
             self.applied.clone()
+        };
+        if self.identity.needs_scan {
+            state.skipped = vec![self.identity.definition.root.clone()];
         }
+        state
     }
 }
 
@@ -119,11 +123,12 @@ impl ReplicatedCell {
         conn.multi(ops).await.map(drop)
     }
 
-    /// Makes `member` a replica in the term of `primary`. It keeps its position until it has caught up.
+    /// Makes `member` a replica in the term and with the definition of `primary`. It keeps its position until it has caught up.
     pub(super) async fn adopt(&self, primary: &MemberState, member: &MemberState) -> Result<()> {
         let before = member.state();
         // Equal trees need no comparison: only changes since the promotion are copied.
-        let is_equal = before.exact_position().is_some()
+        let is_equal = member.identity.definition == primary.identity.definition
+            && before.exact_position().is_some()
             && before.exact_position() == primary.applied.exact_position();
         let zxid = if is_equal { primary.applied_stat.mzxid } else { 0 };
         let beat = Beat { zxid, ..Beat::default() };
@@ -135,30 +140,59 @@ impl ReplicatedCell {
         self.update_identity(member, other_ops, |own| *own = identity).await
     }
 
-    /// Fails with the reason if `member` may not follow `primary`.
+    /// Fails with the reason if the ensemble `index`, whose identity is `own`, may not follow `primary`.
     pub(super) fn check_replica(
         &self,
         primary: &MemberIdentity,
-        member: &MemberState,
+        index: usize,
+        own: &MemberIdentity,
     ) -> Result<()> {
-        let own = &member.identity;
         let problem = match own.blocked {
             _ if own.cell != primary.cell => {
                 "belongs to another replicated cell; check its address, or"
             }
             Some(Blocked::Restored) => "was restored from an old backup;",
-            _ if own.blocked.is_some() || (member.is_primary() && own.sealed.is_none()) => {
+            None if own.sealed.unwrap_or(own.term) > primary.term => {
+                return Err(self.sealed_error(index));
+            }
+            _ if own.blocked.is_some() || (own.member == own.primary && own.sealed.is_none()) => {
                 "is an old primary; save what only it has, then"
             }
             _ if !primary.members.contains(&own.member) => "is not a member;",
-            _ if own.sealed.unwrap_or(own.term) > primary.term => {
-                return Err(self.sealed_error(member.index));
-            }
             _ => return Ok(()),
         };
         let name = self.name();
         let why = format!("{problem} overwrite it with `zk global init {name} --take-over`");
-        Err(self.wrong_ensemble(member.index, &why))
+        Err(self.wrong_ensemble(index, &why))
+    }
+
+    /// Fails if `member` replicates other nodes than this connection expects.
+    pub(super) fn check_definition(&self, member: &MemberState) -> Result<()> {
+        let own = self.options.definition();
+        let stored = &member.identity.definition;
+        if *stored == own {
+            return Ok(());
+        }
+        let name = self.name();
+        let why = format!(
+            "the cell replicates {stored}, but this configuration says {own}; \
+             correct \"root\" and \"exclude\", or, if the cell is to change for all clients, \
+             run `zk global init {name} --redefine`"
+        );
+        Err(self.error(ErrorKind::Config, why))
+    }
+
+    /// Returns the error for the ensemble `index`, which has no identity.
+    pub(super) fn empty_error(&self, index: usize) -> Error {
+        let name = self.name();
+        let why = &format!("is new or has lost its data; add it with `zk global init {name}`");
+        self.wrong_ensemble(index, why)
+    }
+
+    /// Returns the error for the ensemble `index`, whose read has failed with `err`.
+    pub(super) fn ensemble_error(&self, index: usize, err: &Error) -> Error {
+        let kind = if err.is_safe_to_retry() { ErrorKind::NotSent } else { err.kind() };
+        self.error(kind, format!("ensemble {}: {}", index + 1, reason(err)))
     }
 
     pub(super) fn sealed_error(&self, index: usize) -> Error {
@@ -204,6 +238,16 @@ impl<'a> MemberSurvey<'a> {
         // If this fails, the error comes up again when the primary is used.
         let _ = survey.block_outdated().await;
         survey
+    }
+
+    /// Returns the survey as it would be if the primary had not replied.
+    pub(super) fn without_primary(mut self) -> Self {
+        if let Ok(index) = self.primary().map(|it| it.index) {
+            self.known_cell = self.newest().ok().map(|it| it.cell.clone());
+            self.replies[index] =
+                Err(self.cell.error(ErrorKind::NotSent, "it is assumed to be lost"));
+        }
+        self
     }
 
     fn all(&self) -> impl Iterator<Item = &MemberState> {
@@ -259,10 +303,7 @@ impl<'a> MemberSurvey<'a> {
 
     fn reply(&self, index: usize) -> Result<&Option<MemberState>> {
         // Invariant: there is a result for each ensemble.
-        self.replies[index].as_ref().map_err(|err| {
-            let kind = if err.is_safe_to_retry() { ErrorKind::NotSent } else { err.kind() };
-            self.cell.error(kind, format!("ensemble {}: {}", index + 1, reason(err)))
-        })
+        self.replies[index].as_ref().map_err(|err| self.cell.ensemble_error(index, err))
     }
 
     /// Returns the primary, which may be sealed.
@@ -291,18 +332,18 @@ impl<'a> MemberSurvey<'a> {
 
     /// Returns the ensemble `index` if it is a valid replica.
     pub(super) fn replica(&self, index: usize) -> Result<&MemberState> {
-        let Some(member) = self.reply(index)? else {
-            let name = self.cell.name();
-            let why = &format!("is new or has lost its data; add it with `zk global init {name}`");
-            return Err(self.cell.wrong_ensemble(index, why));
-        };
+        let Some(member) = self.reply(index)? else { return Err(self.cell.empty_error(index)) };
         let newest = self.newest()?;
         let is_counted = self.members().iter().any(|it| it.index == index);
         if member.identity.cell == newest.cell && !is_counted {
-            let why = format!("ensemble {} is listed twice; check the addresses", index + 1);
+            let why = format!(
+                "ensemble {} is listed twice, or was started from the files of another one; \
+                 check the addresses",
+                index + 1
+            );
             return Err(self.cell.error(ErrorKind::Config, why));
         }
-        self.cell.check_replica(newest, member).map(|()| member)
+        self.cell.check_replica(newest, index, &member.identity).map(|()| member)
     }
 
     /// Blocks primaries that were replaced or restored, so that no client writes to them.

@@ -7,6 +7,9 @@
 //! The replicator learns of a write from its watch event. Where there may be no event, the writer *announces*
 //! the path: it creates and deletes a *note*, a metadata node whose name contains the path. That is needed for
 //! an ACL change, for a new node that the replicator may not read, and for a write whose reply was lost.
+//!
+//! Replicas get no ephemeral nodes. A new one may be somebody's lock, so a term check takes the place of its
+//! confirmation; see `witness`.
 
 use std::sync::Arc;
 
@@ -14,11 +17,12 @@ use tokio::sync::watch;
 
 use super::ReplicatedCell;
 use super::route::Route;
+use super::witness::Purpose;
 use crate::conn::engine::outcome::at_creation;
 use crate::conn::{Conn as _, Pending};
 use crate::model::{
-    Acl, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Result, Stat,
-    Version, ZkPath, largest_request,
+    Ack, Acl, Error, ErrorKind, LeaveWatch, MultiOp, MultiReply, Op, Perms, Reply, Request, Result,
+    Stat, Version, ZkPath, largest_request,
 };
 use crate::tree::batch::create_and_delete;
 
@@ -59,10 +63,7 @@ impl ReplicatedCell {
         if let Err(err) = request.check(max_size) {
             return Pending::ready(Err(err));
         }
-        let required = match self.options.required(route.identity.members.len()) {
-            own if own == 0 || request.is_acked_by_primary() => 0,
-            own => own.max(route.identity.require),
-        };
+        let required = if request.is_acked_by_primary() { 0 } else { self.required(route) };
         let primary = self.ensemble(route.index);
         let ops = operations(&request);
         if let Some(op) = ops.iter().find(|op| self.options.would_be_lost(op)) {
@@ -83,11 +84,12 @@ impl ReplicatedCell {
             None => self.send_guarded(route, &request, ops.clone()),
         };
         let in_progress = (required > 0).then(|| self.confirmations.in_progress.subscribe());
+        let needs_term_check = needs_term_check(&request);
         let route = route.clone();
         let write =
             SentWrite { request, route, ops, required, before_delete, acl, guarded, in_progress };
         let finish = self.clone().finish_write(write);
-        if required == 0 {
+        if required == 0 && !needs_term_check {
             return Pending::new(finish);
         }
         // Replicas must confirm by the deadline, even if the caller awaits the reply later.
@@ -100,6 +102,37 @@ impl ReplicatedCell {
             }
         });
         reply
+    }
+
+    /// Returns how many replicas confirm a write of this connection.
+    pub(super) fn required(&self, route: &Route) -> usize {
+        match self.options.required(route.identity.members.len()) {
+            0 => 0,
+            own => own.max(route.identity.require),
+        }
+    }
+
+    /// Waits until replicas have all earlier writes, and in particular those to the path of `request`.
+    pub(super) fn confirm_earlier(
+        self: &Arc<Self>,
+        route: &Arc<Route>,
+        request: Request,
+    ) -> Pending<Reply> {
+        let mut required = self.required(route);
+        if request.ack == Some(Ack::EarlierWritesAlways) {
+            required = required.max(Purpose::Grant.witnesses(&route.identity));
+            if !self.options.is_replicated(&request.path) {
+                let why = "the path is excluded from replication; \
+                           use a path that \"exclude\" does not list";
+                return Pending::ready(Err(request.error(ErrorKind::BadPath).with_detail(why)));
+            }
+        }
+        let cell = self.clone();
+        let route = route.clone();
+        Pending::new(async move {
+            let written = Written { paths: vec![request.path.clone()], ..Written::default() };
+            cell.confirm(&route, &request, written, required).await.map(|()| Reply::Done)
+        })
     }
 
     /// Awaits the primary's reply to `write`, and then the confirmation of the replicas.
@@ -153,22 +186,18 @@ impl ReplicatedCell {
         required: usize,
     ) -> Result<()> {
         written.paths.retain(|path| self.options.is_replicated(path));
-        if written.paths.is_empty() {
-            return Ok(());
-        }
-        match self.announce_and_wait(route, request, written, required).await {
-            Err(err) if required > 0 => {
-                let kind = match err.kind() {
-                    // The primary was replaced.
-                    ErrorKind::WrongEnsemble | ErrorKind::OutcomeUnknown => {
-                        ErrorKind::OutcomeUnknown
-                    }
-                    _ => ErrorKind::NotReplicated,
-                };
-                Err(request.error(kind).with_detail(super::reason(&err)))
+        let is_confirmed = required > 0 && !written.paths.is_empty();
+        if !written.paths.is_empty() {
+            match self.announce_and_wait(route, request, written, required).await {
+                Err(err) if is_confirmed => return Err(unconfirmed(request, &err)),
+                _ => {}
             }
-            _ => Ok(()),
         }
+        if needs_term_check(request) && !is_confirmed {
+            let checked = self.check_grant(route, request.deadline()).await;
+            checked.map_err(|err| unconfirmed(request, &err))?;
+        }
+        Ok(())
     }
 
     /// Announces the changes that replicators may have missed, and waits for `required` replicas.
@@ -238,6 +267,21 @@ impl ReplicatedCell {
             _ => err.at_index(None).with_op(outdated.op()).at(outdated.path()),
         })
     }
+}
+
+/// Whether `request` creates an ephemeral node for the caller. Recipes check the term when they take a lease.
+fn needs_term_check(request: &Request) -> bool {
+    request.op.creates_ephemeral() && !request.is_acked_by_primary()
+}
+
+/// Returns the error of a write that the primary has applied, and whose confirmation has failed with `err`.
+fn unconfirmed(request: &Request, err: &Error) -> Error {
+    let kind = match err.kind() {
+        // The primary was replaced.
+        ErrorKind::WrongEnsemble | ErrorKind::OutcomeUnknown => ErrorKind::OutcomeUnknown,
+        _ => ErrorKind::NotReplicated,
+    };
+    request.error(kind).with_detail(super::reason(err))
 }
 
 /// The changes that a write has made on the primary.

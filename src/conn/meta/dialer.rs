@@ -16,7 +16,7 @@ use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
-use crate::model::{Error, ErrorKind, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Rebase, Result, ZkPath};
 
 /// Creates connections to cells with one kind of address.
 pub trait Dialer: Debug + Send + Sync + 'static {
@@ -219,11 +219,15 @@ pub fn replicated(
         )
     });
     let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_>>()?;
+    let top = cell.mount().to().clone();
+    let to_ensembles = Rebase::new(ZkPath::root(), top.clone());
     let mut options = GlobalOptions {
         require: set.require,
         reads: set.reads,
         home: home(cell),
-        top: cell.mount().to().clone(),
+        top,
+        excluded: set.excluded.iter().filter_map(|path| to_ensembles.apply(path)).collect(),
+        allow_stale_reads: cell.allow_read_only,
         max_request: cell.max_request,
         acl: cell.acl.clone().unwrap_or_default(),
         auto_init: set.is_memory(),
@@ -271,7 +275,7 @@ mod tests {
 
     fn set(ensembles: &[&str]) -> Replicas {
         let ensembles = ensembles.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
-        Replicas { ensembles, require: Require::All, reads: Reads::Primary }
+        Replicas { ensembles, require: Require::All, reads: Reads::Primary, excluded: Vec::new() }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use super::json::Json;
 use super::record::GrantRecord;
 use super::waiter::Waiter;
 use crate::conn::ConnExt;
-use crate::model::{ErrorKind, Multi, Result, Version, ZkPath};
+use crate::model::{Ack, ErrorKind, Multi, Result, Version, ZkPath};
 
 /// Takes over from the last holder, after a pause of `delay` if that holder did not release. Returns `false`
 /// if a pause is needed and the limit allows none.
@@ -57,6 +57,10 @@ pub(crate) async fn take_over(waiter: &mut Waiter, dir: &ZkPath, delay: Duration
             Err(err) if err.kind() == ErrorKind::BadVersion => {}
             Err(err) => waiter.pause_after(err).await?,
         }
+    }
+    if waiter.session.epoch() > 0 {
+        // A promotion ends this session without a release, so the new primary must have the record.
+        waiter.conn.clone().with_ack(Ack::EarlierWrites).sync(dir).await?;
     }
     let released = GrantRecord { released: true, ..GrantRecord::new(waiter) };
     let write = Multi::new().set(dir, released.to_json(), Version::Any);

@@ -130,6 +130,19 @@ impl Grant {
         self.multi_if_held(self.conn.clone(), ops)
     }
 
+    /// Waits until the earlier writes to `path` would survive a failover, even if the cell requires no replica.
+    ///
+    /// # Errors
+    ///
+    /// `NotReplicated`; `BadPath` if the cell excludes `path` from replication.
+    #[cfg(feature = "unstable")]
+    pub async fn confirm_for_failover(&self, path: &ZkPath) -> crate::Result<()> {
+        if self.token.epoch() > 0 {
+            self.conn.clone().with_ack(Ack::EarlierWritesAlways).sync(path).await?;
+        }
+        Ok(())
+    }
+
     /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
     pub(crate) fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(Reorderable(self.conn.clone().with_ack(Ack::Replicas)), ops)

@@ -1,19 +1,55 @@
 //! `PrimaryAckConn`: the connection wrapper of recipes, whose writes do not wait for replicas.
+//!
+//! Most of these writes are about sessions, which a promotion ends. A recipe whose promise rests on a persistent
+//! node confirms its writes before it returns.
 
 use std::fmt;
 use std::sync::Arc;
 
-use crate::conn::{Conn, Pending};
-use crate::model::{Ack, Reply, Request};
+use crate::conn::{Conn, ConnExt as _, Pending};
+use crate::model::{Ack, ErrorKind, Op, Reply, Request, Result, Session, ZkPath};
 
 /// A connection whose writes are confirmed by the primary of a replicated cell. The primary alone decides which
-/// contenders hold or wait, so an unreachable replica does not delay a recipe. Replicas get the writes later.
+/// contenders hold or wait, so a recipe needs no replication round. Replicas get the writes later.
 #[derive(Clone, Debug)]
 pub(crate) struct PrimaryAckConn(Arc<dyn Conn>);
 
 impl PrimaryAckConn {
     pub(crate) fn new(conn: impl Conn) -> Self {
         PrimaryAckConn(Arc::new(conn))
+    }
+
+    /// Runs `writes` to the node `path`. On a replicated cell, then waits until replicas have them.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `writes`. After them, `NotReplicated`, or `OutcomeUnknown` if the primary was replaced.
+    pub(crate) async fn confirmed<T>(
+        &self,
+        path: &ZkPath,
+        writes: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let before = self.session(path).await?;
+        let done = writes.await?;
+        self.confirm(&before, path).await.map(|()| done)
+    }
+
+    /// Waits until replicas have the writes to `path` that were made since `before` was the session.
+    pub(crate) async fn confirm(&self, before: &Session, path: &ZkPath) -> Result<()> {
+        if before.epoch() == 0 {
+            return Ok(());
+        }
+        let request =
+            Request { ack: Some(Ack::EarlierWrites), ..Request::new(Op::Sync, path.clone()) };
+        let confirmed = async {
+            self.call(request.clone()).await?;
+            if self.session(path).await?.epoch() != before.epoch() {
+                let why = "the primary was replaced before replicas confirmed it";
+                return Err(request.error(ErrorKind::OutcomeUnknown).with_detail(why));
+            }
+            Ok(())
+        };
+        confirmed.await.map_err(crate::Error::after_write)
     }
 }
 

@@ -78,6 +78,25 @@ impl Token {
     pub fn zxid(&self) -> i64 {
         self.zxid
     }
+
+    /// The token as one positive number that has the same order, for a resource that cannot parse tokens.
+    ///
+    /// It is the zxid, plus 2⁵² for each promotion of a replicated cell, so it needs all 63 bits. Returns `None` if
+    /// that does not fit: after 2,047 promotions, or a million leader elections in one ensemble of such a cell.
+    ///
+    /// ```
+    /// use zkcells::recipes::Token;
+    /// let before: Token = "global/1/w/0x2784".parse()?;
+    /// let after: Token = "global/2/w/0x23a8".parse()?;
+    /// assert!(before.zxid() > after.zxid() && before.number() < after.number());
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
+    pub fn number(&self) -> Option<i64> {
+        const PER_PROMOTION: i64 = 1 << 52;
+        let Some(promotions) = self.epoch.checked_sub(1) else { return Some(self.zxid) };
+        let base = i64::try_from(promotions).ok()?.checked_mul(PER_PROMOTION)?;
+        (0..PER_PROMOTION).contains(&self.zxid).then(|| base + self.zxid)
+    }
 }
 
 impl PartialOrd for Token {
@@ -139,6 +158,14 @@ mod tests {
         let old = Token::new("global", 1, LockMode::Exclusive, 900);
         let new = Token::new("global", 2, LockMode::Exclusive, 5);
         assert!(old < new);
+    }
+
+    #[test]
+    fn a_token_has_no_number_that_could_be_out_of_order() {
+        let number = |epoch, zxid| Token::new("global", epoch, LockMode::Exclusive, zxid).number();
+        assert_eq!([number(0, i64::MAX), number(1, 7)], [Some(i64::MAX), Some(7)]);
+        assert_eq!(number(2048, (1 << 52) - 1), Some(i64::MAX));
+        assert_eq!([number(2049, 0), number(1, 1 << 52)], [None, None]);
     }
 
     #[test]

@@ -76,7 +76,9 @@ impl Party {
         if passed.as_ref().map_or_else(|err| err.kind() == ErrorKind::Broken, |_| true) {
             self.arrived = None;
         }
-        passed
+        let index = passed?;
+        // Otherwise a failover could bring back the generation that has just opened.
+        self.barrier.conn.confirm(&self.session, &self.limit.path).await.map(|()| index)
     }
 
     async fn arrive_and_wait(&mut self) -> Result<usize> {

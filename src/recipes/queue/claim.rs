@@ -19,7 +19,7 @@ use crate::conn::ConnExt;
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
+    Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
     Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
@@ -288,6 +288,10 @@ pub(super) async fn claim(
 ) -> Result<Vec<Claim>> {
     let site = Site { conn: queue.primary.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
     let conn = BoundConn::new(queue.primary.clone(), &session);
+    if session.epoch() > 0 {
+        // A claim counts as an attempt, even if its lease then fails because replicas are down.
+        conn.clone().with_ack(Ack::CurrentPrimary).sync(&dirs.claims).await?;
+    }
     let attempt =
         Attempt { site: Arc::new(site), conn, session, owner: Owner::here(&random_id()).to_json() };
     let mut running = MustFinish(Some(Box::pin(attempt.run(tickets, is_contended))));

@@ -226,14 +226,60 @@ async fn replicas_have_a_write_before_its_reply() {
 }
 
 #[tokio::test]
-async fn locks_work_while_a_replica_is_down_and_other_writes_get_no_reply() {
+async fn a_lock_is_released_while_a_replica_is_down_and_other_writes_get_no_reply() {
     let Replicated { servers: [_primary, (_replica, proxy, _)], running, .. } =
         Replicated::start().await;
-    let mut client = RawClient::connect(&running.main).await;
+    let mut clients =
+        [RawClient::connect(&running.main).await, RawClient::connect(&running.cell_port).await];
+    clients[0].call(ephemeral("/lock")).await.unwrap();
     proxy.down();
-    client.call_all([ephemeral("/lock"), delete("/lock")]).await;
-    client.send(&[create("/a")]).await;
+    clients[0].call(delete("/lock")).await.unwrap();
+    clients[0].send(&[create("/a")]).await;
+    // Without the replica, nothing shows that the primary has not been replaced.
+    clients[1].send(&[ephemeral("/lock")]).await;
+    for mut client in clients {
+        assert_eq!(client.reply().await, None);
+    }
+}
+
+/// Lock recipes look for their node after a lost reply.
+#[tokio::test]
+async fn a_client_cannot_resume_to_find_its_unconfirmed_lock_even_if_stale_reads_are_allowed() {
+    let Replicated { servers, .. } = Replicated::start().await;
+    let nyc = json!({ "replicas": servers.each_ref().map(|it| it.1.addr()), "root": "/", "allow_read_only": true });
+    let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
+    let options =
+        Gateway::builder(cells.build().unwrap()).with_root(nyc_name()).with_tick(LIMIT / 10);
+    let running = Running::start(options).await;
+    let mut client = RawClient::connect(&running.cell_port).await;
+    servers[1].1.down();
+    client.send(&[ephemeral("/lock")]).await;
     assert_eq!(client.reply().await, None);
+    assert_eq!(
+        RawClient::handshake(&running.cell_port, &client.session).await.err(),
+        Some(Refusal::Closed)
+    );
+    RawClient::connect(&running.cell_port).await.call(get("/lock")).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_old_primary_that_returns_serves_no_client() {
+    let Replicated { servers, admin, running } = Replicated::start().await;
+    RawClient::connect(&running.main).await.call(create("/a")).await.unwrap();
+    let session = RawClient::connect(&running.cell_port).await.session;
+    servers.iter().for_each(|(_, proxy, _)| proxy.down());
+    drop(admin);
+    let lines = [MemoryConn::new(), servers[1].0.ensemble().connect_as_superuser()];
+    let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
+    let mut failover = zkcells::replication::Promotion::default();
+    failover.old_primary_is_off = true;
+    failover.accept_loss = true;
+    GlobalConn::new(lines, options).promote(failover).await.unwrap();
+    servers[0].1.accept();
+    assert_eq!(
+        RawClient::handshake(&running.cell_port, &session).await.err(),
+        Some(Refusal::Closed)
+    );
 }
 
 #[tokio::test]
@@ -251,7 +297,7 @@ async fn a_promotion_expires_writers_and_moves_readers() {
     writers[1].call(get("/a")).await.unwrap();
     let mut reader = RawClient::connect(&running.main).await;
     reader.call(get("/a")).await.unwrap();
-    assert_eq!(admin.promote(Default::default()).await.unwrap(), 2);
+    assert_eq!(admin.promote(Default::default()).await.unwrap().ensemble, 2);
     for (mut writer, port) in writers.into_iter().zip([&running.main, &running.cell_port]) {
         assert_eq!(writer.reply().await, None);
         assert_eq!(RawClient::resume(port, &writer.session).await.err(), Some(Refusal::Expired));

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use futures::future::join_all;
-use zkcells::conn::plumbing::Op;
-use zkcells::{CreateOptions, ZkPath, null};
+use zkcells::conn::plumbing::{Op, Request};
+use zkcells::{CreateOptions, MultiOp, ZkPath, null};
 use zkcells_testkit::cells::fresh_root;
 
 use super::*;
@@ -27,10 +27,28 @@ type Connect<'a> = &'a dyn Fn(usize) -> Arc<dyn Conn>;
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Kept,
-    /// The invariants hold, after the promotion has undone a part of a round.
+    /// The invariants hold, after the promotion has undone partial batches.
     Undone,
     Refused,
     Broken(String),
+}
+
+/// What reaches the replicas of each batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Batches {
+    Whole,
+    /// For a control: the sets of one account are dropped.
+    Partial,
+}
+
+/// Returns a connection to `inner` that drops the sets of each ledger's first account.
+fn dropping_sets(inner: Arc<dyn Conn>) -> Arc<dyn Conn> {
+    Intercept::new(inner.clone()).on(move |request| {
+        let Op::Multi(ops) = &request.op else { return None };
+        let is_kept = |op: &&MultiOp| !matches!(op, MultiOp::Set { path, .. } if path.as_str().ends_with("/accounts/0"));
+        let kept = ops.iter().filter(is_kept).cloned().collect();
+        Some(inner.call(Request::new(Op::Multi(kept), request.path.clone())))
+    })
 }
 
 async fn create_ledger(conn: &dyn Conn, ledger: &str) {
@@ -96,21 +114,20 @@ async fn broken_invariant(conn: &dyn Conn, ledger: &str, confirmed: i64) -> Opti
 }
 
 /// Sets up a cell, loses its primary after a random number of multis, and promotes a replica.
-async fn fail_over(
-    connect: Connect<'_>,
-    base: GlobalOptions,
-    random: &mut fastrand::Rng,
-) -> Outcome {
+async fn fail_over(connect: Connect<'_>, batches: Batches, random: &mut fastrand::Rng) -> Outcome {
     let name = fresh_root();
     let [home, top] = [format!("/zkcells/{name}"), format!("/{name}")];
     let mut options =
-        base.with_home(ZkPath::new(&home).unwrap()).with_top(ZkPath::new(&top).unwrap());
+        requiring(1).with_home(ZkPath::new(&home).unwrap()).with_top(ZkPath::new(&top).unwrap());
     options.max_request = Some(MAX_REQUEST);
     options.wait = Duration::from_secs(60);
     let direct = [0, 1, 2].map(connect);
     let ledgers: Vec<_> = (0..LEDGERS).map(|n| (format!("{top}/{n}"), Cell::new(0))).collect();
     join_all(ledgers.iter().map(|(ledger, _)| create_ledger(&direct[0], ledger))).await;
-    let lines = [0, 1, 2].map(|index| Intercept::new(connect(index)));
+    let lines = [0, 1, 2].map(|index| {
+        let is_partial = batches == Batches::Partial && index > 0;
+        Intercept::new(if is_partial { dropping_sets(connect(index)) } else { connect(index) })
+    });
     let old = GlobalConn::new(lines.clone(), options.clone());
     old.init().await.unwrap();
 
@@ -156,8 +173,8 @@ async fn fail_over(
     let conns = [unreachable as Arc<dyn Conn>, second, third];
     let operator = GlobalConn::new(conns, options.with_replicate(Replicate::Never));
     let outcome = match operator.promote(failover()).await {
-        Ok(number) => {
-            let new = &direct[number - 1];
+        Ok(plan) => {
+            let new = &direct[plan.ensemble - 1];
             let mut outcome =
                 if has_undone.load(Ordering::SeqCst) { Outcome::Undone } else { Outcome::Kept };
             for (ledger, done) in &ledgers {
@@ -186,23 +203,23 @@ async fn keeps_invariants(connect: Connect<'_>, count: usize) -> usize {
     let mut random = random("failovers");
     let mut outcomes = BTreeMap::new();
     for _ in 0..count {
-        *outcomes.entry(fail_over(connect, requiring(1), &mut random).await).or_insert(0) += 1;
+        *outcomes.entry(fail_over(connect, Batches::Whole, &mut random).await).or_insert(0) += 1;
     }
     println!("{count} failovers: {outcomes:?}");
     assert!(!outcomes.keys().any(|it| matches!(it, Outcome::Broken(_))), "{outcomes:?}");
     outcomes.get(&Outcome::Refused).copied().unwrap_or(0)
 }
 
-/// Runs failovers without cuts until one breaks an invariant.
-async fn breaks_without_cuts(connect: Connect<'_>) {
+/// Runs failovers with partial batches until one breaks an invariant.
+async fn breaks_with_partial_batches(connect: Connect<'_>) {
     let mut random = random("control");
     for count in 1..500 {
-        let outcome = fail_over(connect, requiring(1).without_cuts(), &mut random).await;
+        let outcome = fail_over(connect, Batches::Partial, &mut random).await;
         if let Outcome::Broken(why) = outcome {
-            return println!("failover {count} without cuts: {why}");
+            return println!("failover {count} with partial batches: {why}");
         }
     }
-    panic!("the check does not detect rounds without cuts");
+    panic!("the check does not detect partial batches");
 }
 
 fn in_memory() -> impl Fn(usize) -> Arc<dyn Conn> {
@@ -216,8 +233,8 @@ async fn failovers_at_random_times_keep_every_invariant() {
 }
 
 #[tokio::test]
-async fn failovers_without_cuts_break_an_invariant() {
-    breaks_without_cuts(&in_memory()).await;
+async fn failovers_with_partial_batches_break_an_invariant() {
+    breaks_with_partial_batches(&in_memory()).await;
 }
 
 /// Returns a client whose replicator has frozen in the middle of a large multi, and the tree before that multi.
@@ -359,7 +376,7 @@ mod real_time {
     }
 
     #[tokio::test]
-    async fn failovers_of_real_servers_without_cuts_break_an_invariant() {
-        breaks_without_cuts(&on_servers()).await;
+    async fn failovers_of_real_servers_with_partial_batches_break_an_invariant() {
+        breaks_with_partial_batches(&on_servers()).await;
     }
 }

@@ -73,7 +73,9 @@ fn commands_in_messages_are_valid() {
     let mut commands = std::collections::BTreeSet::new();
     for file in std::fs::read_dir(concat!(env!("ZKCELLS_REPOSITORY"), "/src/conn/global")).unwrap()
     {
-        let text = std::fs::read_to_string(file.unwrap().path()).unwrap().replace("{}", "2");
+        // Folders have no messages with commands.
+        let text = std::fs::read_to_string(file.unwrap().path()).unwrap_or_default();
+        let text = ["{}", "{0}", "{1}"].iter().fold(text, |text, number| text.replace(number, "2"));
         commands
             .extend(text.split('`').filter_map(|part| part.strip_prefix("zk ")).map(String::from));
     }

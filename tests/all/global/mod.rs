@@ -2,7 +2,11 @@
 
 mod atomicity;
 mod cell;
+mod definition;
+mod drill;
+mod forecast;
 mod model;
+mod old_primary;
 mod promotion;
 mod recipes;
 mod replication;
@@ -12,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use zkcells::replication::{Existing, Promotion, Replicate};
+use zkcells::replication::{Existing, Promotion, PromotionPlan, Replicate, RiskKind, Role, Setup};
 use zkcells::tree::Subtree;
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, Intercept,
@@ -45,6 +49,18 @@ fn requiring(replicas: usize) -> GlobalOptions {
     let mut options = GlobalOptions::default().with_require(Require::AtLeast(replicas));
     options.wait = Duration::from_secs(2);
     options
+}
+
+/// The setup that may change which nodes a cell replicates.
+fn redefining(existing: Existing) -> Setup {
+    let mut setup = Setup::from(existing);
+    setup.redefine = true;
+    setup
+}
+
+/// Returns the kinds of the risks that `plan` is refused for.
+fn refusals(plan: &PromotionPlan) -> Vec<RiskKind> {
+    plan.risks.iter().map(|risk| risk.kind).filter(|kind| kind.needs_accept_loss()).collect()
 }
 
 /// A client of three in-memory ensembles.

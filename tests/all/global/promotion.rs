@@ -18,7 +18,10 @@ async fn clients_follow_a_planned_promotion_in_new_sessions() {
     let (first, _) = client.conn.create("/a/", "", Mode::PersistentSequential).await.unwrap();
     client.conn.delete(first, Version::Any).await.unwrap();
 
-    assert_eq!(client.another(requiring(2)).conn.promote(failover_to(3)).await.unwrap(), 3);
+    assert_eq!(
+        client.another(requiring(2)).conn.promote(failover_to(3)).await.unwrap().ensemble,
+        3
+    );
     soon("the loss", guard.lost()).await;
     assert_eq!(soon("the watch", watch).await.kind, EventKind::SessionEnded);
     let next = soon("the lock", lock.acquire()).await.unwrap();
@@ -56,7 +59,7 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     );
     operator.line(2).accept();
 
-    assert_eq!(operator.conn.promote(failover()).await.unwrap(), 3);
+    assert_eq!(operator.conn.promote(failover()).await.unwrap().ensemble, 3);
     operator.conn.init().await.unwrap();
     assert_eq!(operator.data(0).await, "confirmed");
     operator.assert_equal(2).await;
@@ -74,7 +77,7 @@ async fn the_replica_with_the_newest_writes_of_other_tools_is_chosen() {
     })
     .await;
     operator.line(0).lose_connection();
-    assert_eq!(operator.conn.promote(failover()).await.unwrap(), 3);
+    assert_eq!(operator.conn.promote(failover()).await.unwrap().ensemble, 3);
 }
 
 #[tokio::test]
@@ -153,8 +156,7 @@ async fn after_unreplicated_writes(replicate: Replicate) -> Client {
 async fn status_counts_the_writes_of_other_tools_that_no_replicator_has_seen() {
     let operator = after_unreplicated_writes(Replicate::Never).await;
     for replica in &operator.conn.status().await[1..] {
-        // The sequence counter of their parent differs, too.
-        assert_eq!(replica.lag.unwrap().changes, 101);
+        assert_eq!(replica.lag.unwrap().changes, 100);
         assert!(replica.problem.as_ref().unwrap().to_string().contains("zk global follow"));
     }
 }
@@ -174,7 +176,7 @@ async fn a_failover_without_a_replicator_needs_accept_loss() {
 #[tokio::test]
 async fn a_planned_promotion_first_copies_the_writes_of_other_tools() {
     let operator = after_unreplicated_writes(Replicate::IfNeeded).await;
-    assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap(), 2);
+    assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap().ensemble, 2);
     assert_eq!(operator.direct(1).children("/a").await.unwrap().names.len(), 100);
 }
 
@@ -207,7 +209,7 @@ async fn a_planned_promotion_copies_an_acl_that_another_tool_has_set() {
         } else {
             client.direct(0).set_acl("/a", other_acl(), Version::Any).await.unwrap();
         }
-        assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap(), 2);
+        assert_eq!(operator.conn.promote(failover_to(2)).await.unwrap().ensemble, 2);
         assert_eq!(client.direct(1).acl("/a").await.unwrap().0, other_acl());
     }
 }
@@ -269,9 +271,10 @@ async fn a_repeated_promotion_compares_the_trees_and_names_the_command_that_reco
         ErrorKind::NotSent,
         "was not sealed",
     );
+    assert_fails(client.conn.init().await, ErrorKind::NotSent, "ensemble 1 is sealed");
     create_private(&client.direct(0)).await.unwrap();
     let advice = "`zk global promote global 1`";
     assert_fails(client.conn.promote(failover_to(2)).await, ErrorKind::WrongEnsemble, advice);
-    assert_eq!(client.conn.promote(failover_to(1)).await.unwrap(), 1);
+    assert_eq!(client.conn.promote(failover_to(1)).await.unwrap().ensemble, 1);
     client.set("1").await.unwrap();
 }

@@ -1,10 +1,10 @@
-//! Recipes wait for the primary alone.
+//! Which calls of recipes wait for replicas.
 
 use futures::FutureExt as _;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
     Barrier, Counter, CyclicBarrier, DoubleBarrier, Election, FencedRegister, Lock, PidNode,
-    PidState, Queue, QueueLock, Released, RwLock, ShardLock,
+    PidState, Queue, QueueLock, Released, RwLock, Semaphore, ShardLock,
 };
 
 use super::*;
@@ -74,22 +74,53 @@ async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryEnsemble) {
 }
 
 #[tokio::test]
-async fn all_recipes_work_on_a_new_connection_while_all_replicas_are_down() {
-    let first = Client::new(requiring(2)).await;
+async fn all_recipes_work_while_a_replica_that_is_not_required_is_down() {
+    let first = Client::new(requiring(1)).await;
     zkcells::tree::ensure_path(&first.conn, "/zk/nyc").await.unwrap();
     first.conn.close().await.unwrap();
-    let client = first.another(requiring(2));
-    (1..3).for_each(|index| client.line(index).lose_connection());
+    let client = first.another(requiring(1));
+    client.line(2).lose_connection();
     let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build().unwrap();
     let whole =
         MetaConn::with_dialers(cells, vec![Arc::new(crate::contract::Given(client.conn.clone()))]);
     all_recipes(Arc::new(whole), "/zk/nyc", client.line(0).ensemble()).await;
-    (1..3).for_each(|index| client.line(index).accept());
+    client.line(2).accept();
     // The shard lock deletes its last group in the background.
     let groups = async || client.conn.children("/zk/nyc/shards").await.unwrap().names;
     until("the cleanup", || async { groups().await.is_empty() }).await;
-    client.set("1").await.unwrap();
+    client.conn.settled().await.unwrap();
     client.assert_equal(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_needs_no_replicator_and_its_release_needs_no_replica() {
+    let first = Client::new(requiring(2)).await;
+    first.conn.close().await.unwrap();
+    let client = first.another(requiring(2).with_replicate(Replicate::Never));
+    let guard = Lock::new(client.conn.clone(), "/lock").acquire().await.unwrap();
+    (1..3).for_each(|index| client.line(index).lose_connection());
+    assert_eq!(guard.release().await, Released::Released);
+}
+
+#[tokio::test(start_paused = true)]
+async fn promises_that_rest_on_persistent_nodes_wait_for_a_replicator() {
+    let first = Client::new(requiring(2)).await;
+    first.conn.close().await.unwrap();
+    let conn = first.another(requiring(2).with_replicate(Replicate::Never)).conn;
+    let conn = Arc::new(zkcells::CachedConn::new(conn, Default::default()));
+    let barrier = Barrier::new(conn.clone(), "/barrier");
+    let cyclic = CyclicBarrier::new(conn.clone(), "/cyclic", 1);
+    let delayed = Lock::new(conn.clone(), "/lock").with_delay(Duration::from_secs(1));
+    for result in [
+        barrier.set().await,
+        barrier.unset().await,
+        cyclic.wait().await.map(drop),
+        cyclic.reset().await,
+        Semaphore::new(conn.clone(), "/semaphore", 1).set_limit(2).await,
+        delayed.acquire().await.map(drop),
+    ] {
+        assert_fails(result, ErrorKind::NotReplicated, "has not caught up");
+    }
 }
 
 #[tokio::test]
@@ -116,7 +147,9 @@ async fn puts_adds_and_acks_wait_for_replicas_also_after_a_lost_reply() {
     let counter = Counter::new(client.brief(), "/n");
     let plain = queue.take().await.unwrap();
     let mut with_writes = queue.take().await.unwrap();
-    client.line(2).lose_connection();
+    // The replica confirms nothing, but still shows each new connection that the primary is current.
+    client.lines[2]
+        .on(|request| request.op.is_write().then(|| Pending::new(std::future::pending())));
     let lose_reply = |path: &str| client.line(0).swallow_reply(OpKind::Multi.below(path));
     lose_reply("/q/items");
     assert_fails(queue.put("c").await, ErrorKind::NotReplicated, "ensemble 3");

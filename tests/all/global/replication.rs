@@ -66,8 +66,9 @@ async fn a_replica_that_is_down_shows_its_lag_and_catches_up_by_itself() {
 }
 
 #[tokio::test]
-async fn only_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_replica() {
+async fn only_changes_of_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_replica() {
     let client = Client::new(requiring(2)).await;
+    client.conn.create("/e", "", Mode::Ephemeral).await.unwrap();
     client.line(2).lose_connection();
     assert_fails(
         client.brief().set("/a", "1", Version::Any).await,
@@ -75,9 +76,11 @@ async fn only_ephemeral_nodes_and_unconfirmed_writes_do_without_a_required_repli
         "ensemble 3",
     );
     assert_eq!(client.data(0).await, "1");
-    client.conn.create("/e", "", Mode::Ephemeral).await.unwrap();
     client.conn.set("/e", "x", Version::Any).await.unwrap();
     client.conn.delete("/e", Version::Any).await.unwrap();
+    // It may be a lock.
+    let created = client.brief().create("/e", "", Mode::Ephemeral).await;
+    assert_fails(created, ErrorKind::NotReplicated, "ensemble 3");
 
     // The number in the cell counts, unless the client wants no confirmation at all.
     let [lax, unconfirmed] =
@@ -119,7 +122,7 @@ async fn a_node_that_is_deleted_during_a_scan_is_copied_in_the_same_round() {
     };
     let before = position().await;
     let mut batches = hold_batches(&client, 1);
-    client.conn.session("/").await.unwrap();
+    drop(client.conn.session("/"));
     soon("the delete", batches.recv()).await;
     assert_eq!(position().await, before);
 }
@@ -224,7 +227,7 @@ async fn an_ensemble_that_is_listed_twice_confirms_once() {
     let twice = Client::of([0, 1, 1].map(|index| client.direct(index)), requiring(2));
     assert_fails(
         twice.brief().set("/a", "1", Version::Any).await,
-        ErrorKind::NotReplicated,
+        ErrorKind::NotSent,
         "listed twice",
     );
 }
@@ -255,6 +258,15 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     let unchecked = client.conn.status().await.remove(1).problem.unwrap();
     assert!(unchecked.to_string().contains("needs --auth"), "{unchecked}");
     assert_eq!(follower.line(2).get("/p").await.unwrap().data, "x");
+}
+
+#[tokio::test]
+async fn a_confirmed_write_overwrites_a_stray_one_even_if_the_primary_had_that_value() {
+    let client = Client::new(requiring(2)).await;
+    client.set("on").await.unwrap();
+    client.direct(1).set("/a", "off", Version::Any).await.unwrap();
+    client.set("on").await.unwrap();
+    assert_eq!(client.data(1).await, "on");
 }
 
 #[tokio::test]

@@ -194,7 +194,7 @@ mod real_time {
                 sites.servers[lost].until_serving(1).await;
                 let operator = sites.client(Replicate::Never);
                 let next = if lost == primary {
-                    operator.promote(failover()).await.unwrap() - 1
+                    operator.promote(failover()).await.unwrap().ensemble - 1
                 } else {
                     primary
                 };
@@ -265,7 +265,7 @@ mod real_time {
             assert_eq!(sites.direct(restored).get(&sites.top).await.unwrap().data, "");
 
             let primary = if restored == 0 {
-                conn.promote(Promotion::default()).await.unwrap() - 1
+                conn.promote(Promotion::default()).await.unwrap().ensemble - 1
             } else {
                 0
             };

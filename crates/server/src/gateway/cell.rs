@@ -11,7 +11,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{Backoff, Primary, dialer};
+use zkcells::unstable::{Backoff, Primary, RelayedWrites, dialer};
 use zkcells::{
     Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
     Moment, ZkPath,
@@ -24,6 +24,7 @@ use super::log::Warnings;
 use super::paths::Mount;
 use super::peer::Peer;
 use super::record::{Meaning, OWN_TOP};
+use super::relay::Unconfirmed;
 use super::shared_link::{Phase, SharedLink, SharedReply};
 use super::tls::ListenerTls;
 use super::written::WrittenPaths;
@@ -154,6 +155,11 @@ pub(super) struct Unavailable;
 fn has_same_servers(one: &Address, other: &Address) -> bool {
     let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
     one.hosts().iter().any(|host| other.hosts().contains(host))
+}
+
+/// Returns the refusal of a link to a primary that may have been replaced.
+fn unchecked(err: &Error) -> Refusal {
+    Refusal::new(err.detail().unwrap_or("the primary is unreachable"))
 }
 
 impl Upstream {
@@ -312,6 +318,9 @@ impl Upstream {
             return Err(full("too many open files"));
         };
         let link = self.dial(request, deadline).await?;
+        if let Some(primary) = self.primary.as_ref().filter(|_| request.session_id != 0) {
+            Box::pin(primary.check_resumed(deadline)).await.map_err(|err| unchecked(&err))?;
+        }
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
         Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
     }
@@ -321,7 +330,12 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Moment,
     ) -> Result<ServerLink, Refusal> {
-        self.dialer.open(request, deadline, |why| self.warn(why)).await
+        let link = self.dialer.open(request, deadline, |why| self.warn(why)).await?;
+        if let Some(primary) = &self.primary {
+            // The primary may have been replaced while it was down.
+            Box::pin(primary.check_session(deadline)).await.map_err(|err| unchecked(&err))?;
+        }
+        Ok(link)
     }
 
     /// Sends `requests` on the shared link, and again if the link breaks or one is throttled. Returns their replies.
@@ -439,20 +453,21 @@ impl Upstream {
         self.primary.is_some()
     }
 
-    /// Waits until the replicas have all writes so far. `paths` are the persistent nodes, as on the servers.
+    /// Waits until the replicas have all writes so far. Their paths are as on the servers.
     pub(super) fn confirm(
         self: &Arc<Self>,
-        paths: &[String],
+        writes: &Unconfirmed,
     ) -> impl Future<Output = Result<(), Error>> + use<> {
         let relative = |path: &String| match path.strip_prefix(&self.chroot)? {
             "" => Some(ZkPath::root()),
             rest => ZkPath::new(rest).ok(),
         };
-        let paths = paths.iter().filter_map(relative).collect();
+        let paths = writes.paths.iter().filter_map(relative).collect();
+        let writes = RelayedWrites { paths, creates_ephemeral: writes.creates_ephemeral };
         let upstream = self.clone();
         async move {
             let primary = upstream.primary.clone().ok_or(ErrorKind::WrongEnsemble)?;
-            let confirmed = primary.confirm(paths, Moment::after(DEFAULT_TIMEOUT)).await;
+            let confirmed = primary.confirm(writes, Moment::after(DEFAULT_TIMEOUT)).await;
             confirmed
                 .inspect_err(|err| upstream.warn(format_args!("a write was not confirmed: {err}")))
         }

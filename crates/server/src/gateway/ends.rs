@@ -134,8 +134,8 @@ impl LinkEnd {
         if !socket.output.is_empty() {
             socket.write_all(cx)?;
         }
-        if let Some(paths) = relay.begin_confirmation() {
-            self.confirming = Some(self.upstream.confirm(&paths).boxed());
+        if let Some(writes) = relay.begin_confirmation() {
+            self.confirming = Some(self.upstream.confirm(&writes).boxed());
         }
         let Some(confirming) = &mut self.confirming else { return Ok(false) };
         let is_confirmed = confirming.poll_unpin(cx).map_err(io::Error::other)?.is_ready();

@@ -210,8 +210,8 @@ impl<T> Relay<T> {
         self.replication.as_ref().is_some_and(|it| it.written.is_some() || it.is_confirming)
     }
 
-    /// Returns the persistent nodes whose writes the replicas must confirm next, unless a confirmation is under way.
-    pub(super) fn begin_confirmation(&mut self) -> Option<Vec<String>> {
+    /// Returns the writes that the replicas must confirm next, unless a confirmation is under way.
+    pub(super) fn begin_confirmation(&mut self) -> Option<Unconfirmed> {
         let replication = self.replication.as_mut().filter(|it| !it.is_confirming)?;
         replication.is_confirming = replication.written.is_some();
         replication.written.take()
@@ -257,11 +257,19 @@ fn note_paths(written: &WrittenPaths, (request, response): (&Request, &Response)
     }
 }
 
+/// Writes to a replicated cell that wait for its replicas.
+#[derive(Default)]
+pub(super) struct Unconfirmed {
+    /// The persistent nodes that were written.
+    pub(super) paths: Vec<String>,
+    pub(super) creates_ephemeral: bool,
+}
+
 /// The writes of one link to a replicated cell.
 #[derive(Default)]
 struct Replication {
-    /// The persistent nodes that were written since the last confirmation began. `None` if nothing was written.
-    written: Option<Vec<String>>,
+    /// The writes since the last confirmation began.
+    written: Option<Unconfirmed>,
     is_confirming: bool,
     /// The ephemeral nodes that this link has created. Replicas never get them, so a lock can be released
     /// while a replica is down.
@@ -286,6 +294,7 @@ impl Replication {
                 Request::Create { flags, .. } | Request::Create2 { flags, .. },
                 Response::Create { path } | Response::Create2 { path, .. },
             ) if create_flags::is_ephemeral(*flags) => {
+                written.creates_ephemeral = true;
                 if self.ephemerals.len() < Self::MAX_EPHEMERALS && path.len() <= Self::MAX_PATH {
                     self.ephemerals.insert(path.clone());
                 }
@@ -298,12 +307,12 @@ impl Replication {
                 | Response::CreateTtl { path, .. },
             ) => {
                 self.ephemerals.remove(path);
-                written.push(path.clone());
+                written.paths.push(path.clone());
             }
             (_, Response::SetData { stat } | Response::SetAcl { stat }) if stat.is_ephemeral() => {}
             (Request::Delete { path, .. }, _) if self.ephemerals.remove(path) => {}
             (Request::Check { .. }, _) => {}
-            (request, _) => written.extend(request.path().map(String::from)),
+            (request, _) => written.paths.extend(request.path().map(String::from)),
         }
     }
 }

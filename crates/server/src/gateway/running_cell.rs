@@ -5,8 +5,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use zkcells::replication::EnsembleStatus;
-use zkcells::unstable::{Primary, dialer};
+use zkcells::unstable::{Primary, ReplicationReport, dialer};
 use zkcells::{Address, CellConfig, Error, GlobalConn, Moment};
 
 use super::cell::{GatewaySettings, RootState, Upstream};
@@ -33,8 +32,8 @@ pub(super) struct MonitoredCell {
     /// The same index, while the shared link is connected.
     pub(super) linked: Option<usize>,
     pub(super) root: RootState,
-    /// The ensembles of a replicated cell.
-    pub(super) replicas: Vec<EnsembleStatus>,
+    /// It is empty unless the cell is replicated.
+    pub(super) replication: ReplicationReport,
 }
 
 impl RunningCell {
@@ -72,7 +71,7 @@ impl RunningCell {
             primary,
             root: upstream.root_state(),
             linked: upstream.is_up().then_some(primary),
-            replicas: self.global.as_deref().map(GlobalConn::reported_status).unwrap_or_default(),
+            replication: self.global.as_deref().map(GlobalConn::report).unwrap_or_default(),
         }
     }
 

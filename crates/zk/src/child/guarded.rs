@@ -145,7 +145,13 @@ pub(crate) async fn supervise(
 ) -> Result<Ended, Error> {
     let Job { args, mut environment, input } = job;
     environment.push(("ZK_TOKEN", guard.token().to_string()));
-    environment.push(("ZK_TOKEN_ZXID", guard.token().zxid().to_string()));
+    let number = guard.token().number().map(|number| number.to_string());
+    if number.is_none() {
+        print_message(
+            "warning: ZK_TOKEN_NUMBER is empty, because the token is too large; use ZK_TOKEN",
+        );
+    }
+    environment.push(("ZK_TOKEN_NUMBER", number.unwrap_or_default()));
     let lease_end = guard.valid_until();
     let mut flags = vec![format!("--kill-after={}ns", args.kill_after.as_nanos())];
     flags.extend(log::is_json().then(|| "--log-format=json".into()));

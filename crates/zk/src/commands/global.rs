@@ -1,20 +1,32 @@
 //! `zk global`: sets up, checks and changes a replicated cell.
 
+use std::convert::Infallible;
+use std::io::IsTerminal as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use zkcells::conn::plumbing::Rebase;
-use zkcells::replication::{Existing, Promotion, Replicate, Role};
+use zkcells::replication::{
+    EnsembleStatus, Existing, Progress, Promotion, PromotionPlan, Replicate, Risk, Role, Setup,
+};
 use zkcells::tree::{Aspects, Pair};
 use zkcells::unstable::dialer;
-use zkcells::{Address, CellConfig, CellName, Cells, ConnExt as _, Error, GlobalConn};
+use zkcells::{
+    Address, CellConfig, CellName, Cells, ConnExt as _, Error, ErrorKind, GlobalConn, ZkPath,
+};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::target;
-use crate::term::describe::{difference_item, difference_kinds};
+use crate::term::describe::{difference_item, difference_kinds, printable};
 use crate::term::names::display_name;
 use crate::term::output::{print_message, table};
+
+/// How often `init` looks at the progress of the replicas.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// From this time on, `init` says how to avoid raising a sequence counter.
+const SLOW_COUNTERS: Duration = Duration::from_secs(60);
 
 /// The subcommands of `zk global`.
 #[derive(Debug, clap::Subcommand)]
@@ -22,29 +34,41 @@ use crate::term::output::{print_message, table};
 A replicated cell has `replicas` in its configuration: several ensembles that hold
 the same tree. One is the primary, and the others follow it.
 
-Run `init` first, and again after changing `replicas` or `require` (the number of
-replicas that must confirm a write).")]
+Run `init` first, and again after changing `replicas`, `root`, `exclude` or `require`
+(the number of replicas that must confirm a write).")]
 pub(crate) enum GlobalCommand {
     /// Set up a replicated cell, or apply changes to its configuration
     #[command(after_help = "\
-In a new cell, the first ensemble is the primary. Its tree is copied to the others.")]
+In a new cell, the first ensemble is the primary. Its tree is copied to the others.
+The command shows its progress, and waits for up to an hour. If it is interrupted, any
+replicator continues the copy.")]
     Init {
         #[command(flatten)]
         cell: CellArg,
-        /// Overwrite replicas that hold other nodes, were restored, or used to be the primary
+        /// Overwrite replicas that hold other nodes, were started from a backup, or used to be the primary
         #[arg(long)]
         take_over: bool,
+        /// Confirm that the replicas that were removed from the configuration were not promoted, and stay off
+        #[arg(long)]
+        removed_are_off: bool,
+        /// Change the cell's `root` or `exclude`; clients with the old values are then refused
+        #[arg(long)]
+        redefine: bool,
     },
-    /// Show the role, lag and problems of each ensemble
+    /// Show the state of each ensemble, and whether a failover would succeed
     #[command(after_help = "\
 Each replica is compared with the primary. This reads both trees, so it needs read
 permission on all nodes. CHANGES is at least the number of nodes that differ.
-The exit code is 3 if an ensemble has a problem.")]
+
+The last lines say what `promote` would do if the primary were lost now. The exit code
+is 3 if an ensemble has a problem, or if that would need --accept-loss.")]
     Status(CellArg),
     /// Replicate changes until interrupted
     #[command(after_help = "\
 Without this command, one of the running zkcells clients replicates changes. Run it
-if only other tools write, or with --auth if the clients cannot access some nodes.")]
+if only other tools write, or with --auth if the clients cannot access some nodes.
+Restart it after a change of the configuration. It exits if the cell has another `root`
+or `exclude`.")]
     Follow(CellArg),
     /// Make a replica the primary
     #[command(after_help = "\
@@ -55,11 +79,11 @@ If the primary is healthy, both trees are compared and repaired, including ACLs.
 This needs read permission on all nodes. Writes are rejected during the final
 comparison.
 
-If the primary is lost, the replica has other tools' writes only as far as a
-replicator has copied them. If no replicator is running, --accept-loss is required.
-
-A multi that was copied only in part is undone. If that is not possible, the
-subtrees in doubt are listed, and --accept-loss is required.
+The command prints what may be lost, and the next steps. It refuses without
+--accept-loss if confirmed writes, a part of a multi or sequence numbers may be lost,
+or if the primary is lost and no replicator is running. --dry-run prints the same plan,
+and exits with 3 if it needs --accept-loss. While the primary works, that is the plan of
+a planned promotion; `status` shows what its loss would cost.
 
 Versions are not replicated: on the new primary they differ, and are often lower.")]
     Promote {
@@ -71,9 +95,12 @@ Versions are not replicated: on the new primary they differ, and are often lower
         /// If the old primary is unreachable: confirm that no client can reach it either
         #[arg(long, alias = "old-first-is-gone")]
         old_primary_is_off: bool,
-        /// Continue even if writes may be lost
+        /// Continue despite the losses that --dry-run lists
         #[arg(long)]
         accept_loss: bool,
+        /// Print the plan, and promote nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List the nodes that differ between the primary and a replica; exit code 3 if there are any
     Diff(SubtreeArgs),
@@ -103,14 +130,22 @@ pub(crate) struct SubtreeArgs {
 
 pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Result<(), Stop> {
     match subcommand {
-        GlobalCommand::Init { cell: CellArg { cell }, take_over } => {
+        GlobalCommand::Init { cell: CellArg { cell }, take_over, removed_are_off, redefine } => {
             let (conn, config) = connect(context.named("global init"), &cell, Replicate::IfNeeded)?;
-            conn.init_with(if take_over { Existing::Overwrite } else { Existing::Refuse }).await?;
-            print_status(context, &conn, &config).await
+            let mut setup =
+                Setup::from(if take_over { Existing::Overwrite } else { Existing::Refuse });
+            setup.removed_are_off = removed_are_off;
+            setup.redefine = redefine;
+            tokio::select! {
+                done = conn.init_with(setup) => done?,
+                never = print_progress(&conn, &config) => match never {},
+            }
+            print_status(context, conn.status().await, &config, None)
         }
         GlobalCommand::Status(CellArg { cell }) => {
             let (conn, config) = connect(context.named("global status"), &cell, Replicate::Never)?;
-            print_status(context, &conn, &config).await
+            let (all, failover) = tokio::join!(conn.status(), conn.plan_failover());
+            print_status(context, all, &config, Some(failover))
         }
         GlobalCommand::Follow(CellArg { cell }) => {
             let (conn, _) = connect(context.named("global follow"), &cell, Replicate::Preferred)?;
@@ -118,12 +153,15 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
             drop(conn.session("/"));
             let mut last_problems = None;
             loop {
-                let problems: Vec<_> = conn
-                    .recorded_status()
-                    .await
-                    .iter()
-                    .filter_map(|it| it.problem.as_ref().map(problem_text))
-                    .collect();
+                let all = conn.recorded_status().await;
+                let primary = all.iter().find(|it| matches!(it.role, Some((Role::Primary, _))));
+                let problem = primary.and_then(|it| it.problem.clone());
+                if let Some(err) = problem.filter(|err| err.kind() == ErrorKind::Config) {
+                    // Only a restart reads the configuration again.
+                    return Err(err.into());
+                }
+                let problems = all.iter().filter_map(|it| it.problem.as_ref().map(problem_text));
+                let problems = problems.fold(Vec::new(), add_once);
                 if last_problems.replace(problems.clone()).as_ref() != Some(&problems) {
                     print_message(if problems.is_empty() {
                         "all ensembles are ok".into()
@@ -134,15 +172,24 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
                 tokio::time::sleep(context.timeout).await;
             }
         }
-        GlobalCommand::Promote { cell, quorum, old_primary_is_off, accept_loss } => {
-            let (conn, _) = connect(context.named("global promote"), &cell, Replicate::IfNeeded)?;
+        GlobalCommand::Promote { cell, quorum, old_primary_is_off, accept_loss, dry_run } => {
+            let replicate = if dry_run { Replicate::Never } else { Replicate::IfNeeded };
+            let (conn, _) = connect(context.named("global promote"), &cell, replicate)?;
             let mut promotion = Promotion::default();
             promotion.ensemble = quorum;
             promotion.old_primary_is_off = old_primary_is_off;
             promotion.accept_loss = accept_loss;
-            let number = conn.promote(promotion).await?;
-            context.out.item(|| Item::default().with("primary", number))?;
-            context.out.line(format!("ensemble {number} is the primary"))
+            if dry_run {
+                let plan = conn.plan_promotion(promotion).await?;
+                let outcome = if plan.needs_accept_loss() && !accept_loss {
+                    Outcome::WouldBeRefused
+                } else {
+                    Outcome::WouldSucceed
+                };
+                print_plan(context, &plan, outcome)
+            } else {
+                print_plan(context, &conn.promote(promotion).await?, Outcome::Done)
+            }
         }
         GlobalCommand::Diff(trees) => {
             compare(context.named("global diff"), trees, Replicate::Never).await
@@ -167,7 +214,8 @@ fn connect(
     };
     let config = context.cells.cell(&name)?;
     let (conn, _) = dialer::replicated(&config, context.give_up_after, |it| {
-        (it.replicate, it.wait) = (replicate, context.timeout)
+        it.replicate = replicate;
+        it.wait = context.timeout;
     })?;
     let conn = Arc::new(conn);
     context.close_at_end(text, conn.clone());
@@ -178,64 +226,180 @@ fn problem_text(err: &Error) -> String {
     err.detail().unwrap_or_default().into()
 }
 
-async fn print_status(
+fn add_once(mut all: Vec<String>, text: String) -> Vec<String> {
+    if !all.contains(&text) {
+        all.push(text);
+    }
+    all
+}
+
+/// Prints what the replicas still lack, from time to time.
+async fn print_progress(conn: &GlobalConn, config: &CellConfig) -> Infallible {
+    let pause =
+        if std::io::stderr().is_terminal() { PROGRESS_INTERVAL } else { 5 * PROGRESS_INTERVAL };
+    let mut has_advised = false;
+    tokio::time::sleep(PROGRESS_INTERVAL).await;
+    loop {
+        for (number, status) in (1..).zip(conn.recorded_status().await) {
+            let Some(progress) = status.progress else { continue };
+            print_message(format_args!("ensemble {number}: {progress}"));
+            if let Progress::RaisingCounters { paths, time_left: Some(time), .. } = progress
+                && time >= SLOW_COUNTERS
+                && !std::mem::replace(&mut has_advised, true)
+            {
+                let in_cell = Rebase::new(config.mount().to().clone(), ZkPath::root());
+                let paths: Vec<_> = paths.iter().filter_map(|path| in_cell.apply(path)).collect();
+                print_message(format_args!(
+                    "writes are confirmed meanwhile; to avoid the steps, start the replica from a backup with \
+                     zk restore --data-dir, or stop replicating these subtrees with \"exclude\": {}",
+                    serde_json::json!(paths)
+                ));
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// What has become of a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Done,
+    WouldSucceed,
+    WouldBeRefused,
+}
+
+fn risk_items<'a>(risks: impl IntoIterator<Item = &'a Risk>) -> Vec<serde_json::Value> {
+    let item = |risk: &Risk| {
+        let needs_accept_loss = risk.kind.needs_accept_loss();
+        serde_json::json!({ "kind": format!("{:?}", risk.kind), "text": risk.to_string(), "paths": risk.paths, "needs_accept_loss": needs_accept_loss })
+    };
+    risks.into_iter().map(item).collect()
+}
+
+/// Prints a line for `risk`.
+fn print_risk(context: &mut Context, risk: &Risk, outcome: Outcome) -> Result<(), Stop> {
+    let label = match outcome {
+        _ if !risk.kind.needs_accept_loss() => "warning",
+        Outcome::WouldBeRefused => "loss",
+        Outcome::Done | Outcome::WouldSucceed => "accepted",
+    };
+    context.out.line(format!("{label}: {}", printable(&risk.to_string())))
+}
+
+fn print_plan(context: &mut Context, plan: &PromotionPlan, outcome: Outcome) -> Result<(), Stop> {
+    let number = plan.ensemble;
+    context.out.item(|| {
+        Item::default()
+            .with("primary", number)
+            .with("epoch", plan.epoch)
+            .with("promoted", outcome == Outcome::Done)
+            .with("risks", risk_items(&plan.risks))
+            .with("next_steps", &plan.next_steps)
+    })?;
+    context.out.line(match outcome {
+        Outcome::Done => format!("ensemble {number} is the primary"),
+        Outcome::WouldSucceed => format!("ensemble {number} would become the primary"),
+        Outcome::WouldBeRefused => {
+            format!("ensemble {number} would become the primary only with --accept-loss")
+        }
+    })?;
+    if outcome == Outcome::WouldBeRefused {
+        context.count_difference();
+    }
+    for risk in &plan.risks {
+        print_risk(context, risk, outcome)?;
+    }
+    plan.next_steps.iter().try_for_each(|step| context.out.line(format!("next: {step}")))
+}
+
+/// Prints the table of the ensembles `all`, and then what a `failover` would do.
+fn print_status(
     context: &mut Context,
-    conn: &GlobalConn,
+    all: Vec<EnsembleStatus>,
     config: &CellConfig,
+    failover: Option<Result<PromotionPlan, Error>>,
 ) -> Result<(), Stop> {
     let Address::Replicated(replicas) = &config.address else { return Ok(()) };
-    let mut rows = vec![
-        ["ENSEMBLE", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"]
-            .map(String::from)
-            .to_vec(),
-    ];
-    let all = conn.status().await;
-    if all.iter().filter_map(|it| it.role).map(|(role, _)| role == Role::Primary).max()
-        == Some(false)
-    {
+    let header = ["ENSEMBLE", "ADDRESS", "ROLE", "EPOCH", "LAG", "CHANGES", "REPLICATOR", "STATE"];
+    let mut rows = vec![header.map(String::from).to_vec()];
+    let roles: Vec<_> = all.iter().filter_map(|it| Some(it.role?.0)).collect();
+    if !roles.is_empty() && !roles.contains(&Role::Primary) {
         print_message(format!(
-            "no primary is reachable; if it is lost, run zk global promote {}",
+            "no primary is reachable; if it is lost, run zk global promote {} --old-primary-is-off",
             config.name
         ));
     }
     for ((number, status), address) in (1_usize..).zip(all).zip(&replicas.ensembles) {
-        let (role, epoch) = status.role.unzip();
-        let role = role.map(|role| if role == Role::Primary { "primary" } else { "replica" });
-        let (seconds, changes) =
-            status.lag.map(|lag| (lag.time.as_secs_f64(), lag.changes)).unzip();
-        let problem = status
-            .problem
-            .as_ref()
-            .map(problem_text)
-            .or((!status.is_complete).then(|| "its copy is not complete yet".into()))
-            .inspect(|_| context.count_difference());
-        let item = Item::default().with("quorum", number).with("address", address.to_string());
-        let item = item
-            .with("role", role)
-            .with("epoch", epoch)
-            .with("lag_seconds", seconds)
-            .with("lag_changes", changes);
-        context
-            .out
-            .item(|| item.with("replicator", &status.replicator).with("problem", &problem))?;
+        let role = status.role.map(|(role, _)| role.to_string());
+        let epoch = status.role.map(|(_, epoch)| epoch);
+        let seconds = status.lag.map(|lag| lag.time.as_secs_f64());
+        let changes = status.lag.map(|lag| lag.changes);
+        let problem = status.problem.as_ref().map(problem_text);
+        let problem = problem.or(status.progress.as_ref().map(Progress::to_string));
+        if problem.is_some() {
+            context.count_difference();
+        }
+        context.out.item(|| {
+            Item::default()
+                .with("quorum", number)
+                .with("address", address.to_string())
+                .with("role", &role)
+                .with("epoch", epoch)
+                .with("lag_seconds", seconds)
+                .with("lag_changes", changes)
+                .with("replicator", &status.replicator)
+                .with("problem", &problem)
+        })?;
         let columns = [
-            role.map(String::from),
+            Some(number.to_string()),
+            Some(address.to_string()),
+            role,
             epoch.map(|it| it.to_string()),
             seconds.map(|it| format!("{it:.1}s")),
             changes.map(|it| it.to_string()),
             status.replicator,
+            problem.or(Some("ok".into())),
         ];
-        let columns = columns.map(|text| text.unwrap_or("-".into()));
-        rows.push(
-            [
-                &[number.to_string(), address.to_string()][..],
-                &columns,
-                &[problem.unwrap_or("ok".into())],
-            ]
-            .concat(),
-        );
+        rows.push(columns.map(|text| text.unwrap_or("-".into())).to_vec());
     }
-    table(&mut context.out, &rows)
+    table(&mut context.out, &rows)?;
+    failover.map_or(Ok(()), |failover| print_failover(context, failover))
+}
+
+fn print_failover(
+    context: &mut Context,
+    failover: Result<PromotionPlan, Error>,
+) -> Result<(), Stop> {
+    let plan = match failover {
+        Ok(plan) => plan,
+        Err(err) => {
+            context.count_difference();
+            let why = problem_text(&err);
+            context
+                .out
+                .item(|| Item::default().with("failover", "impossible").with("problem", &why))?;
+            return context.out.line(format!("a failover is impossible: {why}"));
+        }
+    };
+    let number = plan.ensemble;
+    let (outcome, verdict, line) = if plan.needs_accept_loss() {
+        context.count_difference();
+        (
+            Outcome::WouldBeRefused,
+            "refused",
+            format!("would be refused; ensemble {number} needs --accept-loss"),
+        )
+    } else {
+        (Outcome::WouldSucceed, "ready", format!("would succeed, to ensemble {number}"))
+    };
+    // The promotion itself warns about locks.
+    let risks: Vec<_> = plan.risks.iter().filter(|it| !it.kind.is_about_locks()).collect();
+    context.out.item(|| {
+        let item = Item::default().with("failover", verdict).with("new_primary", number);
+        item.with("risks", risk_items(risks.iter().copied()))
+    })?;
+    context.out.line(format!("if the primary were lost now, a failover {line}"))?;
+    risks.into_iter().try_for_each(|risk| print_risk(context, risk, outcome))
 }
 
 /// Lists differences, and also repairs them unless `replicate` is `Never`.
@@ -252,11 +416,15 @@ async fn compare(
         let path = mount.apply(&path).unwrap_or(path);
         let unmount = mount.inverse();
         for (number, status) in (1..).zip(conn.recorded_status().await) {
-            if matches!(status.role, Some((Role::Primary, _))) && status.problem.is_none() {
+            if matches!(status.role, Some((Role::Primary, _))) {
                 continue;
             }
-            if let (None, Some(err)) = (status.role, status.problem) {
-                context.report(err);
+            // No replicator writes to such an ensemble, so its message has the advice.
+            let invalid = status.problem.filter(|err| err.kind() != ErrorKind::NotReplicated);
+            if let Some(err) = &invalid
+                && (status.role.is_none() || replicate != Replicate::Never)
+            {
+                context.report(err.clone());
                 continue;
             }
             let mut printed = Ok(());
@@ -281,8 +449,11 @@ async fn compare(
             };
             printed?;
             if context.check(Missing::Report, compared).is_some() && count > 0 {
-                print_message(match replicate {
-                    Replicate::Never => format!(
+                print_message(match (replicate, &invalid) {
+                    (Replicate::Never, Some(err)) => {
+                        format!("ensemble {number}: {count} different; {}", problem_text(err))
+                    }
+                    (Replicate::Never, None) => format!(
                         "ensemble {number}: {count} different; \
                          zk global repair --apply corrects them"
                     ),

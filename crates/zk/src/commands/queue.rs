@@ -152,7 +152,7 @@ The command reads the item from standard input. Its environment:
   ZK_ITEM          the name of the item
   ZK_ATTEMPT       1 for the first attempt; empty with --kazoo or --curator
   ZK_TOKEN         the fencing token of this claim
-  ZK_TOKEN_ZXID    the zxid in that token
+  ZK_TOKEN_NUMBER  that token as a number
 
 What happens to the item depends on the command's exit code:
   0          it is removed

@@ -6,7 +6,6 @@ use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
 use zkcells::ErrorKind;
-use zkcells::replication::Role;
 
 use super::AppState;
 use crate::gateway::cell::RootState;
@@ -17,7 +16,7 @@ use crate::gateway::state::Core;
 /// How long a request waits for the first poll of all cells.
 const FIRST_POLL: Duration = Duration::from_secs(2);
 
-/// Returns the state of the ensemble that serves the cell, or `Degraded` if only a replica has a problem.
+/// Returns the state of the ensemble that serves the cell, or `Degraded` if only replication has a problem.
 fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
     if cell.root == RootState::Missing {
         return (CellState::Down, Some(ErrorKind::NoCellRoot.to_string()));
@@ -27,13 +26,15 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
         ensembles.map(|(index, it)| it.lock().state(cell.linked == Some(index))).collect();
     let is_failing = |state: CellState| matches!(state, CellState::Degraded | CellState::Down);
     let failing = states.iter().enumerate().find_map(|(index, (state, why))| {
-        let problem = cell.replicas.get(index).and_then(|it| it.problem.as_ref());
+        let problem = cell.replication.ensembles.get(index).and_then(|it| it.problem.as_ref());
         let why = why
             .clone()
             .filter(|_| is_failing(*state))
             .map(|why| format!("ensemble {}: {why}", index + 1));
         why.or(problem.map(ToString::to_string))
     });
+    let is_refused = cell.replication.is_failover_ready() == Some(false);
+    let failing = failing.or(is_refused.then(|| "a failover would be refused".into()));
     match states.get(cell.primary).cloned() {
         Some((CellState::Up, _)) if failing.is_some() => (CellState::Degraded, failing),
         own => own.unwrap_or((CellState::Checking, None)),
@@ -62,12 +63,12 @@ pub(super) fn status(core: &Core) -> Value {
 fn details(core: &Core, cell: &MonitoredCell) -> Value {
     let ensembles = cell.monitor.ensembles.iter().enumerate().map(|(index, health)| {
         let mut ensemble = json!(*health.lock());
-        if let Some(replica) = cell.replicas.get(index) {
-            let name = |(role, _)| if role == Role::Primary { "primary" } else { "replica" };
+        if let Some(replica) = cell.replication.ensembles.get(index) {
             ensemble["replication"] = json!({
-                "role": replica.role.map(name),
+                "role": replica.role.map(|(role, _)| role.to_string()),
                 "lag_seconds": replica.lag.map(|lag| lag.time.as_secs_f64()),
                 "lag_changes": replica.lag.map(|lag| lag.changes),
+                "progress": replica.progress.as_ref().map(ToString::to_string),
                 "error": replica.problem.as_ref().map(ToString::to_string),
             });
         }
@@ -76,7 +77,29 @@ fn details(core: &Core, cell: &MonitoredCell) -> Value {
     let mut all = summary(core, cell);
     all["address"] = cell.config.address.to_string().into();
     all["ensembles"] = ensembles.collect();
+    if let Some(failover) = failover(cell) {
+        all["failover"] = failover;
+    }
     all
+}
+
+/// Returns what a promotion would do if the primary of a replicated cell were lost.
+fn failover(cell: &MonitoredCell) -> Option<Value> {
+    let (ensemble, risks) = match cell.replication.failover.as_ref()? {
+        Ok(plan) => {
+            let losses = plan.risks.iter().filter(|risk| !risk.kind.is_about_locks());
+            let risks = losses.map(
+                |it| json!({ "text": it.to_string(), "refused": it.kind.needs_accept_loss() }),
+            );
+            (Some(plan.ensemble), risks.collect())
+        }
+        Err(err) => {
+            (None, vec![json!({ "text": err.detail().unwrap_or_default(), "refused": true })])
+        }
+    };
+    Some(
+        json!({ "ready": cell.replication.is_failover_ready(), "ensemble": ensemble, "risks": risks }),
+    )
 }
 
 pub(super) async fn overview(State(AppState { core, .. }): State<AppState>) -> Json<Value> {

@@ -48,8 +48,10 @@ const serverRow = (server, _, all) => {
   };
 };
 
-const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes }) => {
+const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes, progress }) => {
   if (role === "primary") return "primary";
+  if (role === "former-primary") return "former primary";
+  if (progress) return `replica; ${progress}`;
   return seconds === null ? "lag unknown" : `replica, lag ${count(seconds)} s, ${counted(changes, "write")} behind`;
 };
 
@@ -60,9 +62,15 @@ const ensemble = ({ servers, history, replication, changed_at: changedAt }, inde
   changedAt && make("small", {}, "A server last changed its role ", age(changedAt), " ago."),
 ];
 
-const card = ({ name, state, error, local, ensembles }) => make("section", { className: `card ${state}`, ariaLabel: name },
+const forecast = ({ ready, ensemble: number, risks }) => [
+  make("h3", {}, ready ? `Failover: would succeed, to ensemble ${number}` : "Failover: would be refused"),
+  risks.map(({ text, refused }) => (refused ? warning(text) : faint(text))),
+];
+
+const card = ({ name, state, error, local, ensembles, failover }) => make("section", { className: `card ${state}`, ariaLabel: name },
   make("h2", {}, link(address(`${TOP}/${name}`), name), badge(state, state), local && badge("local", "")),
   error && warning(error),
+  failover ? forecast(failover).flat() : [],
   ensembles.flatMap(ensemble));
 
 export const overview = (_, signal) => {

@@ -14,9 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::apply::{CHUNK_SIZE, Copier, MAX_COUNTER_STEPS, Plan, delete, is_refusal};
-use super::compare::{Nodes, Pairs, read};
-use super::nodes::{Integrity, decode_path, encode_path};
+use super::super::compare::{CHUNK_SIZE, Nodes, Pairs, read};
+use super::super::nodes::{Integrity, decode_path, encode_path};
+use super::apply::{Batches, Copier, Part, is_refusal};
+use super::plan::delete;
 use crate::conn::ConnExt as _;
 use crate::model::{CreateOptions, Error, ErrorKind, MultiOp, Result, Stat, ZkPath, if_exists};
 use crate::tree::{Entry, hidden_acl};
@@ -52,8 +53,8 @@ fn listed_size(record: &ZkPath) -> usize {
 
 impl Copier<'_> {
     /// Lists the records that earlier replicators have left.
-    pub(super) async fn load_records(&mut self) -> Result<()> {
-        let parent = self.cell.options.undo();
+    pub(crate) async fn load_records(&mut self) -> Result<()> {
+        let parent = self.options.undo();
         let children = if_exists(self.conn.children(&parent).await)?;
         self.records = Records { has_parent: children.is_some(), ..Records::default() };
         for name in children.unwrap_or_default().names {
@@ -65,16 +66,16 @@ impl Copier<'_> {
     }
 
     /// Deletes the records, unless they still count.
-    pub(super) async fn clear_records(&mut self) -> Result<()> {
+    pub(crate) async fn clear_records(&mut self) -> Result<()> {
         if matches!(self.replica.applied.integrity, Integrity::Undoable { .. }) {
             return Ok(());
         }
-        let mut plan = Plan::default();
+        let mut batches = Batches::default();
         self.records.list_size = 0;
         for record in std::mem::take(&mut self.records.by_path).into_values() {
-            plan.push(delete(record));
+            batches.push([delete(record)]);
         }
-        for batch in plan.batches {
+        for batch in batches.0 {
             self.send(batch.ops, None).await?;
         }
         Ok(())
@@ -85,7 +86,7 @@ impl Copier<'_> {
     /// The next batch stores the new [`Integrity`], so one must be sent before or with the change.
     pub(super) async fn save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<()> {
         // An incomplete first copy has no state to return to.
-        if self.replica.applied.position.is_none() || !self.cell.options.takes_cuts {
+        if self.replica.applied.position.is_none() {
             return Ok(());
         }
         self.clear_records().await?;
@@ -115,11 +116,11 @@ impl Copier<'_> {
         }
         old.extend(unread.iter().cloned().zip(read(&self.conn, &unread).await));
 
-        let parent = self.cell.options.undo();
-        let mut plan = Plan::default();
+        let parent = self.options.undo();
+        let mut batches = Batches::default();
         let create = |path, data, options| [MultiOp::Create { path, data, options }];
         if !self.records.has_parent {
-            plan.push(create(parent.clone(), Default::default(), CreateOptions::default()));
+            batches.push(create(parent.clone(), Default::default(), CreateOptions::default()));
         }
         let mut list_size = self.records.list_size;
         let mut saved = BTreeMap::new();
@@ -137,13 +138,13 @@ impl Copier<'_> {
             bytes += data.len();
             list_size += listed_size(&record);
             saved.insert(record.clone(), path);
-            plan.push(create(record, data, options));
+            batches.push(create(record, data, options));
         }
-        if bytes > MAX_SAVED_BYTES || list_size > self.cell.options.max_multi() {
+        if bytes > MAX_SAVED_BYTES || list_size > self.options.max_multi() {
             return Ok(false);
         }
         self.replica.applied.integrity = Integrity::Undoable { bytes };
-        for batch in plan.batches {
+        for batch in batches.0 {
             let records: Vec<_> = batch.ops.iter().map(|op| op.path().clone()).collect();
             match self.send(batch.ops, None).await {
                 Err(err) if is_refusal(&err) => return Ok(false),
@@ -168,7 +169,7 @@ impl Copier<'_> {
     }
 
     /// Returns a few subtrees that contain all saved nodes.
-    pub(super) fn saved_subtrees(&self) -> Vec<ZkPath> {
+    pub(crate) fn saved_subtrees(&self) -> Vec<ZkPath> {
         covering(self.records.by_path.keys().cloned().collect())
     }
 
@@ -190,7 +191,7 @@ impl Copier<'_> {
     }
 
     /// Whether this connection may read all records.
-    pub(super) async fn can_read_records(&self) -> bool {
+    pub(crate) async fn can_read_records(&self) -> bool {
         let paths: Vec<_> = self.records.by_path.keys().cloned().collect();
         // A running replicator may delete records meanwhile, and `undo` reports other errors.
         self.read_records(&paths).await.values().all(|it| !it.as_ref().is_err_and(is_refusal))
@@ -199,7 +200,7 @@ impl Copier<'_> {
     /// Returns an undoable replica to its last cut. It stays undoable if this connection lacks permissions.
     ///
     /// The replica must be sealed. After an interruption, another call finishes the work.
-    pub(super) async fn undo(&mut self) -> Result<()> {
+    pub(crate) async fn undo(&mut self) -> Result<()> {
         let paths: Vec<_> = self.records.by_path.keys().cloned().collect();
         // Parents sort before their children, so each chunk finds its ancestors restored.
         for chunk in paths.chunks(CHUNK_SIZE) {
@@ -219,17 +220,16 @@ impl Copier<'_> {
     /// Gives the nodes `paths` their saved states. Returns whether all could be written.
     async fn restore(&mut self, paths: &[ZkPath]) -> Result<bool> {
         let saved = self.read_records(paths).await;
-        loop {
-            self.skipped.clear();
-            self.lagging.clear();
-            let Some(pairs) = self.pair_with_replica(saved.clone(), Nodes::new()).await? else {
-                return Ok(false);
-            };
-            self.write(&pairs, MAX_COUNTER_STEPS, None).await?;
-            if !self.skipped.is_empty() || self.lagging.is_empty() {
-                return Ok(self.skipped.is_empty());
-            }
-        }
+        self.known.clear();
+        self.known.load(self.options, &self.conn, paths).await?;
+        let Some(pairs) = self.known.pair(saved, &[])? else { return Ok(false) };
+        self.skipped.clear();
+        let listed = self.counters.summary().listed;
+        self.write(&pairs, Part::WithCounters).await?;
+        // A counter that was low at the last cut must reach the primary's value, not only the saved one.
+        listed.into_iter().for_each(|counter| self.counters.note(counter));
+        self.replica.applied.low_counters = self.counters.summary();
+        Ok(self.skipped.is_empty())
     }
 }
 
@@ -254,7 +254,49 @@ pub(super) fn covering(mut paths: BTreeSet<ZkPath>) -> Vec<ZkPath> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::apply::tests::{applied, apply};
+    use super::super::fixtures::{Cell, node, nodes};
     use super::*;
+    use crate::conn::Pending;
+    use crate::model::{Acl, Op, Perms};
+
+    /// Returns a cell whose replica has a part of a round: `/a` is set and `/new` created, but an ACL is missing.
+    async fn with_unfinished_round() -> (Cell, super::super::super::topology::MemberState) {
+        let cell = Cell::with_tree(r#"{"/a": "old"}"#).await;
+        cell.replica.on(|request| {
+            let is_acl = matches!(request.op, Op::SetAcl { .. });
+            is_acl.then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+        });
+        let changed = Entry { acl: vec![Acl::world(Perms::READ)], ..node("/a", "new", 0) };
+        let mut copier = cell.copier();
+        apply(&mut copier, nodes([changed, node("/new", "", 0)])).await.unwrap_err();
+        let state = copier.replica;
+        (cell, state)
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_round_keeps_the_position_and_is_undone() {
+        let (mut cell, state) = with_unfinished_round().await;
+        assert_eq!(cell.replica_data("/a").await.unwrap(), "new");
+        assert_eq!(applied(&cell).await.position, cell.state.applied.position);
+        cell.state = state;
+        let mut copier = cell.copier();
+        copier.load_records().await.unwrap();
+        copier.undo().await.unwrap();
+        assert_eq!(cell.replica_data("/a").await.unwrap(), "old");
+        assert_eq!(cell.replica_data("/new").await, None);
+        assert_eq!(applied(&cell).await.integrity, Integrity::AtCut);
+    }
+
+    #[tokio::test]
+    async fn the_next_complete_round_deletes_the_records() {
+        let (mut cell, state) = with_unfinished_round().await;
+        cell.state = state;
+        let mut copier = cell.copier();
+        copier.start().await.unwrap();
+        apply(&mut copier, nodes([])).await.unwrap();
+        assert!(cell.replica.children(cell.options.undo()).await.unwrap().names.is_empty());
+    }
 
     fn cover(paths: impl IntoIterator<Item = String>) -> Vec<ZkPath> {
         covering(paths.into_iter().map(|path| ZkPath::new(path).unwrap()).collect())
