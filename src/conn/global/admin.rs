@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::nodes::{Applied, Definition, MemberIdentity, Term, json, random};
+use super::nodes::{Applied, Definition, MemberIdentity, MemberState, Term, json, random};
 use super::route::Route;
-use super::topology::{MemberState, MemberSurvey};
+use super::topology::MemberSurvey;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Mode, Moment, Multi, Op, Request, Result, Version, ZkPath};

@@ -141,7 +141,7 @@ impl ReplicatedCell {
 
     pub(super) fn skipped_message(&self, index: usize, paths: &[ZkPath]) -> String {
         let name = self.name();
-        let paths = super::risk::list(paths);
+        let paths = super::nodes::list(paths);
         format!(
             "the replicator cannot copy {paths} to ensemble {}; \
              run `zk global follow {name}` with all permissions",

@@ -9,7 +9,7 @@
 //! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
 //! | `replicator`, `round` | which process copies changes to a replica, and how |
 //! | `relayed` | how a gateway finds the primary, and has its clients' writes confirmed |
-//! | `compare`, `status` | where replicas differ, and what is wrong with them |
+//! | `pairs`, `compare`, `status` | where replicas differ, and what is wrong with them |
 //! | `admin`, `promote`, `risk` | how operators change the cell, and what that may lose |
 //!
 //! | term | meaning | explained in |
@@ -30,15 +30,16 @@ mod compare;
 mod confirm;
 mod nodes;
 mod options;
+mod pairs;
 mod promote;
 pub(crate) mod relayed;
 mod replicator;
 mod risk;
 mod round;
 mod route;
-#[cfg(test)]
-mod simulation;
 pub(crate) mod status;
+#[cfg(test)]
+mod tests;
 mod topology;
 mod witness;
 mod write;

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::GlobalOptions;
-use crate::model::{Error, ErrorKind, MultiOp, Result, ZkPath, wall_clock};
+use crate::model::{Error, ErrorKind, MultiOp, Result, Session, Stat, Version, ZkPath, wall_clock};
 use crate::tree::Scope;
 
 /// The name prefix of `follower-<session>` nodes.
@@ -92,7 +92,7 @@ impl fmt::Display for Definition {
             f.write_str(" of a chroot")?;
         }
         if !self.excluded.is_empty() {
-            write!(f, " without {}", super::risk::list(&self.excluded))?;
+            write!(f, " without {}", list(&self.excluded))?;
         }
         Ok(())
     }
@@ -220,6 +220,46 @@ impl Heartbeat {
     pub(super) fn knows(&self, beat: &Beat) -> bool {
         beat.id.is_none_or(|id| Some(id) == self.finished.id || self.started.contains(&id))
     }
+}
+
+/// The metadata of one ensemble, and the session in which it was read.
+#[derive(Clone, Debug)]
+pub(super) struct MemberState {
+    pub(super) index: usize,
+    pub(super) session: Session,
+    pub(super) identity: MemberIdentity,
+    /// The version of the identity.
+    pub(super) version: Version,
+    /// The replication progress. On a primary, this is the state in which it was promoted.
+    pub(super) applied: Applied,
+    pub(super) applied_stat: Stat,
+    /// The stat of the node `writes`.
+    pub(super) writes: Stat,
+}
+
+impl MemberState {
+    pub(super) fn is_primary(&self) -> bool {
+        self.identity.member == self.identity.primary
+    }
+
+    /// Returns the progress of the ensemble. The position of a primary is its last write.
+    pub(super) fn state(&self) -> Applied {
+        let term = self.identity.term;
+        let mut state = if self.is_primary() {
+            Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
+        } else {
+            self.applied.clone()
+        };
+        if self.identity.needs_scan {
+            state.skipped = vec![self.identity.definition.root.clone()];
+        }
+        state
+    }
+}
+
+/// Returns `paths` for a message.
+pub(super) fn list(paths: &[ZkPath]) -> String {
+    paths.iter().map(ZkPath::as_str).collect::<Vec<_>>().join(", ")
 }
 
 pub(super) fn random() -> u32 {

@@ -16,10 +16,12 @@ use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
 
-use super::nodes::{FOLLOWER_PREFIX, Integrity, LowCounters, MemberIdentity, Term, json, random};
+use super::nodes::{
+    FOLLOWER_PREFIX, Integrity, LowCounters, MemberIdentity, MemberState, Term, json, random,
+};
 use super::risk::{MAX_PROMOTION_STEPS, PromotionPlan, Risk, RiskKind};
 use super::round::Copier;
-use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::topology::{GRACE, MemberSurvey};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, if_exists};

@@ -16,10 +16,9 @@ use futures::stream::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::nodes::{Blocked, Heartbeat, json, random};
+use super::nodes::{Blocked, Heartbeat, MemberState, json, random};
 use super::round::{Copier, Inbox, Rounds};
 use super::route::Route;
-use super::topology::MemberState;
 use super::{Replicate, ReplicatedCell, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
@@ -32,8 +31,6 @@ use crate::tree::{self, Entries, ScanOptions, Scope, Source, Subtree};
 
 /// How often a replicator rewrites its election node. After three intervals without a write, it is replaced.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between rounds without changes.
-pub(super) const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two audits of the whole tree. Audits take at most 5 % of the time.
 const MIN_AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The suffix of the election node's data if the replicator has [`Replicate::Preferred`].

@@ -5,8 +5,8 @@
 use std::fmt;
 
 use super::ReplicatedCell;
-use super::nodes::{Applied, Blocked, Integrity, LowCounters};
-use super::topology::{MemberState, MemberSurvey};
+use super::nodes::{Applied, Blocked, Integrity, LowCounters, MemberState, list};
+use super::topology::MemberSurvey;
 use super::witness::Purpose;
 use crate::model::{ErrorKind, Result, ZkPath};
 
@@ -159,10 +159,6 @@ impl fmt::Display for Risk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
-}
-
-pub(super) fn list(paths: &[ZkPath]) -> String {
-    paths.iter().map(ZkPath::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Names the ensembles with these `indexes`, such as "ensembles 1 and 3".

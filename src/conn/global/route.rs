@@ -14,7 +14,8 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
-use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::nodes::MemberState;
+use super::topology::{GRACE, MemberSurvey};
 use super::witness::Purpose;
 use super::{ReplicatedCell, Setup, reason, until, write};
 use crate::cells::Reads;

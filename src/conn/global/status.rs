@@ -6,10 +6,11 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::compare::without_counters;
-use super::nodes::{Applied, Blocked, age};
-use super::replicator::{IDLE_ROUND_INTERVAL, KEEPALIVE_INTERVAL};
-use super::risk::{PromotionPlan, list};
-use super::topology::{GRACE, MemberState, MemberSurvey};
+use super::nodes::{Applied, Blocked, MemberState, age, list};
+use super::replicator::KEEPALIVE_INTERVAL;
+use super::risk::PromotionPlan;
+use super::round::IDLE_ROUND_INTERVAL;
+use super::topology::{GRACE, MemberSurvey};
 use super::witness::Purpose;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;

@@ -7,50 +7,15 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
-use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, json, parse};
+use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, MemberState, json, parse};
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
-use crate::model::{Error, ErrorKind, Moment, Multi, Result, Session, Stat, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
-
-/// The metadata of one ensemble, and the session in which it was read.
-#[derive(Clone, Debug)]
-pub(super) struct MemberState {
-    pub(super) index: usize,
-    pub(super) session: Session,
-    pub(super) identity: MemberIdentity,
-    /// The version of the identity.
-    pub(super) version: Version,
-    /// The replication progress. On a primary, this is the state in which it was promoted.
-    pub(super) applied: Applied,
-    pub(super) applied_stat: Stat,
-    /// The stat of the node `writes`.
-    pub(super) writes: Stat,
-}
-
-impl MemberState {
-    pub(super) fn is_primary(&self) -> bool {
-        self.identity.member == self.identity.primary
-    }
-
-    /// Returns the progress of the ensemble. The position of a primary is its last write.
-    pub(super) fn state(&self) -> Applied {
-        let term = self.identity.term;
-        let mut state = if self.is_primary() {
-            Applied { position: Some((term, self.writes.mzxid)), term, ..Applied::default() }
-        } else {
-            self.applied.clone()
-        };
-        if self.identity.needs_scan {
-            state.skipped = vec![self.identity.definition.root.clone()];
-        }
-        state
-    }
-}
 
 /// The replies of all ensembles. `None` is an ensemble without an identity.
 pub(super) struct MemberSurvey<'a> {

@@ -7,9 +7,8 @@
 use std::sync::Arc;
 
 use super::super::GlobalOptions;
-use super::super::compare::{Nodes, Pairs, pair, read};
-use super::super::nodes::{Applied, Beat, Integrity, LowCounter, Position, json};
-use super::super::topology::MemberState;
+use super::super::nodes::{Applied, Beat, Integrity, LowCounter, MemberState, Position, json};
+use super::super::pairs::{Nodes, Pairs, pair, read};
 use super::collect::Inbox;
 use super::compare::ReplicaNodes;
 use super::counters::{Counters, MAX_STEPS_IN_ROUND};
@@ -314,25 +313,11 @@ impl<'a> Copier<'a> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::super::super::nodes::parse;
-    use super::super::fixtures::{Cell, node, nodes, record};
+mod tests {
+    use super::super::tests::{Cell, applied, apply, node, nodes, record};
     use super::*;
     use crate::model::{Acl, Perms};
     use crate::tree::Entry;
-
-    /// Runs steps 3 to 5 for a cut with `sources`, at the zxid 1000.
-    pub(crate) async fn apply(copier: &mut Copier<'_>, sources: Nodes) -> Result<()> {
-        let pairs = copier.compare(&Inbox::default(), sources).await?.unwrap();
-        let position = (copier.replica.applied.term, 1000);
-        let end = RoundEnd { position, beat: Beat::default(), integrity: Integrity::AtCut };
-        copier.commit(pairs, &end).await
-    }
-
-    pub(crate) async fn applied(cell: &Cell) -> Applied {
-        let path = cell.options.applied();
-        parse(&path, &cell.replica.get(&path).await.unwrap().data).unwrap()
-    }
 
     #[tokio::test]
     async fn a_small_round_is_one_multi_with_the_position() {

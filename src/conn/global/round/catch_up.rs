@@ -2,7 +2,7 @@
 //!
 //! It copies nodes in chunks, as they are at that moment. The next cut corrects those that have changed meanwhile.
 
-use super::super::compare::{CHUNK_SIZE, Pairs, children_only_in, read_pairs};
+use super::super::pairs::{CHUNK_SIZE, Pairs, children_only_in, read_pairs};
 use super::apply::{Copier, Part};
 use super::collect::Changes;
 use super::compare::with_ancestors;
@@ -98,7 +98,7 @@ impl Copier<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{Cell, path};
+    use super::super::tests::{Cell, path};
     use super::*;
     use crate::conn::ConnExt as _;
     use crate::model::{Mode, Version};

@@ -9,9 +9,10 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::super::GlobalOptions;
-use super::super::replicator::IDLE_ROUND_INTERVAL;
 use crate::model::{Event, EventKind, TreeEvent, ZkPath};
 
+/// The time between rounds without changes.
+pub(crate) const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// How many changed paths are remembered. If there are more, the tree is scanned for them.
 const MAX_CHANGED_PATHS: usize = 100_000;
 /// The most changed paths at the start of a cut, which holds their data in memory. More need a catch-up.
@@ -168,7 +169,7 @@ impl Inbox {
 mod tests {
     use tokio::time::Instant;
 
-    use super::super::fixtures::path;
+    use super::super::tests::path;
     use super::*;
 
     fn changed(at: ZkPath) -> TreeEvent {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::super::GlobalOptions;
-use super::super::compare::{Nodes, Pairs, pair, read};
+use super::super::pairs::{Nodes, Pairs, pair, read};
 use crate::conn::Conn;
 use crate::model::{ErrorKind, MultiOp, Node, Result, Stat, ZkPath};
 use crate::tree::Entry;
@@ -131,7 +131,7 @@ impl ReplicaNodes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{Cell, node, nodes, path, record};
+    use super::super::tests::{Cell, node, nodes, path, record};
     use super::*;
     use crate::conn::ConnExt as _;
     use crate::model::{Acl, CreateOptions, Multi, Version};

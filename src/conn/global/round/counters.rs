@@ -218,8 +218,7 @@ impl Copier<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::apply::tests::{applied, apply};
-    use super::super::fixtures::{Cell, node, nodes, path};
+    use super::super::tests::{Cell, applied, apply, node, nodes, path};
     use super::*;
     use crate::model::{Acl, ErrorKind, Perms, Version};
     use crate::tree::Entry;

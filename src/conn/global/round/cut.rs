@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::super::GlobalOptions;
-use super::super::compare::Nodes;
 use super::super::nodes::{Beat, Heartbeat, json, random};
+use super::super::pairs::Nodes;
 use super::collect::{Changes, Inbox};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Result, Stat, Version, ZkPath};
@@ -106,7 +106,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::super::super::nodes::parse;
-    use super::super::fixtures::{Cell, record};
+    use super::super::tests::{Cell, record};
     use super::*;
     use crate::model::{Op, TreeWatch};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::compare::Pairs;
 use super::super::nodes::LowCounter;
+use super::super::pairs::Pairs;
 use crate::model::{Acl, CreateOptions, MultiOp, Version, ZkPath};
 use crate::tree::{Entry, Pair, hidden_acl};
 
@@ -118,7 +118,7 @@ impl Plan {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{node, path};
+    use super::super::tests::{node, path};
     use super::*;
     use crate::model::{Perms, Stat};
 

@@ -14,8 +14,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::compare::{CHUNK_SIZE, Nodes, Pairs, read};
 use super::super::nodes::{Integrity, decode_path, encode_path};
+use super::super::pairs::{CHUNK_SIZE, Nodes, Pairs, read};
 use super::apply::{Batches, Copier, Part, is_refusal};
 use super::plan::delete;
 use crate::conn::ConnExt as _;
@@ -254,14 +254,13 @@ pub(super) fn covering(mut paths: BTreeSet<ZkPath>) -> Vec<ZkPath> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::apply::tests::{applied, apply};
-    use super::super::fixtures::{Cell, node, nodes};
+    use super::super::tests::{Cell, applied, apply, node, nodes};
     use super::*;
     use crate::conn::Pending;
     use crate::model::{Acl, Op, Perms};
 
     /// Returns a cell whose replica has a part of a round: `/a` is set and `/new` created, but an ACL is missing.
-    async fn with_unfinished_round() -> (Cell, super::super::super::topology::MemberState) {
+    async fn with_unfinished_round() -> (Cell, super::super::super::nodes::MemberState) {
         let cell = Cell::with_tree(r#"{"/a": "old"}"#).await;
         cell.replica.on(|request| {
             let is_acl = matches!(request.op, Op::SetAcl { .. });

@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{Granted, History, Violation};
 use self::network::{Line, Tamper};
-use super::{Existing, GlobalConn, GlobalOptions, Promotion, Replicate, RiskKind};
 use crate::cells::Require;
+use crate::conn::global::{Existing, GlobalConn, GlobalOptions, Promotion, Replicate, RiskKind};
 use crate::conn::{ConnExt as _, MemoryEnsemble, Pending};
 use crate::model::{
     Acl, ErrorKind, Mode, Multi, MultiOp, MultiReply, Op, Perms, Reply, Result, Version, ZkPath,
