@@ -147,7 +147,7 @@ impl ReplicatedCell {
     /// Runs all background work until the connection is closed.
     async fn run(self: Arc<Self>) {
         let each =
-            |index| join3(self.answer_checks(index), self.observe(index), self.replicate(index));
+            |index| join3(self.read_for_checks(index), self.observe(index), self.replicate(index));
         let replicas = join_all((0..self.ensembles.len()).map(each));
         tokio::select! {
             biased;

@@ -24,15 +24,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The channels between term checks and the readers of the replicas. Concurrent checks share reads.
 #[derive(Default)]
 pub(super) struct Witnesses {
-    /// The number of the last question.
+    /// The number of the last request.
     asked: watch::Sender<u64>,
-    /// The last answer of each ensemble, by its index.
-    answers: watch::Sender<BTreeMap<usize, Answer>>,
+    /// The last reply of each ensemble, by its index.
+    replies: watch::Sender<BTreeMap<usize, IdentityReply>>,
 }
 
-struct Answer {
-    /// The last question before the read began.
-    question: u64,
+struct IdentityReply {
+    /// The last request before the read began.
+    request: u64,
     identity: Result<MemberIdentity>,
 }
 
@@ -55,12 +55,12 @@ impl Purpose {
 
 impl Witnesses {
     fn ask(&self) -> u64 {
-        let mut question = 0;
+        let mut request = 0;
         self.asked.send_modify(|last| {
             *last += 1;
-            question = *last;
+            request = *last;
         });
-        question
+        request
     }
 }
 
@@ -77,18 +77,18 @@ impl ReplicatedCell {
         if purpose.witnesses(&primary.identity) == 0 {
             return Ok(());
         }
-        let question = self.witnesses.ask();
-        let answers = &self.witnesses.answers;
+        let request = self.witnesses.ask();
+        let replies = &self.witnesses.replies;
         loop {
-            let is_enough = |all: &_| self.judge(primary, purpose, question, all).ok();
+            let is_enough = |all: &_| self.judge(primary, purpose, request, all).ok();
             tokio::select! {
                 biased;
-                () = until(answers, is_enough) => return Ok(()),
+                () = until(replies, is_enough) => return Ok(()),
                 () = self.stopped() => return Err(self.error(ErrorKind::Closed, "during a term check")),
                 () = sleep(RETRY_INTERVAL.min(deadline.remaining())) => {}
             }
             if deadline.is_past() {
-                return self.judge(primary, purpose, question, &answers.borrow());
+                return self.judge(primary, purpose, request, &replies.borrow());
             }
             self.witnesses.ask();
         }
@@ -105,23 +105,23 @@ impl ReplicatedCell {
         }
     }
 
-    /// Fails unless the `answers` to `question` or later ones have enough witnesses for `primary`.
+    /// Fails unless the `replies` to `request` or later ones have enough witnesses for `primary`.
     fn judge(
         &self,
         primary: &Route,
         purpose: Purpose,
-        question: u64,
-        answers: &BTreeMap<usize, Answer>,
+        request: u64,
+        replies: &BTreeMap<usize, IdentityReply>,
     ) -> Result<()> {
         let mut needed = purpose.witnesses(&primary.identity);
         let mut members = vec![&primary.identity.member];
         let mut problems = Vec::new();
         for index in (0..self.ensembles.len()).filter(|index| *index != primary.index) {
-            let Some(answer) = answers.get(&index).filter(|it| it.question >= question) else {
+            let Some(reply) = replies.get(&index).filter(|it| it.request >= request) else {
                 problems.push(format!("ensemble {} has not replied", index + 1));
                 continue;
             };
-            let identity = answer.identity.as_ref().map_err(Error::clone);
+            let identity = reply.identity.as_ref().map_err(Error::clone);
             match identity
                 .and_then(|it| self.check_replica(&primary.identity, index, it).map(|()| it))
             {
@@ -159,16 +159,16 @@ impl ReplicatedCell {
     }
 
     /// Reads the identity of the ensemble `index` whenever a term check asks for it.
-    pub(super) async fn answer_checks(&self, index: usize) {
-        let mut question = 0;
+    pub(super) async fn read_for_checks(&self, index: usize) {
+        let mut request = 0;
         loop {
-            question = until(&self.witnesses.asked, |now| (*now > question).then_some(*now)).await;
+            request = until(&self.witnesses.asked, |now| (*now > request).then_some(*now)).await;
             if self.route.borrow().as_ref().is_some_and(|route| route.index == index) {
                 continue;
             }
             let identity = self.read_identity(index).await;
-            self.witnesses.answers.send_modify(|answers| {
-                answers.insert(index, Answer { question, identity });
+            self.witnesses.replies.send_modify(|replies| {
+                replies.insert(index, IdentityReply { request, identity });
             });
         }
     }
