@@ -23,6 +23,37 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach the cell {{ $labels.cell }}."
 
+      # Each gateway checks all members. `max` makes that one alert. A member that any gateway reaches is not sick.
+      - alert: ZkcellsMemberSick
+        expr: max by (cell, ensemble, member) (zkcells_member_ok) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.cell }} is down, lags or has a stalled disk; run zk status."
+
+      - alert: ZkcellsNoSpareVoter
+        expr: >-
+          max by (cell, ensemble) (zkcells_ensemble_spare_voters) == 0
+          and max by (cell, ensemble) (zkcells_ensemble_voters) > 2
+        for: 20m
+        labels: { severity: critical }
+        annotations:
+          summary: "One more failure stops {{ $labels.cell }}; run zk status."
+
+      - alert: ZkcellsEnsembleFailing
+        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="failure",check!="no-quorum"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.cell }} has the failure {{ $labels.check }}; run zk doctor."
+
+      - alert: ZkcellsEnsembleWarning
+        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="warning",check!~"member-.*"}) > 0
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cell }} has the warning {{ $labels.check }}; run zk doctor."
+
       # A busy tree can be in doubt for moments, so this looks at the share of the time.
       - alert: ZkcellsFailoverWouldBeRefused
         expr: avg by (cell) (avg_over_time(zkcells_failover_ready[10m])) < 0.9
@@ -90,4 +121,4 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "A restart of {{ $labels.instance }} would expire sessions; run zk serve --check."
+          summary: "A restart of {{ $labels.instance }} would expire sessions; run zk doctor --gateway."

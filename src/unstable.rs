@@ -11,6 +11,7 @@ pub use crate::conn::global::status::Report as ReplicationReport;
 pub use crate::conn::reorderable::Reorderable;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
+pub use crate::recipes::common::mixed_names_warning;
 pub use crate::runtime::background::sleep;
 pub use crate::runtime::backoff::Backoff;
 pub use crate::spy::Spy;
@@ -18,7 +19,7 @@ pub use crate::spy::Spy;
 /// Connections to the ensembles of a cell, without a `MetaConn`.
 pub mod dialer {
     pub use crate::conn::meta::dialer::{
-        defaults, ensemble, memory_ensemble, replicated, whole_ensemble,
+        defaults, ensemble, memory_ensemble, options, replicated, whole_ensemble,
     };
 }
 
@@ -38,6 +39,7 @@ pub mod servers {
         ProbedEnsemble, ProbedServer, Servers, connect_to_host,
     };
     pub use crate::conn::zk::dial::stream::Stream;
+    pub use crate::conn::zk::server_session::ServerSession;
 }
 
 /// Key stores and certificate checks, for both sides of a connection.

@@ -30,7 +30,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request or allow_read_only, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, allow_read_only or follow_members, or for a replicated cell \
                       replicas, require, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -160,6 +160,7 @@ fn read_cell(
     let mut reads = None;
     let mut excluded = None;
     let mut allow_read_only = false;
+    let mut follow_members = false;
     for (key, value) in fields {
         match key.as_str() {
             "addrs" => {
@@ -207,15 +208,8 @@ fn read_cell(
                     auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
                 }
             }
-            "allow_read_only" => {
-                let ConfigValue::Bool(is_allowed) = value else {
-                    return Err(format!(
-                        "{key}: found {}; expected true or false",
-                        value.describe()
-                    ));
-                };
-                allow_read_only = is_allowed;
-            }
+            "allow_read_only" => allow_read_only = read_bool(&key, &value)?,
+            "follow_members" => follow_members = read_bool(&key, &value)?,
             "acl" => acl = Some(read_acl(value)?),
             "tls" => tls = read_tls(value, context)?,
             other => {
@@ -242,7 +236,17 @@ fn read_cell(
         (None, None) => return Err(format!("addrs is missing; {EXPECTED_CELL}")),
     };
     let cell = CellConfig::new(name, address);
-    Ok(CellConfig { root, auth, tls, acl, session_timeout, max_request, allow_read_only, ..cell })
+    Ok(CellConfig {
+        root,
+        auth,
+        tls,
+        acl,
+        session_timeout,
+        max_request,
+        allow_read_only,
+        follow_members,
+        ..cell
+    })
 }
 
 fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
@@ -311,6 +315,13 @@ fn read_password(value: ConfigValue, context: &FileContext<'_>) -> Result<StoreP
             secret::from_variable(variable, context.environment).map(StorePassword::Text)
         }
         _ => Err("expected {\"file\": \"path\"} or {\"env\": \"VARIABLE\"}".into()),
+    }
+}
+
+fn read_bool(name: &str, value: &ConfigValue) -> Result<bool, String> {
+    match value {
+        ConfigValue::Bool(is_set) => Ok(*is_set),
+        other => Err(format!("{name}: found {}; expected true or false", other.describe())),
     }
 }
 

@@ -37,6 +37,7 @@
 //! * `auth` lists credentials. `{"scheme": "kerberos"}` has no secret, but may have a `server_principal`: see
 //!   [`Auth::kerberos_for`]. The scheme `jaas` reads a JAAS file: see [`Auth::from_jaas`].
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
+//! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -148,6 +149,8 @@ pub struct CellConfig {
     pub null_data: bool,
     /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
     pub allow_read_only: bool,
+    /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
+    pub follow_members: bool,
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,
     /// The index of this ensemble in a replicated cell, from 0.
@@ -170,6 +173,7 @@ impl CellConfig {
             max_request: None,
             null_data: false,
             allow_read_only: false,
+            follow_members: false,
             is_new: false,
             replica: 0,
             embedded: Embedded::default(),

@@ -26,6 +26,7 @@ pub struct SessionOptions {
     pub(crate) tick: Option<Duration>,
     pub(crate) null_data: bool,
     pub(crate) allow_read_only: bool,
+    pub(crate) follows_members: bool,
     /// Whether each handshake allows read-only mode. Only then does a gateway serve the cache of a cell that is down.
     pub(crate) accepts_stale_reads: bool,
 }
@@ -43,6 +44,7 @@ impl Default for SessionOptions {
             tick: None,
             null_data: false,
             allow_read_only: false,
+            follows_members: false,
             accepts_stale_reads: false,
         }
     }
@@ -182,6 +184,24 @@ impl SessionOptions {
     #[doc(alias = "canBeReadOnly")]
     pub fn with_read_only_allowed(mut self) -> Self {
         self.allow_read_only = true;
+        self
+    }
+
+    /// Follows the members that the ensemble publishes in `/zookeeper/config`, so that the session outlives the
+    /// replacement of every server.
+    ///
+    /// Reconnects then go to the current members, observers included. The connect string is used for the first
+    /// connection, and again while no member responds. The addresses in the servers' configuration must be reachable
+    /// from this client. Has no effect in memory, or without `reconfigEnabled=true` on the servers.
+    ///
+    /// ```
+    /// let options = zkcells::SessionOptions::default().with_members_followed();
+    /// let conn = zkcells::MemoryEnsemble::new().connect_with(options);
+    /// ```
+    #[must_use]
+    #[doc(alias = "EnsembleTracker", alias = "updateServerList")]
+    pub fn with_members_followed(mut self) -> Self {
+        self.follows_members = true;
         self
     }
 

@@ -97,7 +97,7 @@
 //!   with a delay.
 
 mod barrier;
-mod common;
+pub(crate) mod common;
 mod counter;
 mod cyclic_barrier;
 mod double_barrier;

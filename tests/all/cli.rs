@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use crate::support::command::{Workdir, signal, silent, zk};
+use crate::support::command::{PROBE_TIMEOUT, Workdir, signal, silent, zk};
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
@@ -27,7 +27,7 @@ fn demo(name: &str) -> Sandbox {
 pub(crate) fn prepare(command: &mut Command) {
     let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
     let path = format!("{}:{}", zk.display(), std::env::var("PATH").unwrap());
-    command.env("PATH", path);
+    command.env("PATH", path).env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT);
     command.env("ZK_CLIENT_CONFIG", "etc/demo.json").env("ZK_CLIENT_LOCAL_CELL", "nyc");
 }
 
@@ -56,7 +56,7 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    access acl barrier cat cells completion configuration cp dead_cell existing global json lock logs ls names offline rm search serve set shards
+    access acl barrier cat cells completion configuration cp dead_cell doctor existing global json lock logs ls names offline rm search serve set shards
     stat touch usage wait watch who
 }
 

@@ -286,7 +286,7 @@ fn several_dead_cells_cost_one_timeout() {
         let [cell, state, took, session, timeout, version, ..] = line[..] else {
             panic!("{output}")
         };
-        assert_eq!((cell, state, timeout), (name, "connected", "30s"), "{output}");
+        assert_eq!((cell, state, timeout), (name, "healthy", "30s"), "{output}");
         let took: f64 = took.strip_suffix("ms").unwrap().parse().unwrap();
         assert!(took > 0.0 && session.starts_with("0x"), "{output}");
         assert!(version.starts_with("3."), "{output}");
@@ -460,4 +460,19 @@ fn ended(mut child: Child) -> Option<i32> {
     let mut line = String::new();
     errors.read_line(&mut line).unwrap();
     child.wait().unwrap().code()
+}
+
+#[tokio::test]
+async fn the_members_of_an_aged_ensemble_are_named_and_a_dead_one_closes_the_gate() {
+    let ensemble = Ensemble::start_aged(3, 1).await.unwrap();
+    let cells = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, ensemble.addrs()));
+    // A busy machine can cause an election at any time.
+    let until_status = async |summary: &str| {
+        until(summary, || async { cells.run(&["status"]).1.starts_with(summary) }).await;
+    };
+    until_status("nyc: healthy: 3 of 3 voters ok, 1 to spare\n  129  127.0.0.1:").await;
+    ensemble.kill(1);
+    until_status("nyc: degraded: 2 of 3 voters ok, none to spare\n").await;
+    let (code, _, refusal) = cells.run(&["member", "can-stop", "130"]);
+    assert_eq!(code, Some(5), "{refusal}");
 }

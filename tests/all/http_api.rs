@@ -355,6 +355,21 @@ async fn usage_adds_up_and_keeps_the_largest_parts() {
 }
 
 #[tokio::test]
+async fn the_doctors_verdict_is_in_the_list_of_cells_and_in_the_metrics() {
+    let fleet = Fleet::new().await;
+    fleet.nyc.stop_member(1).await.unwrap();
+    until("the finding", || async {
+        let report =
+            &fleet.get("/v1/cells").await.json().await["cells"][0]["ensembles"][0]["report"];
+        report["verdict"] == "degraded" && report["findings"][0]["check"] == "member-down"
+    })
+    .await;
+    let series = r#"zkcells_ensemble_findings{cell="nyc",ensemble="1",check="member-down",severity="warning"} 1"#;
+    until("the metric", || async { fleet.get("/metrics").await.text().await.contains(series) })
+        .await;
+}
+
+#[tokio::test]
 async fn a_cell_that_is_down_is_reported_and_delays_no_other() {
     let fleet = Fleet::new().await;
     let mut events = fleet.get("/v1/changes?pattern=/zk/*/app&status=true").await;

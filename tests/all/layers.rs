@@ -8,9 +8,10 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The sources of all crates but `os`.
-const FOLDERS: [&str; 6] = [
+const FOLDERS: [&str; 7] = [
     "src",
     "crates/data/src",
+    "crates/ops/src",
     "crates/server/src",
     "crates/testkit/src",
     "crates/wire/src",

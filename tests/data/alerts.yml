@@ -96,7 +96,7 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
-            exp_annotations: { summary: "A restart of a would expire sessions; run zk serve --check." }
+            exp_annotations: { summary: "A restart of a would expire sessions; run zk doctor --gateway." }
 
   # No write gets a reply, while the cache serves a thousand times as many reads.
   - interval: 1m
@@ -111,3 +111,38 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, kind: write, severity: critical }
             exp_annotations: { summary: "More than 1 % of the write requests at a fail." }
+
+  # The gateway b cannot reach member 2, but a can.
+  - interval: 1m
+    input_series:
+      - { series: 'zkcells_member_ok{instance="a",cell="nyc",ensemble="1",member="1"}', values: 0x30 }
+      - { series: 'zkcells_member_ok{instance="a",cell="nyc",ensemble="1",member="2"}', values: 1x30 }
+      - { series: 'zkcells_member_ok{instance="b",cell="nyc",ensemble="1",member="2"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_voters{instance="a",cell="nyc",ensemble="1"}', values: 3x30 }
+      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="nyc",ensemble="1"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_voters{instance="a",cell="lab",ensemble="1"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="lab",ensemble="1"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="disk-stalled",severity="failure"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="member-down",severity="warning"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="no-vote",severity="warning"}', values: 1x30 }
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: ZkcellsMemberSick
+        exp_alerts:
+          - exp_labels: { severity: warning, cell: nyc, ensemble: "1", member: "1" }
+            exp_annotations: { summary: "Member 1 of nyc is down, lags or has a stalled disk; run zk status." }
+      - eval_time: 25m
+        alertname: ZkcellsNoSpareVoter
+        exp_alerts:
+          - exp_labels: { severity: critical, cell: nyc, ensemble: "1" }
+            exp_annotations: { summary: "One more failure stops nyc; run zk status." }
+      - eval_time: 25m
+        alertname: ZkcellsEnsembleFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, cell: nyc, ensemble: "1", check: disk-stalled }
+            exp_annotations: { summary: "nyc has the failure disk-stalled; run zk doctor." }
+      - eval_time: 25m
+        alertname: ZkcellsEnsembleWarning
+        exp_alerts:
+          - exp_labels: { severity: warning, cell: nyc, ensemble: "1", check: no-vote }
+            exp_annotations: { summary: "nyc has the warning no-vote; run zk doctor." }

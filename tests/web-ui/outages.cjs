@@ -31,7 +31,7 @@ module.exports = {
     cleanups.push(() => void execFileSync("up", { stdio: "ignore" }));
     times.push(await until(page, "sjc", "down"));
     console.log(`        three frozen servers, four times, and a killed one: down after ${times.join(", ")} ms`);
-    await page.getByRole("region", { name: "sjc" }).getByText("no server responds").waitFor();
+    await page.locator(".fleet tbody tr").first().filter({ hasText: /sjc.*no server responds/ }).waitFor();
     await inspect(page, "outage");
     assert.ok(Math.max(...times) < 2000);
   },

@@ -17,16 +17,32 @@ module.exports = {
     const { url, config: file } = await gateway([], { mirrored: { replicas: [config.nyc, config.sjc] } });
     zk("--config", file, "global", "init", "mirrored");
     const page = await open(browser, url);
+    await page.view.getByRole("link", { name: "global" }).click();
     const card = page.getByRole("region", { name: "global" });
-    await card.getByText("leader").waitFor();
-    assert.equal(await card.getByText("follower").count(), 2);
+    await card.getByText("leader", { exact: true }).waitFor();
+    assert.equal(await card.getByText("follower", { exact: true }).count(), 2);
     assert.match(await card.innerText(), /3\.\d+\.\d+/);
     await card.locator("path[d*=L]").first().waitFor({ state: "attached" });
+    await page.shows("forceSync=no");
+    await page.view.getByRole("link", { name: "mirrored" }).click();
     await page.shows(/Ensemble 2: replica, lag [\d.]+ s, 0 writes behind/);
     await page.shows("Failover: would succeed, to ensemble 2");
     await page.shows("may lack what other tools");
     await page.says("live");
     await inspect(page, "overview");
+  },
+
+  async thirty_cells_fit_on_a_screen_and_the_sick_ones_of_300_come_first(browser) {
+    const cells = Object.fromEntries(Array.from({ length: 295 }, (_, number) => [`cell${number}`, "memory:"]));
+    const page = await open(browser, (await gateway([], { ...cells, split: `${config.nyc},${config.sjc}` })).url);
+    const rows = page.locator(".fleet tbody tr");
+    await rows.first().filter({ hasText: /split.*failing.*not-one-ensemble/ }).waitFor();
+    assert.equal(await rows.count(), 296 + Object.keys(config).length);
+    const { y, height } = await rows.nth(29).boundingBox();
+    assert.ok(y + height <= page.viewportSize().height, `row 30 ends at ${y + height}`);
+    await page.screenshot({ path: "target/web-ui/fleet.png" });
+    await page.locator("#filter").fill("cell29");
+    assert.equal(await rows.count(), 6);
   },
 
   async a_node_has_decoded_data_a_download_its_stat_and_its_acl(browser) {

@@ -52,6 +52,15 @@ pub fn options_with_mode(mode: u32) -> OpenOptions {
     options
 }
 
+/// Returns how many more bytes an ordinary user can store on the file system of `path`; `None` on Windows.
+#[cfg_attr(windows, expect(unused_variables))]
+pub fn free_bytes(path: &Path) -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::fs::statvfs(path).ok().map(|it| it.f_bavail.saturating_mul(it.f_frsize));
+    #[cfg(windows)]
+    None
+}
+
 /// Creates `dir` and its missing ancestors, for their owner only.
 pub fn create_private_dirs(dir: &Path) -> io::Result<()> {
     let mut builder = DirBuilder::new();

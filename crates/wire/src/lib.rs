@@ -29,6 +29,7 @@ mod error;
 mod event;
 pub mod frame;
 mod jute;
+pub mod membership;
 mod multi;
 pub mod quota;
 pub mod raw;

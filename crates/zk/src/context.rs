@@ -53,6 +53,8 @@ pub(super) struct Context {
     pub(super) out: Output,
     /// The timeout for one operation.
     pub(super) timeout: Duration,
+    /// The value of `--timeout`, for a subcommand that waits.
+    pub(super) wait_limit: Option<Duration>,
     /// How long a cell that has never responded may refuse connections.
     pub(super) give_up_after: Option<Duration>,
     pub(super) signal_owner: SignalOwner,
@@ -97,6 +99,7 @@ impl Context {
             cells,
             out: Output::new(mode.format),
             timeout,
+            wait_limit: None,
             give_up_after: mode.give_up_after,
             signal_owner,
             is_single_ensemble: mode.is_single_ensemble,

@@ -67,8 +67,9 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
 
 fn default_events(args: &Args) -> DefaultEvents {
     match &args.subcommand {
-        Subcommand::Serve(serve) if serve.is_check() => DefaultEvents::Early,
         Subcommand::Serve(_) => DefaultEvents::Server,
+        // It causes outages on purpose, and reports them itself.
+        Subcommand::Member(_) => DefaultEvents::Off,
         Subcommand::Watch(_) => DefaultEvents::Warnings,
         // A worker reports the items that it sets aside in this way.
         Subcommand::Queue(queue) if queue.is_worker() => DefaultEvents::Early,
@@ -81,11 +82,17 @@ fn start_error(err: std::io::Error) -> Error {
     Error::new("start", "", ErrorKind::Io).with_cause(err)
 }
 
-async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
+async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     // Before signals are handled, so that they end a long read.
     let files = &args.options.files;
-    let offline =
-        files.offline.as_ref().map(|name| saved::open(name, &files.options())).transpose()?;
+    let opened = files.offline.as_ref().map(|name| saved::open(name, &files.options()));
+    let offline = match (opened, &mut args.subcommand) {
+        (Some(Err(err)), Subcommand::Doctor(doctor)) if err.kind() == ErrorKind::BadData => {
+            doctor.damage = Some(err);
+            None
+        }
+        (opened, _) => opened.transpose()?,
+    };
     let mut signals = Signals::new().map_err(start_error)?;
     let mode = args.run_mode();
     let RunMode { give_up_after, is_single_ensemble, waits, .. } = mode;
@@ -107,6 +114,7 @@ async fn run_subcommand(args: Args, cells: Cells) -> Result<u8, Error> {
     let is_backup = matches!(args.subcommand, Subcommand::Backup(_));
     let consistency = offline.as_ref().filter(|_| !is_backup).map(Source::consistency);
     context.offline = offline;
+    context.wait_limit = args.options.timeout.filter(|_| waits);
     context.offline_options = files.options();
     let close_timeout =
         if args.subcommand.only_reads() { CLOSE_TIMEOUT_AFTER_READS } else { timeout };

@@ -12,9 +12,9 @@
 //! | 1 | an error, which is printed on stderr; everything else was done |
 //! | 2 | usage error; nothing was done |
 //! | 3 | a partial result: some cells or subtrees could not be read, and the rest is complete |
-//! | 3 | also: compared trees differ, or an ensemble of a replicated cell has a problem |
+//! | 3 | also: compared trees differ, an ensemble of a replicated cell has a problem, or a check has a warning |
 //! | 4 | a lock, leadership or node was lost |
-//! | 5 | a lock, leadership or node was not acquired in time |
+//! | 5 | a lock, leadership or node was not acquired in time, or a member cannot be spared |
 //! | 6 | `zk lock --once-per` skipped its command |
 //! | 126, 127 | the command of `zk lock` or `zk elect` cannot be run, or was not found |
 //! | 129, 130, 143 | stopped by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |

@@ -41,19 +41,20 @@ Exit codes:
   1  error, explained on stderr
   2  usage error; nothing was done
   3  partial result: some cells or subtrees could not be read; or the compared
-     trees differ
+     trees differ; or a check has a warning
   4  a lock, leadership or node was lost
-  5  a lock, leadership or node was not acquired within --timeout
+  5  a lock, leadership or node was not acquired within --timeout; or a member
+     cannot be spared
   6  zk lock --once-per skipped its command";
 
 /// The headings and subcommands of `zk --help`. All other subcommands come last.
 const GROUPS: [(&str, &str); 6] = [
-    ("Read and search", "ls cat stat tree find grep du sessions orphans watch wait log"),
+    ("Read and search", "ls cat stat tree find grep du sessions watch wait log"),
     ("Write", "create touch set edit rm multi"),
     ("Copy, compare and back up", "cp mv diff sync backup restore zip unzip"),
     ("ACLs and quotas", "acl chmod whoami quota"),
     ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards elock qlock"),
-    ("Cells and servers", "cells global serve top dns pdns load"),
+    ("Cells and servers", "cells status doctor member global serve top dns pdns load"),
 ];
 
 /// The flags of Vitess's `zk` that have other names here.
@@ -169,6 +170,9 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     args.options.path_servers = path_servers;
     if let Subcommand::Cells(cells) = &mut args.subcommand {
         cells.take_options(&args.options);
+    }
+    if let Subcommand::Doctor(doctor) = &mut args.subcommand {
+        doctor.offline_name = args.options.files.offline.clone();
     }
     let conflict =
         |why: &str| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"));

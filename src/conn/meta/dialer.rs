@@ -253,7 +253,8 @@ pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
     }
 }
 
-pub(super) fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
+/// Returns the options of the sessions of `cell`.
+pub fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
     let options = SessionOptions::default().with_label(cell.name.as_str());
     let options = cell.auth.iter().cloned().fold(options, SessionOptions::with_auth);
     SessionOptions {
@@ -263,6 +264,7 @@ pub(super) fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> Ses
         tls: cell.tls.clone(),
         null_data: cell.null_data,
         allow_read_only: cell.allow_read_only,
+        follows_members: cell.follow_members,
         acl: cell.acl.clone().unwrap_or(options.acl),
         ..options
     }

@@ -70,6 +70,7 @@ impl ReadServer {
         let mut options = dialer::options(config, Some(Duration::ZERO));
         options.label = Some(format!("{}:_zkocc", config.name));
         options.allow_read_only = true;
+        options.follows_members = false;
         options.accepts_stale_reads = true;
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let server = ZkConn::new(address, options)?;

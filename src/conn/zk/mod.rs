@@ -15,6 +15,7 @@ mod keeper;
 mod queue;
 mod read_many;
 mod report;
+pub(crate) mod server_session;
 pub(crate) mod shared_session;
 #[cfg(test)]
 mod tests;

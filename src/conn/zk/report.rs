@@ -143,6 +143,11 @@ impl SessionReporter {
         );
     }
 
+    pub(super) fn unknown_members(&self) {
+        let advice = "set reconfigEnabled=true, and add client ports to the server lines";
+        report!(self, WARN, "the members cannot be followed", advice = advice);
+    }
+
     pub(super) fn resumed(&mut self, session: &Session) {
         self.set_session_gauge(Some(self.meters.connected.clone()));
         self.end_outage();

@@ -32,7 +32,7 @@ pub use grant::{Grant, GuardState};
 pub use guard::{Guard, Released, with};
 pub(crate) use json::Json;
 pub(crate) use name_choice::NameChoice;
-pub(crate) use name_choice::mixed_names_warning;
+pub use name_choice::mixed_names_warning;
 pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use node_names::{LockMode, LockNames};
 pub use owner::Owner;

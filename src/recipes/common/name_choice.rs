@@ -90,7 +90,7 @@ fn listed(styles: &[Style]) -> String {
 }
 
 /// Returns a warning if one of the contenders among the nodes `children` cannot see another one.
-pub(crate) fn mixed_names_warning<'a>(children: impl Iterator<Item = &'a str>) -> Option<String> {
+pub fn mixed_names_warning<'a>(children: impl Iterator<Item = &'a str>) -> Option<String> {
     let contenders: Vec<_> = children.filter_map(ContenderName::parse).collect();
     if contenders.iter().filter(|name| !is_ordered(name.sequence)).count() > 1 {
         let warning = "the sequence numbers are used up, so several clients of other libraries can hold the lock; \

@@ -9,9 +9,11 @@ use super::input::{file_error, read_error};
 
 /// A snapshot or log, with the zxid in its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NumberedFile {
-    pub(super) zxid: i64,
-    pub(super) path: PathBuf,
+pub struct NumberedFile {
+    /// The last transaction before a snapshot, or the first of a log.
+    pub zxid: i64,
+    /// The file.
+    pub path: PathBuf,
 }
 
 /// Returns the `version-2` of `directory` if it has one, or else `directory`.
@@ -29,8 +31,12 @@ impl NumberedFile {
         Some(NumberedFile { zxid, path: path.into() })
     }
 
-    /// Lists the files of one `kind` in `directory` or its `version-2`, oldest first.
-    pub(super) fn list(directory: &Path, kind: &str) -> Result<Vec<Self>, Error> {
+    /// Lists the files of one `kind`, `snapshot` or `log`, in `directory` or its `version-2`, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// `Io` if the directory cannot be read, `BadData` if such a name is not a regular file.
+    pub fn list(directory: &Path, kind: &str) -> Result<Vec<Self>, Error> {
         let directory = &files_directory(directory);
         let mut files = Vec::new();
         for entry in fs::read_dir(directory).map_err(|err| read_error(directory, &err))? {

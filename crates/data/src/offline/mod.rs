@@ -12,6 +12,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ use futures::FutureExt as _;
 use zkcells::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
-use self::files::NumberedFile;
+pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
 pub use self::log::{LoggedOp, Transaction};
@@ -98,6 +99,7 @@ pub struct OfflineConn(Arc<Saved>);
 struct Saved {
     name: PathBuf,
     tree: Tree,
+    sessions: Option<HashSet<i64>>,
     scope: Scope,
     origin: Origin,
     consistency: Consistency,
@@ -126,7 +128,11 @@ impl OfflineConn {
                 Some(why) => Consistency::Inconsistent(why),
                 None => Consistency::At(vec![(ZkPath::root(), replayed.zxid)]),
             };
-            Saved { warnings: replayed.warnings, ..Saved::new(name, replayed.store, consistency) }
+            Saved {
+                warnings: replayed.warnings,
+                sessions: Some(replayed.sessions),
+                ..Saved::new(name, replayed.store, consistency)
+            }
         } else if *options != OfflineOptions::default() {
             let err = Error::new("read", name.to_string_lossy(), ErrorKind::BadArguments);
             return Err(err.with_detail("--at and --log-dir need a data directory"));
@@ -136,6 +142,11 @@ impl OfflineConn {
             Saved::of_backup(name).map_err(|err| err.with_op("read"))?
         };
         Ok(OfflineConn(Arc::new(saved)))
+    }
+
+    /// Returns the ids of the open sessions; `None` unless a data directory was read.
+    pub fn sessions(&self) -> Option<&HashSet<i64>> {
+        self.0.sessions.as_ref()
     }
 
     /// Returns the damage that did not affect the tree: incomplete last records, and snapshots that were skipped.
@@ -155,6 +166,7 @@ impl Saved {
         Saved {
             name: name.into(),
             tree: store.finish(),
+            sessions: None,
             scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
             origin,
             consistency,

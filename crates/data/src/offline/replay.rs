@@ -26,6 +26,7 @@ const INITIAL_NODES: usize = 4;
 /// The tree after the transaction `zxid`.
 pub(super) struct Replayed {
     pub(super) store: Store,
+    pub(super) sessions: HashSet<i64>,
     pub(super) zxid: i64,
     /// Why the ensemble perhaps never had this tree.
     pub(super) doubt: Option<String>,
@@ -184,7 +185,7 @@ impl Directory<'_> {
         snapshot.check_acls().map_err(Failure::Damaged)?;
         let is_newest = self.target.is_none() && file == self.snapshots.last();
         let doubt = if is_newest { None } else { doubt_at(zxid, &self.logs, &self.snapshots) };
-        Ok(Replayed { store: snapshot.store, zxid, doubt, warnings })
+        Ok(Replayed { store: snapshot.store, sessions: snapshot.sessions, zxid, doubt, warnings })
     }
 
     /// Fails if a server has run on this directory, but its logs are elsewhere: the tree would be outdated.
@@ -210,7 +211,7 @@ impl Directory<'_> {
         let mut epoch_end = None;
         let ephemerals =
             store.ids().filter_map(|id| Some((store.meta(id).session()?, id))).collect();
-        let mut replay = Replay { store, ephemerals };
+        let mut replay = Replay { store, sessions: &mut snapshot.sessions, ephemerals };
         while self.target != Some(zxid) {
             let advice = |err| advise(err, &advice_after(zxid, &self.logs, &self.snapshots));
             let next = logs.next().transpose().map_err(advice)?;
@@ -305,6 +306,7 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
 /// Applies changes to a tree that may already have them, or later ones.
 struct Replay<'a> {
     store: &'a mut Store,
+    sessions: &'a mut HashSet<i64>,
     /// The session and id of each ephemeral node.
     ephemerals: BTreeSet<(i64, NodeId)>,
 }
@@ -355,6 +357,7 @@ impl Replay<'_> {
             }
             LoggedOp::Delete(path) | LoggedOp::Expire(path) => self.delete(path, zxid),
             LoggedOp::CloseSession(paths) => {
+                self.sessions.remove(&session);
                 paths.iter().for_each(|path| self.delete(path, zxid));
                 let owned = self.ephemerals.range((session, 0)..=(session, NodeId::MAX));
                 for (_, id) in owned.copied().collect::<Vec<_>>() {
@@ -362,7 +365,9 @@ impl Replay<'_> {
                     self.remove(id);
                 }
             }
-            LoggedOp::OpenSession(_) => {}
+            LoggedOp::OpenSession(_) => {
+                self.sessions.insert(session);
+            }
         }
         Ok(())
     }

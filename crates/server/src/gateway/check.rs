@@ -14,9 +14,9 @@ use zkcells::{
     Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn,
     Mode, Moment, Perms, Tls, ZkPath, tree,
 };
+use zkcells_ops::directory_acl;
 use zkcells_wire::rules::in_network;
 
-use super::directory::directory_acl;
 use super::link::explain_full;
 use super::record::{DIRECTORY, OWN_TOP};
 
@@ -36,19 +36,18 @@ pub(super) enum AclScope {
     AllNodes,
 }
 
-/// Returns the problems of all cells.
-pub(super) async fn check(cells: &Cells, scope: AclScope) -> Vec<Error> {
+/// Returns the problems of the cells `names`.
+pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> Vec<Error> {
     let conn = MetaConn::with_dialers(cells.clone(), dialer::defaults(Some(Duration::ZERO)));
     let check_one = async |cell: &CellName| {
         let mut problems = Vec::new();
         let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;
         problems.into_iter().chain(checked.err())
     };
-    let listed = cells.listed();
-    let problems = join_all(listed.iter().map(check_one)).await;
+    let problems = join_all(names.iter().map(check_one)).await;
     // If the server is unreachable, the session expires.
     let _ = conn.close().await;
-    cells.wrong_local_cell().into_iter().chain(problems.into_iter().flatten()).collect()
+    problems.into_iter().flatten().collect()
 }
 
 async fn check_cell(
@@ -86,25 +85,19 @@ async fn check_cell(
     Ok(())
 }
 
-/// Returns an error for each cell that rejects anonymous clients, but admits the gateway by its certificate alone.
-pub(super) async fn check_admission(cells: &Cells) -> Vec<Error> {
-    let check_one = async |cell: &CellName| {
-        let config = cells.cell(cell).ok()?;
-        let own = config.tls.clone().filter(|tls| tls.cert.is_some())?;
-        let mut none = own.clone();
-        none.cert = None;
-        none.key = None;
-        read_anonymously(&config, own).await.ok()?;
-        read_anonymously(&config, none)
-            .await
-            .err()
-            .filter(|it| it.kind() == ErrorKind::AuthFailed)?;
-        Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
-            "its servers admit only clients with a certificate, but this gateway lends its own to \
+/// Returns an error if `cell` rejects anonymous clients, but admits the gateway by its certificate alone.
+pub(super) async fn check_admission(cells: &Cells, cell: &CellName) -> Option<Error> {
+    let config = cells.cell(cell).ok()?;
+    let own = config.tls.clone().filter(|tls| tls.cert.is_some())?;
+    let mut none = own.clone();
+    none.cert = None;
+    none.key = None;
+    read_anonymously(&config, own).await.ok()?;
+    read_anonymously(&config, none).await.err().filter(|it| it.kind() == ErrorKind::AuthFailed)?;
+    Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
+        "its servers admit only clients with a certificate, but this gateway lends its own to \
              anyone; demand one with --listen-cert and --client-ca",
-        ))
-    };
-    join_all(cells.known().iter().map(check_one)).await.into_iter().flatten().collect()
+    ))
 }
 
 /// Sends a request to the first ensemble of a cell, with `tls` and without credentials.

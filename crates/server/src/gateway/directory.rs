@@ -15,6 +15,7 @@ use zkcells::{
     Acl, CellConfig, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Moment,
     Perms,
 };
+use zkcells_ops::directory_acl;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
 use super::cell::{Unavailable, Upstream};
@@ -71,22 +72,6 @@ impl Directory {
     pub(super) fn has_top(&self) -> bool {
         self.has_top.load(Ordering::Relaxed)
     }
-}
-
-/// Returns the ACL of the gateway's two directories. It is never more open than the cell's `acl`.
-///
-/// With credentials, the gateway is their administrator, and anonymous clients can only add their records. Without
-/// credentials, whoever administers the other nodes of the cell must be able to delete these, too.
-pub(super) fn directory_acl(config: &CellConfig) -> Vec<Acl> {
-    let mut acl = config.acl.clone().unwrap_or_else(Acl::open);
-    if !config.auth.is_empty() {
-        acl.retain(|entry| entry.scheme != "auth");
-        for entry in acl.iter_mut().filter(|entry| entry.scheme == "world") {
-            entry.perms = entry.perms & (Perms::READ | Perms::CREATE);
-        }
-        acl.push(Acl::creator(Perms::ALL));
-    }
-    acl
 }
 
 /// Returns the entries of `acl` that allow reading, with no other permission.

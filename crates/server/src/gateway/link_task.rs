@@ -16,6 +16,7 @@ use super::cell::{RootState, Upstream};
 use super::directory;
 use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use super::log::OutageLog;
+use super::members;
 use super::record::is_transaction;
 
 /// How often a cell that enforces authentication is probed.
@@ -36,6 +37,10 @@ pub(super) async fn run(upstream: &Upstream) {
         LinkDialer::Memory(server) => tokio::select! {
             () = keep_connected(upstream) => {}
             () = server.expire_sessions() => {}
+        },
+        LinkDialer::Servers(servers) => tokio::select! {
+            () = keep_connected(upstream) => {}
+            () = members::follow(&upstream.config, servers) => {}
         },
         _ => keep_connected(upstream).await,
     }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use zkcells_ops::{MemberState, MemberStatus, Report, Role};
 use zkcells_wire::ErrorCode;
 
 use super::peer::SessionKind;
@@ -143,6 +145,56 @@ impl Page {
         }
     }
 
+    /// Writes a gauge with any number of series for each ensemble. A series has further labels, and a value.
+    fn by_ensemble(
+        &mut self,
+        name: &str,
+        reports: &[(usize, Arc<Report>)],
+        series: &dyn Fn(&Report) -> Vec<(String, u64)>,
+    ) {
+        self.line(format_args!("# TYPE {name} gauge"));
+        for (number, report) in reports {
+            for (labels, value) in series(report) {
+                self.line(format_args!(
+                    "{name}{{cell=\"{}\",ensemble=\"{number}\"{labels}}} {value}",
+                    report.cell
+                ));
+            }
+        }
+    }
+
+    fn members(&mut self, reports: &[(usize, Arc<Report>)]) {
+        let only =
+            |value: Option<usize>| Vec::from_iter(value.map(|value| (String::new(), value as u64)));
+        self.by_ensemble("zkcells_ensemble_verdict", reports, &|it| {
+            vec![(format!(",verdict=\"{}\"", it.verdict), 1)]
+        });
+        self.by_ensemble("zkcells_ensemble_voters", reports, &|it| only(it.voters));
+        self.by_ensemble("zkcells_ensemble_spare_voters", reports, &|it| only(it.spare_voters));
+        self.by_ensemble("zkcells_ensemble_findings", reports, &|report| {
+            let mut counts = BTreeMap::<String, u64>::new();
+            for it in &report.findings {
+                *counts
+                    .entry(format!(",check=\"{}\",severity=\"{}\"", it.check, it.severity))
+                    .or_default() += 1;
+            }
+            counts.into_iter().collect()
+        });
+        let mut by_member = |name, value: fn(&MemberStatus) -> Option<u64>| {
+            self.by_ensemble(name, reports, &|report| {
+                let members = report.members.iter().filter(|it| it.role != Some(Role::NonMember));
+                members
+                    .filter_map(|it| Some((format!(",member=\"{}\"", it.id?), value(it)?)))
+                    .collect()
+            });
+        };
+        by_member("zkcells_member_ok", |it| {
+            (it.state != MemberState::Unchecked).then_some((it.state == MemberState::Ok).into())
+        });
+        by_member("zkcells_member_leader", |it| Some((it.role == Some(Role::Leader)).into()));
+        by_member("zkcells_member_lag_transactions", |it| it.lag?.transactions);
+    }
+
     fn latencies(&mut self, histograms: &[Histogram; 3]) {
         let name = "zkcells_gateway_request_duration_seconds";
         let seconds = |micros: u64| micros as f64 / 1e6;
@@ -223,5 +275,6 @@ pub(super) fn render(core: &Core) -> String {
     by_cell("zkcells_gateway_cache_hits_total", |it| it.hits);
     by_cell("zkcells_gateway_cache_misses_total", |it| it.misses);
     by_cell("zkcells_gateway_stale_replies_total", |it| it.stale);
+    page.members(&core.reports());
     page.0
 }

@@ -35,6 +35,7 @@ mod link_task;
 mod log;
 mod login;
 mod main_port;
+mod members;
 mod meter;
 mod metrics;
 mod monitor;

@@ -1,7 +1,8 @@
 //! `CellMonitor`: polls the servers of a cell with `srvr`, for the web UI's overview and `GET /v1/cells`.
 //!
 //! The servers of an ensemble take turns, so it gets less than one request a second, however many pages are open.
-//! If a reply is late, or shows a new role, the other servers are asked at once.
+//! If a reply is late, or shows a new role, the other servers are asked at once. These polls notice an outage quickly,
+//! and feed the charts. What is wrong with the members is the doctor's to say: see `members`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -20,8 +21,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells::unstable::servers::{ProbedServer, Servers};
 use zkcells::unstable::{dialer, wall_clock};
 use zkcells::{Address, CellConfig, MemoryEnsemble};
+use zkcells_ops::{Report, Verdict};
 use zkcells_wire::SrvrReply;
 
+use super::members::{self, Examination};
 use crate::four_letter_words;
 use crate::four_letter_words::ServerConfig;
 
@@ -100,7 +103,7 @@ impl ServerHealth {
 type Sample = (u64, Option<f64>, Option<f64>, Option<u64>, Option<u64>);
 
 /// The servers of one ensemble, and their recent past.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct EnsembleHealth {
     address: String,
     servers: Vec<ServerHealth>,
@@ -110,6 +113,8 @@ pub(super) struct EnsembleHealth {
     /// Counts the changes of roles. After one, a session may be on a dead server without knowing it.
     #[serde(skip)]
     pub(super) revision: u64,
+    #[serde(skip)]
+    pub(super) examination: Arc<Examination>,
 }
 
 /// The state of an ensemble or a cell.
@@ -119,7 +124,7 @@ pub(super) enum CellState {
     /// No server has replied yet.
     Checking,
     Up,
-    /// Some servers are down.
+    /// Some servers are down, or the doctor has found a fault of the members.
     Degraded,
     Down,
 }
@@ -143,7 +148,12 @@ impl EnsembleHealth {
                 (CellState::Down, Some(NO_QUORUM.into()))
             }
             (0, _) => (CellState::Down, Some("no server responds".into())),
-            (_, 0) => (CellState::Up, None),
+            (_, 0) => match self.examination.report() {
+                Some(report) if report.verdict >= Verdict::Degraded => {
+                    (CellState::Degraded, Some(report.summary.clone()))
+                }
+                _ => (CellState::Up, None),
+            },
             _ => (CellState::Degraded, Some(format!("only {serving} of {all} servers serve"))),
         }
     }
@@ -192,6 +202,7 @@ impl CellMonitor {
         let mut tasks = JoinSet::new();
         let ensembles = addresses.into_iter().enumerate().map(|(replica, address)| {
             let health = EnsembleHealth { address: address.to_string(), ..Default::default() };
+            let examination = health.examination.clone();
             let health = Arc::new(Mutex::new(health));
             let poller = Poller {
                 servers: Vec::new(),
@@ -207,12 +218,24 @@ impl CellMonitor {
                 _ => None,
             };
             let looked = looked.subscribe();
-            tasks.spawn(
-                async move { poller.run(|| targets(&config, servers.as_ref()), looked).await },
-            );
+            let changed = changed.clone();
+            tasks.spawn(async move {
+                let servers = servers.as_ref();
+                let following = servers.map(|servers| members::follow(&config, servers));
+                tokio::join!(
+                    poller.run(|| targets(&config, servers), looked),
+                    examination.run(&config, servers, &changed),
+                    OptionFuture::from(following),
+                );
+            });
             health
         });
         CellMonitor { ensembles: ensembles.collect(), looked, _tasks: tasks }
+    }
+
+    /// Returns the doctor's latest report about each ensemble.
+    pub(super) fn reports(&self) -> Vec<Option<Arc<Report>>> {
+        self.ensembles.iter().map(|health| health.lock().examination.report()).collect()
     }
 
     /// Keeps the polls frequent for the next seconds.
@@ -465,6 +488,7 @@ impl Poller {
             .any(|(now, before)| was_known(before) && now.role() != before.role())
         {
             health.changed_at = Some(wall_millis());
+            health.examination.is_due.notify_one();
         }
         health.servers = servers;
         health.revision += u64::from(has_changed);

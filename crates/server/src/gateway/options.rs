@@ -289,14 +289,27 @@ impl GatewayBuilder {
         self.check_with(check::AclScope::Roots).await
     }
 
+    /// Like [`check`](Self::check), but for `cell` alone, and without what depends on the options of the gateway.
+    pub async fn check_cell(&self, cell: &CellName) -> Vec<Error> {
+        check::check(&self.cells, std::slice::from_ref(cell), check::AclScope::AllNodes).await
+    }
+
+    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must demand one, too.
+    pub async fn check_admission(&self, cell: &CellName) -> Option<Error> {
+        check::check_admission(&self.cells, cell).await
+    }
+
     async fn check_with(&self, scope: check::AclScope) -> Vec<Error> {
         let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
         let mut problems = Vec::from_iter(
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
-        problems.extend(check::check(&self.cells, scope).await);
+        problems.extend(self.cells.wrong_local_cell());
+        problems.extend(check::check(&self.cells, &self.cells.listed(), scope).await);
         if !demands_certificates {
-            problems.extend(check::check_admission(&self.cells).await);
+            let known = self.cells.known();
+            let checks: Vec<_> = known.iter().map(|cell| self.check_admission(cell)).collect();
+            problems.extend(futures::future::join_all(checks).await.into_iter().flatten());
         }
         problems.extend(Login::load(&self.login).err());
         problems.extend(self.audit_log.iter().find_map(|path| super::audit::check(path).err()));

@@ -59,9 +59,13 @@ impl RunningCell {
     }
 
     /// Starts the cell's monitor if necessary, which announces changes on `changed`.
+    pub(super) fn monitor(&self, changed: &watch::Sender<()>) -> &Arc<CellMonitor> {
+        self.monitor.get_or_init(|| Arc::new(CellMonitor::start(&self.config, changed)))
+    }
+
+    /// Returns what is known about the cell, for somebody who is looking.
     pub(super) fn monitored(&self, changed: &watch::Sender<()>) -> MonitoredCell {
-        let monitor =
-            self.monitor.get_or_init(|| Arc::new(CellMonitor::start(&self.config, changed)));
+        let monitor = self.monitor(changed);
         monitor.look();
         let upstream = self.upstream();
         let primary = upstream.config.replica;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use zkcells::{Auth, CellName, Cells, Error, Moment};
+use zkcells_ops::Report;
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
@@ -183,6 +184,13 @@ impl Core {
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
     pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
         self.cells.lock().1.values().map(|cell| cell.monitored(&self.cell_states)).collect()
+    }
+
+    /// Returns the doctor's latest reports, each with the number of its ensemble. The first call starts the checks.
+    pub(super) fn reports(&self) -> Vec<(usize, Arc<Report>)> {
+        let cells = self.cells.lock();
+        let numbered = |cell: &RunningCell| (1..).zip(cell.monitor(&self.cell_states).reports());
+        cells.1.values().flat_map(numbered).filter_map(|(number, it)| Some((number, it?))).collect()
     }
 
     /// Returns the upstream of `cell`, which may be `local`.

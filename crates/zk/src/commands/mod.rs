@@ -13,6 +13,7 @@ mod cp;
 mod create;
 mod diff;
 mod dns;
+mod doctor;
 mod du;
 mod edit;
 mod elect;
@@ -25,9 +26,9 @@ mod lock;
 mod log;
 mod ls;
 pub(super) mod man;
+mod member;
 mod multi;
 mod mv;
-mod orphans;
 mod pdns;
 mod qlock;
 mod queue;
@@ -38,6 +39,7 @@ mod sessions;
 mod set;
 mod shards;
 mod stat;
+mod status;
 mod sync;
 mod top;
 mod touch;
@@ -64,6 +66,13 @@ use super::term::output::OutputFormat;
 pub(super) enum Subcommand {
     /// Show all cells with their state and address, or add a cell
     Cells(cells::CellsArgs),
+    /// Show the members of each cell, and whether the cell is healthy
+    Status(status::StatusArgs),
+    /// Check cells or a data directory, and say what is wrong and what to do
+    Doctor(doctor::DoctorArgs),
+    /// Restart, add, remove and replace members safely
+    #[command(subcommand)]
+    Member(member::MemberCommand),
     /// List the children of nodes
     Ls(ls::LsArgs),
     /// Print node data
@@ -80,8 +89,6 @@ pub(super) enum Subcommand {
     Du(du::DuArgs),
     /// List the sessions that own ephemeral nodes
     Sessions(sessions::SessionsArgs),
-    /// Find nodes left behind by Kafka, Pulsar, ClickHouse, Helix, Flink or locks
-    Orphans(orphans::OrphansArgs),
     /// Show which session changed a node and when, from a server's transaction logs
     Log(log::LogArgs),
     /// Create empty nodes, or update their modification time
@@ -166,12 +173,13 @@ pub(super) enum Subcommand {
 }
 
 impl Subcommand {
-    /// Whether `--timeout` limits the wait for a lock, leadership, node, turn or barrier.
+    /// Whether `--timeout` limits the wait for a lock, leadership, node, turn, barrier or member.
     pub(super) fn waits(&self) -> bool {
         match self {
             Self::Lock(_) | Self::Elect(_) | Self::Elock(_) | Self::Qlock(_) | Self::Wait(_) => {
                 true
             }
+            Self::Member(_) => true,
             Self::Barrier(args) => args.waits(),
             Self::Queue(args) => args.waits(),
             _ => false,
@@ -190,7 +198,7 @@ impl Subcommand {
                 | Self::Grep(_)
                 | Self::Du(_)
                 | Self::Sessions(_)
-                | Self::Orphans(_)
+                | Self::Doctor(_)
                 | Self::Who(_)
                 | Self::Watch(_)
                 | Self::Wait(_)
@@ -269,7 +277,7 @@ impl Subcommand {
         match self {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
-            Self::Top(_) => OutputFormat::Objects,
+            Self::Top(_) | Self::Member(_) => OutputFormat::Objects,
             Self::Barrier(_) => OutputFormat::Text,
             Self::Queue(args) if !args.only_reads() => OutputFormat::Text,
             subcommand if subcommand.waits() => OutputFormat::Text,
@@ -291,7 +299,9 @@ impl Subcommand {
             Self::Grep(args) => grep::run(context.named("grep"), args).boxed(),
             Self::Du(args) => du::run(context.named("du"), args).boxed(),
             Self::Sessions(args) => sessions::run(context.named("sessions"), args).boxed(),
-            Self::Orphans(args) => orphans::run(context.named("orphans"), args).boxed(),
+            Self::Status(args) => status::run(context.named("status"), args).boxed(),
+            Self::Doctor(args) => doctor::run(context.named("doctor"), args).boxed(),
+            Self::Member(args) => member::run(context.named("member"), args).boxed(),
             Self::Log(args) => log::run(context.named("log"), args).boxed(),
             Self::Touch(args) => touch::run(context.named("touch"), args).boxed(),
             Self::Acl(args) => acl::run(context.named("acl"), args).boxed(),

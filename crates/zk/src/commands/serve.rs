@@ -28,8 +28,7 @@ use crate::input::traffic::TrafficArgs;
 use crate::sys::command::{exec, resolve};
 use crate::sys::signals::{Listener, Signal};
 use crate::sys::systemd::{self, ServiceState};
-use crate::term::describe::counted;
-use crate::term::output::{print_error, with_causes};
+use crate::term::output::with_causes;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -150,11 +149,6 @@ pub(crate) struct ServeArgs {
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30,
           requires = "memory")]
     max_bytes: usize,
-    /// Check the configuration, the servers and the session record directory; list the nodes that
-    /// grant permissions to this machine's address or certificate, and so to all clients; and exit.
-    /// This reads every ACL. A normal start reads only the ACL of each root
-    #[arg(long, help_heading = GATEWAY_HEADING, conflicts_with = "memory")]
-    check: bool,
     #[command(flatten)]
     pub(super) in_memory: MemoryArgs,
     #[command(flatten)]
@@ -185,11 +179,6 @@ fn parse_port(text: &str) -> Result<PortArg, String> {
 }
 
 impl ServeArgs {
-    /// Whether this process checks the cells and exits.
-    pub(crate) fn is_check(&self) -> bool {
-        self.check
-    }
-
     /// Whether the server has an in-memory tree.
     pub(crate) fn is_memory(&self) -> bool {
         self.memory
@@ -367,19 +356,6 @@ async fn run_gateway(
     let options = args.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
     let options = args.traffic.apply(args.access.apply(options));
-    if args.check {
-        let cells = options.cells().known().len();
-        let errors = tokio::select! {
-            errors = options.check() => errors,
-            () = stop.recv() => return Ok(FAILED),
-        };
-        errors.iter().for_each(|err| print_error(&err.clone().with_op("serve")));
-        if !errors.is_empty() {
-            return Ok(FAILED);
-        }
-        print(&format!("{} can be served\n", counted(cells, "cell")))?;
-        return Ok(0);
-    }
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);
     if main_ports.next().is_some() {

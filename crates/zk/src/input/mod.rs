@@ -6,6 +6,7 @@ pub(crate) mod address;
 pub(crate) mod args;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
+pub(crate) mod ensembles;
 pub(crate) mod listen_tls;
 pub(crate) mod location;
 pub(crate) mod memory;

@@ -1,4 +1,4 @@
-//! The subtree scan behind `zk tree`, `find`, `grep`, `du`, `sessions` and `orphans`.
+//! The subtree scan behind `zk tree`, `find`, `grep`, `du` and `sessions`.
 //!
 //! `SubtreeSearch` scans the subtrees named on the command line and yields one `Visit` per node.
 

@@ -1,6 +1,7 @@
 //! The terminal side of `zk`: output, formatting, progress, the log and prompts.
 
 pub(crate) mod describe;
+pub(crate) mod health;
 pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod observed;

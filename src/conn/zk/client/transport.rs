@@ -191,6 +191,14 @@ impl Transport {
         }
     }
 
+    /// Like [`broken`](Self::broken), for callers that do not keep the transport borrowed.
+    pub(crate) fn until_broken(&self) -> impl Future<Output = ()> + use<> {
+        let mut states = self.states.clone();
+        async move {
+            states.changed().await;
+        }
+    }
+
     /// Ends the session. Returns whether a server has confirmed that.
     ///
     /// The server closes the connection with the session, possibly before all requests are

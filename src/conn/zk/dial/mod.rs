@@ -279,7 +279,11 @@ where
 }
 
 /// Returns the message for a server that has closed the connection for lack of valid credentials.
-fn explain_rejection(host: &str, sasl: Option<&Sasl>, options: &SessionOptions) -> String {
+pub(super) fn explain_rejection(
+    host: &str,
+    sasl: Option<&Sasl>,
+    options: &SessionOptions,
+) -> String {
     match sasl.and_then(|sasl| sasl.server_principal.as_ref()) {
         Some(principal) => format!(
             "{host} rejected the Kerberos ticket for {principal}; check the server principal, \
@@ -421,6 +425,18 @@ async fn open(
     }
     let keeper = if is_shortened { None } else { Keeper::detect(&transport.client).await? };
     Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
+}
+
+/// Makes one attempt to open or resume a session on `server`, and sends nothing else.
+pub(super) async fn connect_once(
+    server: &servers::ProbedServer,
+    options: &SessionOptions,
+    resume: Option<&ResumeToken>,
+    sasl: Option<&Sasl>,
+) -> Result<Transport, ConnectError> {
+    let timeout = options.session_timeout;
+    let handshake = Handshake { timeout, resume, sasl, allow_read_only: false };
+    Ok(connect(&server.candidate, server.encryption.as_ref(), options, handshake).await?.0)
 }
 
 /// Connects to `server`, through a tunnel if necessary. Also returns when the handshake began.

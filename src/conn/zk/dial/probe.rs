@@ -235,6 +235,7 @@ pub(super) async fn survey(
     encryption: Option<&Encryption>,
     avoided: &Avoided,
 ) -> ProbeSummary {
+    resolver.survey_started();
     let mut looked_up: FuturesUnordered<_> = resolver.addresses().await.collect();
     let start = Instant::now();
     let mut probes = FuturesUnordered::new();
@@ -260,6 +261,9 @@ pub(super) async fn survey(
                 Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
             },
             Some((found, result)) = probes.next() => {
+                if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
+                    resolver.responded(&found.host);
+                }
                 match result {
                     ProbeResult::Serves(..) if avoided.contains(&found) => {
                         is_serving = true;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
@@ -11,12 +11,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use zkcells_os::net::is_temporary_lookup_error;
+use zkcells_wire::membership::{Membership, Transport, is_loopback};
 
 use super::srv;
-use crate::model::{Hosts, SrvName};
+use crate::model::{Hosts, SrvName, Tls};
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// After this many surveys in which no member has responded, the listed hosts are tried again. Not earlier: a
+/// former member's address may belong to another ensemble by now, which would report the session as expired.
+const SURVEYS_BEFORE_FALLBACK: u32 = 3;
 
 /// A function that resolves `host:port`.
 pub(crate) type Lookup =
@@ -31,6 +36,10 @@ pub(crate) struct HostResolver {
     /// The listed hosts, or the targets of the SRV records at the last lookup.
     hosts: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
     srv: Option<(SrvName, Arc<ResolvedName<String>>)>,
+    /// The members that the ensemble has published, if the client follows them. They replace `hosts`.
+    members: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
+    /// How many surveys have started since one of `members` has responded.
+    unanswered: AtomicU32,
     lookup: Lookup,
 }
 
@@ -42,7 +51,13 @@ impl HostResolver {
         let srv = hosts.srv_name().map(|name| (name.clone(), ResolvedName::new(name.to_string())));
         let listed = if srv.is_some() { &[] } else { hosts.hosts() };
         let hosts = Mutex::new(listed.iter().cloned().map(ResolvedName::new).collect());
-        Arc::new(HostResolver { hosts, srv, lookup })
+        Arc::new(HostResolver {
+            hosts,
+            srv,
+            members: Mutex::default(),
+            unanswered: AtomicU32::new(0),
+            lookup,
+        })
     }
 
     /// Returns a resolver for other `hosts`, with the same lookup function.
@@ -50,9 +65,62 @@ impl HostResolver {
         Self::new(hosts, self.lookup.clone())
     }
 
+    /// Uses the members in `config`, the data of `/zookeeper/config`, for later dials. Returns whether it could.
+    ///
+    /// If the address of a member is unknown, the listed hosts stay in use, because one of them may be that member.
+    pub(crate) fn follow(&self, config: &[u8], tls: Option<&Tls>) -> bool {
+        let membership: Membership = String::from_utf8_lossy(config).parse().unwrap_or_default();
+        // Without reconfiguration, a leader may list the members of an old snapshot.
+        if membership.version == 0 {
+            self.members.lock().clear();
+            return false;
+        }
+        let listed: Vec<_> = self.hosts.lock().iter().map(|host| host.name.clone()).collect();
+        let transport = if tls.is_some() { Transport::Tls } else { Transport::Plain };
+        // A loopback address in a remote configuration would lead to some other server.
+        let is_local = listed.iter().any(|host| is_loopback(host));
+        let address = |member| {
+            membership
+                .address_for(member, &listed, transport)
+                .filter(|it| is_local || !is_loopback(it))
+        };
+        let addresses: Option<Vec<String>> = membership.members.iter().map(address).collect();
+        let mut members = self.members.lock();
+        let known_or_new = |name: String| {
+            let known = members.iter().find(|member| member.name == name).cloned();
+            known.unwrap_or_else(|| ResolvedName::new(name))
+        };
+        *members = addresses.unwrap_or_default().into_iter().map(known_or_new).collect();
+        self.unanswered.store(0, Ordering::Relaxed);
+        !members.is_empty()
+    }
+
+    /// Counts a survey, until [`responded`](Self::responded) says that it has reached a member.
+    pub(super) fn survey_started(&self) {
+        let count = |surveys: u32| surveys.checked_add(1);
+        // At the highest number, it stays there.
+        let _ = self.unanswered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+    }
+
+    /// Records that `host` has responded as a ZooKeeper server, with or without a quorum.
+    pub(super) fn responded(&self, host: &str) {
+        if self.members.lock().iter().any(|member| member.name == host) {
+            self.unanswered.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the hosts to dial.
+    fn current(&self) -> Vec<Arc<ResolvedName<SocketAddr>>> {
+        let mut current = self.members.lock().clone();
+        if current.is_empty() || self.unanswered.load(Ordering::Relaxed) > SURVEYS_BEFORE_FALLBACK {
+            current.extend(self.hosts.lock().iter().cloned());
+        }
+        current
+    }
+
     /// Returns the known hosts, or else the name that lists them.
     pub(super) fn hosts(&self) -> Vec<String> {
-        let known: Vec<_> = self.hosts.lock().iter().map(|host| host.name.clone()).collect();
+        let known: Vec<_> = self.current().iter().map(|host| host.name.clone()).collect();
         match &self.srv {
             Some((name, _)) if known.is_empty() => vec![name.to_string()],
             _ => known,
@@ -63,7 +131,7 @@ impl HostResolver {
     pub(super) async fn addresses(&self) -> impl Iterator<Item = BoxFuture<'_, Resolved>> {
         let failed = self.update_hosts().await.err();
         let failed = failed.map(|(name, why)| ready((name, Err(why))).boxed());
-        let hosts = self.hosts.lock().clone();
+        let hosts = self.current();
         let resolve = move |host: Arc<ResolvedName<SocketAddr>>| {
             async move { (host.name.clone(), self.resolve(&host).await) }.boxed()
         };
@@ -72,7 +140,7 @@ impl HostResolver {
 
     /// The only address, and its host. `None` if there are several or none, or if SRV records list the hosts.
     pub(super) async fn only_address(&self) -> Option<(String, SocketAddr)> {
-        let hosts = self.hosts.lock().clone();
+        let hosts = self.current();
         let ([host], None) = (&hosts[..], &self.srv) else { return None };
         match self.resolve(host).await.as_deref() {
             Ok([address]) => Some((host.name.clone(), *address)),
@@ -247,6 +315,30 @@ mod tests {
         assert_eq!(look_up(&resolver).await, Ok(address(2)), "looked up each time");
         assert_eq!(look_up(&resolver).await, Ok(address(2)), "a temporary error");
         assert_eq!(look_up(&resolver).await, Ok(address(2)), "no reply");
+    }
+
+    #[test]
+    fn followed_members_replace_the_hosts_until_none_of_them_responds() {
+        let resolver = HostResolver::new(&"old".parse().unwrap(), system());
+        assert!(resolver.follow(b"server.4=new:1:2;2181\nversion=100000004", None));
+        for _ in 0..SURVEYS_BEFORE_FALLBACK {
+            resolver.survey_started();
+            assert_eq!(resolver.hosts(), ["new:2181"]);
+        }
+        resolver.survey_started();
+        resolver.responded("old:2181");
+        assert_eq!(resolver.hosts(), ["new:2181", "old:2181"]);
+        resolver.responded("new:2181");
+        assert_eq!(resolver.hosts(), ["new:2181"]);
+    }
+
+    /// ZooKeeper 3.8.0 and 3.9.5 without reconfiguration: a leader shows the members of the snapshot that it loaded.
+    #[test]
+    fn static_members_and_remote_loopback_addresses_are_not_followed() {
+        let resolver = HostResolver::new(&"old".parse().unwrap(), system());
+        assert!(!resolver.follow(b"server.1=former:1:2;2181\nversion=0", None));
+        assert!(!resolver.follow(b"server.1=new:1:2;127.0.0.1:2181\nversion=100000000", None));
+        assert_eq!(resolver.hosts(), ["old:2181"]);
     }
 
     #[tokio::test]

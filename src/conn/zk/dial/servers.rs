@@ -56,8 +56,8 @@ pub struct ProbedEnsemble {
 
 /// One address of one host.
 pub struct ProbedServer {
-    candidate: Candidate,
-    encryption: Option<Encryption>,
+    pub(super) candidate: Candidate,
+    pub(super) encryption: Option<Encryption>,
     /// Limits how fast connections to this server are opened.
     pace: DialPace,
 }
@@ -70,6 +70,16 @@ impl Servers {
             tls: tls.map(Box::new),
             last: Mutex::default(),
         }
+    }
+
+    /// Returns the hosts that a dial would try now.
+    pub fn hosts(&self) -> Vec<String> {
+        self.resolver.hosts()
+    }
+
+    /// Prefers the members in `config`, the data of `/zookeeper/config`, to the hosts that were given.
+    pub fn follow(&self, config: &[u8]) {
+        self.resolver.follow(config, self.tls.as_deref());
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.

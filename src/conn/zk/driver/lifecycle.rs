@@ -11,9 +11,12 @@ use super::state::own_requests::OwnRequests;
 use super::state::silence::Silence;
 use super::state::tasks::Tasks;
 use super::{Driver, callback};
-use crate::conn::zk::client::{BreakCause, ClientHandle};
+use crate::conn::zk::client::{BreakCause, ClientHandle, ServerReply, ServerWatch};
 use crate::conn::zk::dial::{DialError, Dialled, until_writable, version};
-use crate::model::{DEFAULT_TIMEOUT, ErrorKind, Hosts, Moment, Session, SessionState};
+use crate::model::{
+    DEFAULT_TIMEOUT, ErrorKind, EventKind, Hosts, LeaveWatch, Moment, Op, Reply, Session,
+    SessionState, ZkPath,
+};
 
 impl Driver {
     pub(super) fn on_link_change(&mut self, change: LinkChange) {
@@ -70,6 +73,34 @@ impl Driver {
         }
         self.renew();
         self.restore_watches();
+        if self.options.follows_members {
+            self.follow_members();
+        }
+    }
+
+    /// Gives the members of the ensemble to later dials, now and after each change. A disconnect ends this.
+    ///
+    /// The connection stays where it is: a removed member serves until it is stopped.
+    fn follow_members(&mut self) {
+        let path = ZkPath::root().child("zookeeper").child("config");
+        self.send_internal(Op::Get(LeaveWatch::Yes), path, |driver, result| {
+            let Ok(ServerReply { reply: Reply::Node(node, _), watcher }) = result else { return };
+            let is_followed =
+                driver.dials.resolver().follow(&node.data, driver.options.tls.as_ref());
+            if !is_followed && !node.data.is_empty() {
+                driver.report.unknown_members();
+            }
+            if let Some(ServerWatch::Once(watcher)) = watcher {
+                let changed = watcher.event().map(|event| {
+                    callback(move |driver| {
+                        if event.is_some_and(|kind| kind != EventKind::SessionEnded) {
+                            driver.follow_members();
+                        }
+                    })
+                });
+                driver.start_task(changed.boxed());
+            }
+        });
     }
 
     /// Starts the session that `host` has granted to `client`, for a request that was sent at `sent`.

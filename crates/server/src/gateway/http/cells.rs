@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::ErrorKind;
 
 use super::AppState;
+use super::extract::Params;
 use crate::gateway::cell::RootState;
 use crate::gateway::monitor::CellState;
 use crate::gateway::running_cell::MonitoredCell;
@@ -60,9 +62,26 @@ pub(super) fn status(core: &Core) -> Value {
     json!({ "cells": cells, "writable": core.options.allows_http_writes })
 }
 
-fn details(core: &Core, cell: &MonitoredCell) -> Value {
+/// The query parameters of `GET /v1/cells`.
+#[derive(Deserialize)]
+pub(super) struct OverviewQuery {
+    /// The only cell that gets its charts and its unchecked checks, which are most of the bytes.
+    details: Option<String>,
+}
+
+fn details(core: &Core, cell: &MonitoredCell, query: &OverviewQuery) -> Value {
+    let is_brief = query.details.as_ref().is_some_and(|name| name != cell.config.name.as_str());
     let ensembles = cell.monitor.ensembles.iter().enumerate().map(|(index, health)| {
-        let mut ensemble = json!(*health.lock());
+        let health = health.lock();
+        let mut ensemble = json!(*health);
+        ensemble["report"] = json!(health.examination.report().as_deref());
+        if is_brief {
+            for list in ["/history", "/report/unchecked"] {
+                if let Some(list) = ensemble.pointer_mut(list) {
+                    *list = json!([]);
+                }
+            }
+        }
         if let Some(replica) = cell.replication.ensembles.get(index) {
             ensemble["replication"] = json!({
                 "role": replica.role.map(|(role, _)| role.to_string()),
@@ -102,7 +121,10 @@ fn failover(cell: &MonitoredCell) -> Option<Value> {
     )
 }
 
-pub(super) async fn overview(State(AppState { core, .. }): State<AppState>) -> Json<Value> {
+pub(super) async fn overview(
+    State(AppState { core, .. }): State<AppState>,
+    Params(query): Params<OverviewQuery>,
+) -> Json<Value> {
     let mut changed = core.cell_states.subscribe();
     let is_checking = |cell: &MonitoredCell| state_of(cell).0 == CellState::Checking;
     let checked = async {
@@ -110,6 +132,7 @@ pub(super) async fn overview(State(AppState { core, .. }): State<AppState>) -> J
     };
     // Cells that take longer are listed as `checking`.
     let _ = tokio::time::timeout(FIRST_POLL, checked).await;
-    let cells: Vec<_> = core.monitored_cells().iter().map(|cell| details(&core, cell)).collect();
+    let cells: Vec<_> =
+        core.monitored_cells().iter().map(|cell| details(&core, cell, &query)).collect();
     Json(json!({ "cells": cells, "writable": core.options.allows_http_writes }))
 }

@@ -43,12 +43,16 @@ mod tests {
     /// Returns the metrics that a PromQL `query` names and `page` lacks.
     fn unknown_names(query: &str, page: &str) -> Vec<String> {
         let not_metrics =
-            Regex::new(r"\{[^}]*\}|\[[^\]]*\]|\bby \([^)]*\)|\w+\(|\b(sum|min|max|avg)\b").unwrap();
+            Regex::new(r"\{[^}]*\}|\[[^\]]*\]|\bby \([^)]*\)|\w+\(|\b(sum|min|max|avg|and)\b")
+                .unwrap();
         let rest = not_metrics.replace_all(query, " ");
         let names = Regex::new(r"[a-zA-Z_]\w*").unwrap();
         let names: Vec<_> = names.find_iter(&rest).map(|name| name.as_str()).collect();
         assert!(!names.is_empty(), "{query}");
-        let exported: Vec<_> = page.lines().filter_map(|it| it.split([' ', '{']).next()).collect();
+        let exported: Vec<_> = page
+            .lines()
+            .filter_map(|it| it.trim_start_matches("# TYPE ").split([' ', '{']).next())
+            .collect();
         // Prometheus itself adds `up`. The library exports the other one, and has a test for it.
         let elsewhere = ["up", "zkcells_failover_ready"];
         let unknown =

@@ -392,9 +392,9 @@ impl Setup {
                         "set localSessionsUpgradingEnabled=true on the servers"
                     }
                     ErrorCode::NO_AUTH => {
-                        "grant such clients the permission c on /zkcells/sessions, and run \"zk serve --check\""
+                        "grant such clients the permission c on /zkcells/sessions, and run \"zk doctor --gateway\""
                     }
-                    _ => "run \"zk serve --check\"",
+                    _ => "run \"zk doctor --gateway\"",
                 };
                 upstream.warn(format_args!(
                     "cannot store the session record of a client ({code}), so it loses its session with this \

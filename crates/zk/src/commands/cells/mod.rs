@@ -9,9 +9,11 @@ use zkcells::{
     Address, CellConfig, CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Session,
 };
 use zkcells_data::inspect::item::Item;
+use zkcells_ops::{CheckOptions, Target, Verdict, status};
 
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::ensembles::ProbeArgs;
 use crate::options::CommonOptions;
 use crate::term::output::{print_error, table_with_header, with_causes};
 
@@ -20,11 +22,25 @@ struct Probe {
     session: Session,
     latency: Duration,
     version: Option<String>,
+    /// The worst verdict of the cell's ensembles, and its reason.
+    verdict: Option<(Verdict, String)>,
 }
 
 impl Probe {
-    fn state(&self) -> &'static str {
-        if self.session.is_read_only() { "read-only" } else { "connected" }
+    fn state(&self) -> String {
+        match &self.verdict {
+            _ if self.session.is_read_only() => "read-only".into(),
+            None | Some((Verdict::Unknown, _)) => "connected".into(),
+            // The cell has just responded, so only some of it is down.
+            Some((Verdict::Down, _)) => Verdict::Degraded.to_string(),
+            Some((verdict, _)) => verdict.to_string(),
+        }
+    }
+
+    /// Returns what is wrong with the members.
+    fn problem(&self) -> Option<&str> {
+        let verdict = self.verdict.as_ref().filter(|_| !self.session.is_read_only());
+        verdict.filter(|(verdict, _)| *verdict >= Verdict::Degraded).map(|(_, why)| why.as_str())
     }
 }
 
@@ -32,7 +48,11 @@ impl Probe {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: name, state, `sync` latency, session, session timeout, server version,
-address. If a cell is down, or its servers lack its root, the reason follows.
+address. If a cell has a problem, the reason follows.
+
+The state is the verdict of zk status: healthy, degraded, failing or down. It is
+connected if the members cannot all be asked, as behind a gateway, and no-root if
+the servers lack the root of the cell.
 
 All cells are checked concurrently. To wait for servers that are still starting,
 use --timeout 60s.")]
@@ -40,6 +60,8 @@ pub(crate) struct CellsArgs {
     /// Print names and addresses only, without connecting
     #[arg(short = 'n', long)]
     no_connect: bool,
+    #[command(flatten)]
+    probe: ProbeArgs,
     #[command(subcommand)]
     command: Option<CellsCommand>,
 }
@@ -68,6 +90,7 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     if let Some(CellsCommand::Add(args)) = args.command {
         return add::run(context.named("cells add"), args).await;
     }
+    zkcells_os::process::raise_max_open_files();
     let cells = context.cells.clone();
     let local = match cells.cell(&CellName::local()) {
         Ok(cell) => Some(cell.name),
@@ -81,17 +104,19 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     };
     let known: Vec<CellConfig> =
         cells.known().iter().filter_map(|name| cells.cell(name).ok()).collect();
-    let states: Vec<Option<Result<Probe, Error>>> = if args.no_connect {
+    let mut states: Vec<Option<Result<Probe, Error>>> = if args.no_connect {
         known.iter().map(|_| None).collect()
     } else {
         // Concurrently, so that several dead cells cost only one timeout.
         let checks = known.iter().map(|cell| probe_cell(&*context.conn, cell, context.timeout));
         join_all(checks).await.into_iter().map(Some).collect()
     };
+    add_verdicts(&known, &mut states, &args.probe.options(context)).await;
     let mut rows = Vec::new();
     for (cell, state) in known.iter().zip(states) {
         match &state {
             Some(Err(_)) => context.count_unavailable(),
+            Some(Ok(probe)) if probe.problem().is_some() => context.count_difference(),
             _ => context.count_success(),
         }
         let is_local = local.as_ref() == Some(&cell.name);
@@ -105,6 +130,27 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
         &["NAME", "STATE", "LATENCY", "SESSION", "TIMEOUT", "VERSION", "ADDRESS"]
     };
     table_with_header(&mut context.out, header, &rows)
+}
+
+/// Checks the members of the cells that have responded.
+async fn add_verdicts(
+    cells: &[CellConfig],
+    states: &mut [Option<Result<Probe, Error>>],
+    options: &CheckOptions,
+) {
+    let probes = states.iter_mut().map(|state| state.as_mut()?.as_mut().ok());
+    let probes: Vec<_> =
+        cells.iter().zip(probes).filter_map(|(cell, probe)| Some((cell, probe?))).collect();
+    let targets: Vec<_> = probes.iter().flat_map(|(cell, _)| Target::all_of(cell)).collect();
+    let reports = status(&targets, options).await;
+    for (cell, probe) in probes {
+        let worst =
+            reports.iter().filter(|it| it.cell == cell.name.as_str()).max_by_key(|it| it.verdict);
+        probe.verdict = worst.map(|report| match report.ensemble {
+            Some(number) => (report.verdict, format!("ensemble {number}: {}", report.summary)),
+            None => (report.verdict, report.summary.clone()),
+        });
+    }
 }
 
 /// Probes a cell: opens a session and times one `sync`, within `wait`.
@@ -138,7 +184,7 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
         Address::Memory(_) => Some("memory".to_string()),
         _ => session.server_version().await,
     };
-    Ok(Probe { session, latency, version })
+    Ok(Probe { session, latency, version, verdict: None })
 }
 
 fn failed_state(err: &Error) -> &'static str {
@@ -168,6 +214,7 @@ fn item(
         None => item,
         Some(Ok(probe)) => item
             .with("state", probe.state())
+            .with("why", probe.problem())
             .with("latency_ms", (probe.latency.as_secs_f64() * 1e6).round() / 1e3)
             .with("session", format!("{:#x}", probe.session.id()))
             .with("granted_timeout_ms", probe.session.timeout().as_millis())
@@ -185,11 +232,16 @@ fn row(cell: &CellConfig, is_local: bool, state: Option<Result<Probe, Error>>) -
     if is_local {
         last.push_str("  local");
     }
+    if let Some(Ok(probe)) = &state
+        && let Some(problem) = probe.problem()
+    {
+        last.push_str(&format!("  {problem}"));
+    }
     let mut row = vec![cell.name.to_string()];
     match state {
         None => {}
         Some(Ok(probe)) => row.extend([
-            probe.state().to_string(),
+            probe.state(),
             format!("{:>7}", format!("{:.1}ms", probe.latency.as_secs_f64() * 1e3)),
             format!("{:#x}", probe.session.id()),
             humantime::format_duration(probe.session.timeout()).to_string(),

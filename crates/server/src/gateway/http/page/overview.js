@@ -1,7 +1,7 @@
-// The overview: each cell with its servers, its replica lag, and charts of the last five minutes.
+// The overview: one table of all cells, the sick ones first, and the members, findings and charts of one cell.
 
 import { request } from "./api.js";
-import { age, badge, count, counted, duration, faint, link, make, table, update, visible, warning } from "./dom.js";
+import { age, badge, count, counted, duration, faint, input, link, make, table, update, visible, warning } from "./dom.js";
 import { POLL_INTERVAL, fleet, follow, repeat } from "./fleet.js";
 import { TOP, address } from "./paths.js";
 
@@ -9,7 +9,12 @@ import { TOP, address } from "./paths.js";
 const MIN_SPAN = 30_000;
 /** The series of a sample, after its time. */
 const SERIES = ["requests/s", "ms per poll", "connections", "nodes"];
-const ORDER = ["down", "degraded"];
+/** From the worst to the best. */
+const VERDICTS = ["down", "failing", "degraded", "unknown", "checking", "healthy"];
+const SEVERITIES = ["failure", "warning", "notice"];
+/** The classes that colour a verdict, a severity, or the state of a member. */
+const COLOURS = { healthy: "up", ok: "up", degraded: "degraded", warning: "degraded", lagging: "degraded", unknown: "", unchecked: "", checking: "", notice: "" };
+const colour = (name) => COLOURS[name] ?? "down";
 
 const svg = (tag, attributes, ...children) => {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -34,19 +39,30 @@ const chart = (history, name, index, isDown) => {
     make("figcaption", {}, make("b", {}, count(isDown ? null : values.at(-1))), ` ${name}`, make("div", {}, `max ${count(max)}`)));
 };
 
-const serverRow = (server, _, all) => {
-  const isShared = all.some((other) => other !== server && other.host === server.host);
-  const isServing = server.role && !["no quorum", "read-only"].includes(server.role);
-  const text = (value) => value && visible(value, 100);
+const text = (value) => value && visible(String(value), 100);
+const sum = (numbers) => (numbers.some((one) => typeof one === "number") ? numbers.reduce((total, one) => total + (one ?? 0), 0) : null);
+
+/** A member by the doctor's report, unless the poll, which is more recent, has failed. */
+const memberRow = (servers) => (member) => {
+  const error = servers.find(({ host, address }) => [host, address].includes(member.address))?.error;
+  const state = error && member.state === "ok" ? "down" : member.state;
   return {
     cells: [
-      make("span", { className: `state ${isServing ? "up" : "down"}` }, text(isShared ? server.address : server.host)),
-      text(server.error ?? server.role), text(server.version),
-      typeof server.latency_ms === "number" ? `${count(server.latency_ms)} ms` : null, count(server.nodes), count(server.connections),
-      count(server.outstanding),
+      member.id, make("span", { className: `state ${colour(state)}` }, text(member.address) ?? "unknown"), member.role, state,
+      text(member.version), count(member.lag?.transactions), count(member.nodes), count(member.connections), count(member.watches),
+      typeof member.latency_ms === "number" ? `${count(member.latency_ms)} ms` : null,
     ],
   };
 };
+
+const finding = ({ severity, check, evidence, advice }) => make("p", {},
+  badge(severity, colour(severity)), " ", make("b", {}, check), ` ${visible(evidence, 2000)}`, make("br", {}), make("small", {}, `What to do: ${visible(advice, 2000)}`));
+
+const diagnosis = (report, servers) => [
+  table("Members", ["Id", "Server", "Role", "State", "Version", ">Lag", ">Nodes", ">Clients", ">Watches", ">Latency"], report.members.map(memberRow(servers))),
+  ...report.findings.map(finding),
+  report.unchecked.length > 0 && faint(`Unchecked: ${report.unchecked.map(({ check }) => check).join(", ")}. zk doctor says why, and checks the nodes, too.`),
+];
 
 const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes, progress }) => {
   if (role === "primary") return "primary";
@@ -55,10 +71,10 @@ const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes, progress }) =
   return seconds === null ? "lag unknown" : `replica, lag ${count(seconds)} s, ${counted(changes, "write")} behind`;
 };
 
-const ensemble = ({ servers, history, replication, changed_at: changedAt }, index, { length }) => [
+const ensemble = ({ servers, history, replication, report, changed_at: changedAt }, index, { length }) => [
   length > 1 && make("h3", {}, `Ensemble ${index + 1}: ${replication ? lagOf(replication) : "lag unknown"}`),
   make("div", { className: "charts" }, SERIES.map((name, series) => chart(history, name, series, !servers.some(({ role }) => role)))),
-  table("Servers", ["Server", "Role", "Version", ">Latency", ">Nodes", ">Clients", ">Queued"], servers.map(serverRow)),
+  report ? diagnosis(report, servers) : faint("The members are being checked."),
   changedAt && make("small", {}, "A server last changed its role ", age(changedAt), " ago."),
 ];
 
@@ -67,26 +83,69 @@ const forecast = ({ ready, ensemble: number, risks }) => [
   risks.map(({ text, refused }) => (refused ? warning(text) : faint(text))),
 ];
 
-const card = ({ name, state, error, local, ensembles, failover }) => make("section", { className: `card ${state}`, ariaLabel: name },
-  make("h2", {}, link(address(`${TOP}/${name}`), name), badge(state, state), local && badge("local", "")),
-  error && warning(error),
-  failover ? forecast(failover).flat() : [],
-  ensembles.flatMap(ensemble));
+/** The doctor's verdict, unless the gateway's own state of the cell is worse. */
+const verdictOf = ({ state, ensembles }) => {
+  const verdicts = ensembles.map(({ report }) => report?.verdict ?? "checking");
+  // While any ensemble serves the cell, it is not down.
+  const all = [...verdicts.map((one) => (one === "down" ? "degraded" : one)), state];
+  return VERDICTS.find((one) => all.includes(one));
+};
 
-export const overview = (_, signal) => {
-  const element = make("div", {});
+const findingsOf = ({ ensembles }) => ensembles.flatMap(({ report }) => report?.findings ?? []);
+const worstOf = (cell) => Math.min(SEVERITIES.length, ...findingsOf(cell).map(({ severity }) => SEVERITIES.indexOf(severity)));
+
+const card = (cell) => make("section", { className: `card ${colour(verdictOf(cell))}`, ariaLabel: cell.name },
+  make("h2", {}, cell.name, badge(verdictOf(cell), colour(verdictOf(cell))), cell.local && badge("local", ""),
+    link(address(`${TOP}/${cell.name}`), "Browse nodes"), link(address(TOP), "Close")),
+  cell.error && warning(cell.error),
+  cell.failover ? forecast(cell.failover).flat() : [],
+  cell.ensembles.flatMap(ensemble).flat());
+
+const cellRow = (cell) => {
+  const members = cell.ensembles.flatMap(({ report }) => report?.members ?? []);
+  const lags = members.map(({ lag }) => lag?.transactions).filter((one) => typeof one === "number");
+  const nodes = members.map((one) => one.nodes).filter((one) => typeof one === "number");
+  const checks = [...new Set(findingsOf(cell).map(({ check }) => check))];
+  const replicas = cell.ensembles.map(({ replication }) => replication?.lag_seconds).filter((one) => typeof one === "number");
+  const unknown = cell.ensembles.find(({ report }) => report?.verdict === "unknown")?.report.summary;
+  const notes = [cell.error ?? unknown, ...checks, replicas.length > 0 && `replica lag ${count(Math.max(...replicas))} s`].filter(Boolean).join("; ");
+  return {
+    cells: [
+      link(address(TOP, { cell: cell.name }), cell.name),
+      make("span", { className: `state ${colour(verdictOf(cell))}` }, verdictOf(cell)),
+      members.length > 0 ? `${members.filter(({ state }) => state === "ok").length} of ${members.length}` : null,
+      text([...new Set(members.map(({ version }) => version).filter(Boolean))].sort().join(", ")) || null,
+      count(lags.length > 0 ? Math.max(...lags) : null), count(nodes.length > 0 ? Math.max(...nodes) : null),
+      count(sum(members.map(({ connections }) => connections))), count(sum(members.map(({ watches }) => watches))),
+      make("span", { title: visible(notes) }, visible(notes, 200)),
+    ],
+  };
+};
+
+const totals = (cells) => VERDICTS.map((verdict) => [cells.filter((cell) => verdictOf(cell) === verdict).length, verdict])
+  .filter(([number]) => number > 0).map((pair) => pair.join(" ")).join(", ");
+
+export const overview = ({ parameters }, signal) => {
+  const [details, summary, list] = [make("div", { className: "details" }), make("h2", {}), make("div", { className: "fleet" })];
+  const filter = input({ id: "filter", type: "search", placeholder: "Filter", ariaLabel: "Filter the cells", oninput: () => cells && draw() });
+  const element = make("div", {}, details, make("div", { className: "toolbar compact" }, summary, filter), list,
+    faint("Lag is in transactions. Members are checked every 30 s and after each change of a role, and replica lag every 15 s. Latency is a server's own average since its start."));
   let [cells, problem, asked, shown, known] = [null, null, 0, 0, ""];
   const draw = () => {
     // The event stream is ahead of the polls.
     const current = cells.map((cell) => ({ ...cell, ...fleet.cells.get(cell.name) }));
-    const rank = ({ state }) => (ORDER.includes(state) ? ORDER.indexOf(state) : ORDER.length);
-    update(element, make("div", { className: "cards" }, current.sort((one, other) => rank(one) - rank(other)).map(card)),
-      faint("Charts show up to five minutes. Latency is a server's own average since its start. Servers are polled in turn, and replica lag every 15 s."));
+    const rank = (cell) => VERDICTS.indexOf(verdictOf(cell)) * 10 + worstOf(cell);
+    const matching = current.filter(({ name }) => name.includes(filter.value.trim().toLowerCase()));
+    update(details, current.filter(({ name }) => name === parameters.cell).map(card));
+    update(summary, totals(current));
+    update(list, table("Cells", ["Cell", "Verdict", ">Members ok", "Version", ">Lag", ">Nodes", ">Clients", ">Watches", "Findings"],
+      matching.sort((one, other) => rank(one) - rank(other)).map(cellRow)));
   };
   const load = async () => {
     const number = ++asked;
     try {
-      const reply = await request("cells", { signal: AbortSignal.any([signal, AbortSignal.timeout(2 * POLL_INTERVAL)]) });
+      const query = { details: parameters.cell ?? "" };
+      const reply = await request("cells", { query, signal: AbortSignal.any([signal, AbortSignal.timeout(2 * POLL_INTERVAL)]) });
       if (number < shown) return;
       [cells, problem, shown] = [reply.cells, null, number];
       draw();
@@ -94,12 +153,19 @@ export const overview = (_, signal) => {
       problem = "no reply from the gateway";
     }
   };
+  let isLoadDue = false;
   const onStatus = () => {
     const status = JSON.stringify([...fleet.cells.values()]);
     if (status === known || !cells) return;
     known = status;
-    draw();
-    load();
+    // Hundreds of cells can change at once.
+    if (isLoadDue) return;
+    isLoadDue = true;
+    setTimeout(() => {
+      isLoadDue = false;
+      draw();
+      load();
+    }, 100);
   };
   follow({});
   repeat(POLL_INTERVAL, signal, load);

@@ -127,7 +127,7 @@ const authenticate = () => {
 };
 
 const showKeys = () => {
-  const keys = [["/", "Enter a path or a pattern"], ...tabs(), ["p", "Go to the parent"], ["f", "Filter the children"],
+  const keys = [["/", "Enter a path or a pattern"], ...tabs(), ["p", "Go to the parent"], ["f", "Filter the children, or the cells"],
     ["↑ ↓ Page Up, Page Down, Home, End", "Move among the children"], ["Enter, →", "Open a child"], ["←", "Leave a directory"]];
   const opened = dialog("Keyboard shortcuts", table("Keys", ["Key", "Action"], keys.map(([key, action]) => ({ cells: [key, action] }))),
     make("div", { className: "buttons" }, button("Close", () => opened.close())));

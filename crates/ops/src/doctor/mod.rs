@@ -1,0 +1,442 @@
+//! The doctor: adds the checks of clients, settings and nodes to a survey of the members.
+
+mod cliffs;
+mod compare;
+mod files;
+mod nodes;
+mod orphans;
+mod pace;
+mod quotas;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt as _};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use zkcells::conn::plumbing::{MAX_REQUEST, Rebase};
+use zkcells::tree::{ScanOptions, scan};
+use zkcells::unstable::TopLevel;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+
+use self::cliffs::SAMPLE;
+use self::compare::{Comparison, compare};
+pub use self::files::check_files;
+use self::nodes::{NEED_NODES, NodeChecks, TreeAge};
+use self::pace::{OnProgress, Pace};
+use self::quotas::{Enforcement, NEED_QUOTAS};
+use crate::members::judge::{MANY_WATCHES, WORD_REFUSED, apply_findings};
+use crate::members::observed::{WriteTest, parse};
+use crate::members::roster::{Roster, Row};
+use crate::members::survey::{Surveyed, survey};
+use crate::members::words::Asker;
+use crate::members::{MAX_CONCURRENT_SURVEYS, Survey, by_servers, in_memory, in_order};
+use crate::model::text::{exact, grouped, share};
+use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
+
+/// How many ensembles have their nodes read at once.
+const MAX_CONCURRENT_SCANS: usize = 8;
+/// The most watches that a server is asked to list. It sets and fires none meanwhile.
+const MAX_LISTED_WATCHES: u64 = 500_000;
+/// The pause between two lists of the sessions. A leader omits a session for a moment whenever it hears of it.
+const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
+
+/// Checks the members, the clients, the settings and the nodes of each of `targets`.
+///
+/// Returns a report for each target, in their order, with the survey on which it rests. Each node is read once, from a
+/// follower if there is one, and no node is changed. `on_progress` gets the number of nodes since its last call.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells_ops::{CheckOptions, Target, doctor};
+/// let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
+/// let targets = Target::all_of(&cells.cell(&zkcells::CellName::new("nyc")?)?);
+/// for (report, _) in doctor(&targets, &CheckOptions::default(), &|_| {}).await {
+///     assert_eq!(report.findings, []);
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # Cancel safety
+///
+/// If the future is dropped, its sessions end or expire.
+pub async fn doctor(
+    targets: &[Target],
+    options: &CheckOptions,
+    on_progress: &(dyn Fn(usize) + Sync),
+) -> Vec<(Report, Survey)> {
+    let scans = Semaphore::new(MAX_CONCURRENT_SCANS);
+    let groups = by_servers(targets);
+    let checks: Vec<_> =
+        groups.iter().map(|group| check_group(group, options, &scans, on_progress)).collect();
+    in_order(stream::iter(checks).buffer_unordered(MAX_CONCURRENT_SURVEYS).concat().await)
+}
+
+/// Like [`doctor`] for one target, but lists no watches and reads no nodes. So it can run every minute.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, its sessions expire.
+pub async fn check_servers(target: &Target, options: &CheckOptions) -> Report {
+    let mut exam = Exam::start(target, options).await;
+    exam.judge();
+    exam.check_zxid().await;
+    exam.check_limits(target);
+    exam.report.about(target)
+}
+
+/// Checks targets with the same servers, one after the other.
+async fn check_group(
+    group: &[(usize, &Target)],
+    options: &CheckOptions,
+    scans: &Semaphore,
+    on_progress: OnProgress<'_>,
+) -> Vec<(usize, (Report, Survey))> {
+    let Some((_, first)) = group.first() else { return Vec::new() };
+    let mut exam = Exam::start(first, options).await;
+    // The semaphore is never closed.
+    let _permit = scans.acquire().await;
+    exam.list_watches().await;
+    exam.judge();
+    exam.check_zxid().await;
+    let mut pace = Pace::new(options, on_progress);
+    exam.compare_trees(first, &mut pace).await;
+    let common = exam.report.clone();
+    let mut reports = Vec::new();
+    for (index, target) in group {
+        exam.report = common.clone().about(target);
+        exam.check_limits(target);
+        if let Err(reason) = exam.check_nodes(target, &mut pace).await {
+            for checks in [&NEED_NODES[..], &NEED_QUOTAS] {
+                exam.report.leave_unchecked(checks, &reason, options);
+            }
+        }
+        reports.push((*index, (exam.report.clone(), exam.surveyed.survey.clone())));
+    }
+    reports
+}
+
+/// Returns a finding if the low half of `zxid` is near its end. A standalone server, in epoch 0, just goes on.
+fn zxid_finding(zxid: i64, options: &CheckOptions) -> Option<Finding> {
+    let used = zxid.cast_unsigned() & u64::from(u32::MAX);
+    let evidence =
+        format!("epoch {} has used {}", zxid >> 32, share(used, u32::MAX.into(), "transactions"));
+    (zxid >> 32 > 0 && options.is_near(used, u32::MAX.into()))
+        .then(|| Finding::new(Check::ZxidNearEnd, evidence))
+}
+
+/// The examination of one ensemble.
+struct Exam<'a> {
+    options: &'a CheckOptions,
+    surveyed: Surveyed,
+    report: Report,
+}
+
+impl<'a> Exam<'a> {
+    async fn start(target: &Target, options: &'a CheckOptions) -> Self {
+        let mut surveyed = survey(target, None, options).await;
+        surveyed.add_digests().await;
+        if options.wants(Check::BusyClient) || options.wants(Check::ConnectionsNearLimit) {
+            let servers: Vec<_> = surveyed.committing().collect();
+            for (asker, observed) in servers {
+                observed.connections = asker.connections().await;
+            }
+        }
+        Exam { options, surveyed, report: in_memory() }
+    }
+
+    async fn list_watches(&mut self) {
+        let servers: Vec<_> = self.surveyed.committing().collect();
+        for (asker, observed) in servers {
+            let is_due = observed
+                .metric("watch_count")
+                .is_some_and(|it| (MANY_WATCHES..=MAX_LISTED_WATCHES).contains(&it));
+            if is_due && self.options.wants(Check::BusyClient) {
+                observed.top_watcher = asker.top_watcher().await;
+            }
+        }
+    }
+
+    fn has_servers(&self) -> bool {
+        !self.surveyed.survey.servers.is_empty()
+    }
+
+    fn judge(&mut self) {
+        if !self.has_servers() {
+            return;
+        }
+        self.report = self.surveyed.survey.judge(self.options);
+        if self.surveyed.survey.reference().is_none() {
+            let is_moot = |check: &Check| {
+                [Check::NoQuorum, Check::DamagedFile, Check::Configuration, Check::Gateway]
+                    .contains(check)
+            };
+            let is_found = |check: &Check| self.report.findings.iter().any(|it| it.check == *check);
+            let open: Vec<_> =
+                Check::ALL.iter().copied().filter(|it| !is_moot(it) && !is_found(it)).collect();
+            self.report.unchecked.clear();
+            self.report.leave_unchecked(&open, "no server could be used", self.options);
+        }
+        let reason = "servers do not show it; run zk doctor --offline DATADIR on each";
+        self.report.leave_unchecked(&[Check::LogsOnlyGrow], reason, self.options);
+    }
+
+    fn leader(&self) -> Option<&Asker> {
+        self.surveyed.asker(Roster::of(&self.surveyed.survey).leader()?.seen?.0)
+    }
+
+    async fn check_zxid(&mut self) {
+        let roster = Roster::of(&self.surveyed.survey);
+        let leader = roster.leader().and_then(Row::observed).map(|it| it.latest());
+        let zxid = leader.filter(|it| it.mode == Some("leader")).and_then(|it| it.zxid);
+        let wanted = zxid.filter(|_| self.options.wants(Check::ZxidNearEnd));
+        let Some(mut finding) = wanted.and_then(|zxid| zxid_finding(zxid, self.options)) else {
+            return;
+        };
+        if let Some(leader) = self.leader() {
+            let before = parse(&leader.srvr().await).zxid;
+            let start = Instant::now();
+            sleep(SAMPLE).await;
+            let after = parse(&leader.srvr().await).zxid;
+            if let Some((before, after)) =
+                before.zip(after).filter(|(one, other)| one >> 32 == other >> 32)
+            {
+                let left = u64::from(!(after as u32));
+                finding = finding.with_forecast(left, after.abs_diff(before), start.elapsed());
+            }
+        }
+        self.report.add(finding, self.options);
+    }
+
+    /// Compares the limits in the configuration of `target` with those of the servers.
+    fn check_limits(&mut self, target: &Target) {
+        let roster = Roster::of(&self.surveyed.survey);
+        let mut findings = Vec::new();
+        for (status, server) in roster.committing() {
+            if let (Some(wanted), Some(WriteTest::Committed { timeout, .. })) =
+                (target.config.session_timeout, &server.write)
+                && wanted != *timeout
+            {
+                let evidence = format!(
+                    "the session timeout is {}, but {status} grants {}",
+                    exact(wanted),
+                    exact(*timeout)
+                );
+                findings.push(
+                    Finding::new(Check::Configuration, evidence).with_severity(Severity::Notice),
+                );
+            }
+            let limit = server
+                .property("jute.maxbuffer")
+                .map_or(Some(MAX_REQUEST as u64), parse_java_number);
+            if let Some(limit) =
+                limit.filter(|limit| server.properties.is_some() && *limit < target.max_request())
+            {
+                let evidence = format!(
+                    "max_request is {}, but {status} has jute.maxbuffer={limit}",
+                    grouped(target.max_request())
+                );
+                findings.push(
+                    Finding::new(Check::Configuration, evidence).with_severity(Severity::Warning),
+                );
+            }
+        }
+        for finding in findings {
+            self.report.add(finding, self.options);
+        }
+    }
+
+    /// Connects to the server of `row` alone.
+    fn connect_to(&self, row: &Row<'_>, target: &Target) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+        let server = row.observed().ok_or(ErrorKind::NotSent)?;
+        let address = server.address.ok_or(ErrorKind::NotSent)?;
+        let is_own_name = row.status.address.as_ref() == Some(&server.host);
+        let mut target = target.clone().with_servers(&[if is_own_name {
+            server.host.clone()
+        } else {
+            address.to_string()
+        }]);
+        target.config.follow_members = false;
+        if let Some(tls) = target.config.tls.as_mut().filter(|_| !is_own_name) {
+            let name = server.host.rsplit_once(':').map(|(name, _)| name.to_string());
+            tls.server_name = tls.server_name.take().or(name);
+        }
+        target.connect(self.options.read_timeout)
+    }
+
+    /// Names the first path in which a member differs from the leader, if there is a sign of that or if asked to.
+    async fn compare_trees(&mut self, target: &Target, pace: &mut Pace<'_>) {
+        let has_signs = self.report.findings.iter().any(|it| it.check == Check::TreesDiffer);
+        let roster = Roster::of(&self.surveyed.survey);
+        let is_wanted =
+            (has_signs || self.options.compares_trees) && self.options.wants(Check::TreesDiffer);
+        let Some(leader) = roster.leader().filter(|_| is_wanted) else { return };
+        let others: Vec<_> =
+            roster.rows.iter().filter(|row| row.commits() && row.status != leader.status).collect();
+        let mut differences = Vec::new();
+        let mut obstacle = None;
+        for row in &others {
+            let comparison = async {
+                let (one, _) = self.connect_to(leader, target)?;
+                let (other, _) = self.connect_to(row, target)?;
+                let comparison = compare(&*one, &*other, pace).await;
+                // A session that cannot be closed expires.
+                let _ = tokio::join!(one.close(), other.close());
+                comparison
+            };
+            match comparison.await {
+                Ok(Comparison::Equal) => {}
+                Ok(Comparison::Partial(path)) => obstacle = Some(format!("{path} may not be read")),
+                Ok(Comparison::Differs(path, how)) => differences.push((&row.status, path, how)),
+                Err(err) => obstacle = Some(err.to_string()),
+            }
+        }
+        if roster.rows.iter().all(Row::commits) && leader.status.role == Some(Role::Leader) {
+            self.report.unchecked.retain(|it| it.check != Check::TreesDiffer);
+        } else if leader.status.role != Some(Role::Standalone) {
+            obstacle = Some("not all members could be compared".into());
+        }
+        if !differences.is_empty() {
+            self.report.findings.retain(|it| it.check != Check::TreesDiffer);
+        }
+        // If all followers differ from the leader, it is not known who is right.
+        let has_minority = differences.len() * 2 <= others.len();
+        for (status, path, how) in differences {
+            let evidence = format!(
+                "the node {path} {how} on {status}, unlike on the leader, {}",
+                leader.status
+            );
+            let finding =
+                Finding::new(Check::TreesDiffer, evidence).of(status.id.filter(|_| has_minority));
+            self.report.add(finding, self.options);
+        }
+        if let Some(reason) = obstacle {
+            self.report.leave_unchecked(&[Check::TreesDiffer], &reason, self.options);
+        }
+        apply_findings(&mut self.report);
+    }
+
+    /// Checks the root, the nodes and the quotas of `target`. The error says why it could not.
+    async fn check_nodes(&mut self, target: &Target, pace: &mut Pace<'_>) -> Result<(), String> {
+        let connected = if self.has_servers() {
+            let roster = Roster::of(&self.surveyed.survey);
+            let usable = roster.rows.iter().filter(|row| row.commits());
+            let row = usable.min_by_key(|row| {
+                (row.status.state != MemberState::Ok, row.status.role == Some(Role::Leader))
+            });
+            self.connect_to(row.ok_or("no server could be used")?, target)
+        } else {
+            target.connect(self.options.read_timeout)
+        };
+        let (conn, root) = connected.map_err(|err| err.to_string())?;
+        let checked = self.check_tree(&*conn, root, target, pace).await;
+        // A session that cannot be closed expires.
+        let _ = conn.close().await;
+        checked.map_err(|err| err.to_string())
+    }
+
+    async fn check_tree(
+        &mut self,
+        conn: &dyn Conn,
+        root: ZkPath,
+        target: &Target,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
+        let options = self.options;
+        if conn.exists(&root).await.is_ok_and(|stat| stat.is_none()) {
+            let chroot = target.hosts().map_or(ZkPath::root(), |hosts| hosts.chroot().clone());
+            let top = TopLevel::of(conn.children(&chroot).await)?;
+            let top = top.without_empty_zk(conn.exists(chroot.child("zk")).await.ok().flatten());
+            if let Some(why) = target.config.explain_missing_root(&top) {
+                self.report.add(Finding::new(Check::Configuration, why), options);
+                return Err(Error::new("", &target.top, ErrorKind::NoCellRoot));
+            }
+            return Ok(());
+        }
+        let to_shown = Rebase::new(root, target.top.clone());
+        let roots: Vec<_> =
+            target.subtrees.iter().filter_map(|path| to_shown.inverse().apply(path)).collect();
+        let enforcement = self.enforcement();
+        let leader = Roster::of(&self.surveyed.survey)
+            .leader()
+            .and_then(|row| self.surveyed.asker(row.seen?.0));
+        let has_servers = self.has_servers();
+        let mut checks =
+            NodeChecks::new(&mut self.report, options, conn, to_shown, target.max_request());
+        let mut scan_options = ScanOptions::default();
+        scan_options.excluded.push(ZkPath::root().child("zookeeper"));
+        let wants_nodes = NEED_NODES.iter().any(|check| options.wants(*check));
+        for root in roots.iter().filter(|_| wants_nodes) {
+            let mut entries = scan(conn, root, scan_options.clone());
+            while let Some(entry) = entries.next().await {
+                if checks.visit(entry) {
+                    checks.check_suspects().await;
+                }
+                pace.count().await;
+            }
+        }
+        if NEED_QUOTAS.iter().any(|check| options.wants(*check)) {
+            quotas::check(&mut checks, &roots, enforcement).await;
+        }
+        if has_servers
+            && options.wants(Check::EphemeralWithoutSession)
+            && check_sessions(&mut checks, leader).await.is_none()
+        {
+            checks.report.leave_unchecked(&[Check::EphemeralWithoutSession], WORD_REFUSED, options);
+        }
+        checks.finish(TreeAge::Live).await;
+        Ok(())
+    }
+
+    fn enforcement(&self) -> Enforcement {
+        let roster = Roster::of(&self.surveyed.survey);
+        let known = roster.committing().filter(|(_, it)| it.properties.is_some());
+        let settings: Vec<_> = known.map(|(_, it)| it.property("zookeeper.enforceQuota")).collect();
+        if !self.has_servers() {
+            Enforcement::NotApplicable
+        } else if settings
+            .iter()
+            .any(|it| !it.is_some_and(|value| value.eq_ignore_ascii_case("true")))
+        {
+            Enforcement::Off
+        } else if settings.len() == roster.committing().count() {
+            Enforcement::On
+        } else {
+            Enforcement::Unknown
+        }
+    }
+}
+
+/// Reports the owners of ephemeral nodes that the leader does not know. `None` if it does not list its sessions.
+async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Asker>) -> Option<()> {
+    let mut unknown: Vec<i64> = checks.sessions.keys().copied().collect();
+    unknown.sort_unstable();
+    for pause in [Duration::ZERO, SESSIONS_PAUSE] {
+        if unknown.is_empty() {
+            return Some(());
+        }
+        sleep(pause).await;
+        // The session of this check is open, so an empty list comes from a server that no longer leads.
+        let open = leader?.sessions().await.filter(|open| !open.is_empty())?;
+        unknown.retain(|session| !open.contains(session));
+    }
+    // A session that has ended since the scan has lost its nodes by now.
+    checks.conn.sync("/").await.ok()?;
+    for session in unknown {
+        let stat = checks.conn.exists(&checks.sessions.get(&session)?.first).await.ok()?;
+        if stat.is_some_and(|stat| stat.ephemeral_owner == session) {
+            checks.add_abandoned(session);
+        }
+    }
+    Some(())
+}
+
+/// Parses a decimal or hexadecimal number, as Java's `Integer.getInteger` does.
+fn parse_java_number(text: &str) -> Option<u64> {
+    match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    }
+}

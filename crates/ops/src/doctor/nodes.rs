@@ -1,0 +1,303 @@
+//! `NodeChecks`: all checks of nodes, in one pass over a tree.
+//!
+//! Memory holds the ancestors of the current node, one entry for each session with ephemeral nodes, and a bounded
+//! number of candidates for each check.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use futures::future::join_all;
+use zkcells::conn::plumbing::Rebase;
+use zkcells::recipes::inspect::is_contender;
+use zkcells::tree::Entry;
+use zkcells::unstable::tree::{BatchReader, Window};
+use zkcells::unstable::{mixed_names_warning, wall_clock};
+use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
+
+use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
+use super::orphans::{Suspect, suspect};
+use crate::model::text::{counted, share};
+use crate::model::{Check, CheckOptions, Finding, Report, Severity};
+
+/// The checks that need every node.
+pub(super) const NEED_NODES: [Check; 9] = [
+    Check::SequenceNearEnd,
+    Check::VersionNearEnd,
+    Check::ListingNearLimit,
+    Check::EphemeralsNearLimit,
+    Check::NodeNearLimit,
+    Check::EphemeralWithoutSession,
+    Check::MixedLockNames,
+    Check::LockWithoutSession,
+    Check::Orphan,
+];
+
+/// The bytes of a listing without its names: the header, their number, and the stat.
+const LISTING_OVERHEAD: u64 = 16 + 4 + 68;
+/// The bytes with which the protocol states the length of a string.
+const LENGTH_BYTES: u64 = 4;
+/// The most contenders of one lock whose names are compared.
+const MAX_CONTENDERS: usize = 100_000;
+/// How many suspects are collected before their markers and referents are read.
+const SUSPECTS_PER_BATCH: usize = 500;
+/// The batches in which they are read.
+const WINDOW: Window = Window { reads: 250, batches: 4 };
+/// The time over which the growth of a session's ephemeral nodes is measured, by their creation times.
+const RECENT: Duration = Duration::from_secs(600);
+
+/// A node whose children are being read.
+struct Directory {
+    path: ZkPath,
+    children: u64,
+    listing_bytes: u64,
+    contenders: Vec<String>,
+}
+
+/// The ephemeral nodes of one session.
+pub(super) struct Owned {
+    pub(super) first: ZkPath,
+    pub(super) count: u64,
+    path_bytes: u64,
+    recent_bytes: u64,
+}
+
+pub(super) struct NodeChecks<'a> {
+    pub(super) report: &'a mut Report,
+    pub(super) options: &'a CheckOptions,
+    pub(super) conn: &'a dyn Conn,
+    /// Maps paths on the servers to the paths of findings.
+    pub(super) to_shown: Rebase,
+    pub(super) sessions: HashMap<i64, Owned>,
+    max_request: u64,
+    /// The time in milliseconds since 1970 from which a node counts as recent.
+    recent_since: i64,
+    ancestors: Vec<Directory>,
+    cliffs: BTreeMap<Check, Vec<Cliff>>,
+    suspects: Vec<Suspect>,
+    unreadable: Option<(u64, Error)>,
+}
+
+impl<'a> NodeChecks<'a> {
+    pub(super) fn new(
+        report: &'a mut Report,
+        options: &'a CheckOptions,
+        conn: &'a dyn Conn,
+        to_shown: Rebase,
+        max_request: u64,
+    ) -> Self {
+        NodeChecks {
+            report,
+            options,
+            conn,
+            to_shown,
+            sessions: HashMap::new(),
+            max_request,
+            recent_since: wall_clock().saturating_sub(RECENT).as_millis() as i64,
+            ancestors: Vec::new(),
+            cliffs: BTreeMap::new(),
+            suspects: Vec::new(),
+            unreadable: None,
+        }
+    }
+
+    /// Returns `path` as findings spell it. A node above the cell stands for the cell.
+    pub(super) fn shown(&self, path: &ZkPath) -> ZkPath {
+        self.to_shown.apply(path).unwrap_or_else(|| self.to_shown.to().clone())
+    }
+
+    pub(super) fn add(&mut self, finding: Finding, path: &ZkPath) {
+        self.report.add(finding.at(&self.shown(path)), self.options);
+    }
+
+    /// Checks the next node of a depth-first scan. Returns whether `check_suspects` is due.
+    pub(super) fn visit(&mut self, entry: Result<Entry, Error>) -> bool {
+        let Entry { path, stat, .. } = match entry {
+            Ok(entry) => entry,
+            Err(err) => {
+                if let Ok(path) = ZkPath::new(err.path()) {
+                    self.count_child(&path);
+                }
+                self.unreadable.get_or_insert((0, err)).0 += 1;
+                return false;
+            }
+        };
+        self.count_child(&path);
+        let (used_versions, max_versions) = versions(&stat);
+        self.measure(&path, Gauge::Version, used_versions, max_versions);
+        self.measure(&path, Gauge::Sequence, stat.next_sequence().into(), MAX_COUNTER);
+        self.measure(&path, Gauge::Data, stat.data_length.unsigned_abs().into(), self.max_request);
+        let is_contender = path.name().len() > 10 && is_contender(&path);
+        if is_contender
+            && let Some(lock) =
+                self.ancestors.last_mut().filter(|it| it.contenders.len() < MAX_CONTENDERS)
+        {
+            lock.contenders.push(path.name().into());
+        }
+        if stat.is_ephemeral() {
+            self.count_ephemeral(&path, &stat);
+        } else if is_contender {
+            self.add(
+                Finding::new(
+                    Check::LockWithoutSession,
+                    "it is named like a contender, but is persistent",
+                ),
+                &path,
+            );
+        } else if self.options.wants(Check::Orphan) {
+            self.suspects.extend(suspect(&path, self.to_shown.from()));
+        }
+        if stat.num_children > 0 {
+            let directory = Directory {
+                path,
+                children: 0,
+                listing_bytes: LISTING_OVERHEAD,
+                contenders: Vec::new(),
+            };
+            self.ancestors.push(directory);
+        }
+        self.suspects.len() >= SUSPECTS_PER_BATCH
+    }
+
+    /// Completes the directories that `path` is not in, and adds it to its parent.
+    fn count_child(&mut self, path: &ZkPath) {
+        while let Some(done) = self.ancestors.pop_if(|directory| !path.is_in(&directory.path)) {
+            self.complete(done);
+        }
+        if let Some(parent) = self.ancestors.last_mut() {
+            parent.children += 1;
+            parent.listing_bytes += LENGTH_BYTES + path.name().len() as u64;
+        }
+    }
+
+    fn complete(&mut self, Directory { path, children, listing_bytes, contenders }: Directory) {
+        self.measure(&path, Gauge::Listing { children }, listing_bytes, self.max_request);
+        if contenders.len() > 1
+            && let Some(warning) = mixed_names_warning(contenders.iter().map(String::as_str))
+        {
+            self.add(Finding::new(Check::MixedLockNames, warning), &path);
+        }
+    }
+
+    fn count_ephemeral(&mut self, path: &ZkPath, stat: &Stat) {
+        let new = || Owned { first: path.clone(), count: 0, path_bytes: 0, recent_bytes: 0 };
+        let owned = self.sessions.entry(stat.ephemeral_owner).or_insert_with(new);
+        let bytes = LENGTH_BYTES + path.as_str().len() as u64;
+        owned.count += 1;
+        owned.path_bytes += bytes;
+        if stat.ctime >= self.recent_since {
+            owned.recent_bytes += bytes;
+        }
+    }
+
+    /// Keeps a cliff if `used` is near `limit`.
+    pub(super) fn measure(&mut self, path: &ZkPath, gauge: Gauge, used: u64, limit: u64) {
+        if !self.options.is_near(used, limit) {
+            return;
+        }
+        let cliff = Cliff::new(path, gauge, used, limit);
+        let check = cliff.check();
+        if !self.options.wants(check) {
+            return;
+        }
+        let nearest = self.cliffs.entry(check).or_default();
+        nearest.insert(nearest.partition_point(|other| other.share() >= cliff.share()), cliff);
+        if nearest.len() > self.options.max_findings {
+            nearest.pop();
+            *self.report.omitted.entry(check).or_default() += 1;
+        }
+    }
+
+    /// Reports the suspects that are orphans.
+    pub(super) async fn check_suspects(&mut self) {
+        let suspects = std::mem::take(&mut self.suspects);
+        let mut exists: HashMap<_, _> = suspects
+            .iter()
+            .flat_map(|it| [&it.marker, &it.referent])
+            .map(|path| (path.clone(), None))
+            .collect();
+        let reads = exists.keys().cloned().map(Read::Exists).collect();
+        let mut reader = BatchReader::new(self.conn, reads, WINDOW);
+        while let Some(batch) = reader.next().await {
+            for (path, reply) in batch.into_replies() {
+                match reply {
+                    Ok(ReadReply::Exists(stat)) => drop(exists.insert(path, Some(stat.is_some()))),
+                    Ok(_) => {}
+                    Err(err) => {
+                        let reason = format!("{}: {}", self.shown(&path), err.kind());
+                        self.report.leave_unchecked(&[Check::Orphan], &reason, self.options);
+                    }
+                }
+            }
+        }
+        for Suspect { system, path, marker, referent } in suspects {
+            if exists.get(&marker) == Some(&Some(true))
+                && exists.get(&referent) == Some(&Some(false))
+            {
+                let evidence = format!("{system}: {} is missing", self.shown(&referent));
+                self.add(Finding::new(Check::Orphan, evidence), &path);
+            }
+        }
+    }
+
+    /// Reports the nodes of a session that has ended.
+    pub(super) fn add_abandoned(&mut self, session: i64) {
+        let Some(Owned { first, count, .. }) = self.sessions.remove(&session) else { return };
+        let evidence = format!(
+            "its session {session:#x} has ended, and still owns {}",
+            counted(count, "node")
+        );
+        self.add(Finding::new(Check::EphemeralWithoutSession, evidence), &first);
+    }
+
+    /// Completes all checks. `age` says whether rates can be measured.
+    pub(super) async fn finish(mut self, age: TreeAge) {
+        while let Some(done) = self.ancestors.pop() {
+            self.complete(done);
+        }
+        self.check_suspects().await;
+        let mut sessions: Vec<_> = self
+            .sessions
+            .drain()
+            .filter(|(_, it)| self.options.is_near(it.path_bytes, self.max_request))
+            .collect();
+        sessions.sort_by_key(|(id, owned)| (std::cmp::Reverse(owned.path_bytes), *id));
+        for (session, owned) in sessions {
+            let used = share(owned.path_bytes, self.max_request, "bytes");
+            let evidence = format!(
+                "its session {session:#x} owns {}, whose paths take {used}",
+                counted(owned.count, "node")
+            );
+            let mut finding = Finding::new(Check::EphemeralsNearLimit, evidence);
+            if owned.path_bytes >= self.max_request {
+                finding = finding.with_severity(Severity::Failure);
+            } else if age == TreeAge::Live {
+                finding = finding.with_forecast(
+                    self.max_request - owned.path_bytes,
+                    owned.recent_bytes,
+                    RECENT,
+                );
+            }
+            self.add(finding, &owned.first);
+        }
+        let cliffs: Vec<Cliff> = std::mem::take(&mut self.cliffs).into_values().flatten().collect();
+        let live = (age == TreeAge::Live).then_some(self.conn);
+        let looks: Vec<_> = cliffs.iter().map(|cliff| cliff.finding(live)).collect();
+        for (cliff, finding) in cliffs.iter().zip(join_all(looks).await) {
+            self.add(finding, &cliff.path);
+        }
+        if let Some((count, err)) = self.unreadable.take() {
+            let path = ZkPath::new(err.path()).map(|path| self.shown(&path));
+            let first = path.map_or_else(|_| err.path().into(), |path| path.to_string());
+            let reason =
+                format!("{} could not be read; {first}: {}", counted(count, "subtree"), err.kind());
+            self.report.leave_unchecked(&NEED_NODES, &reason, self.options);
+        }
+    }
+}
+
+/// Whether a tree still changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TreeAge {
+    Live,
+    Saved,
+}

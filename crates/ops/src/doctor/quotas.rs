@@ -1,0 +1,139 @@
+//! Checks the quotas that concern a cell: how much of each is used, and whether servers enforce it.
+
+use zkcells::tree::{ScanOptions, scan};
+use zkcells::{ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
+
+use super::cliffs::Gauge;
+use super::nodes::NodeChecks;
+use crate::model::{Check, Finding, Severity};
+
+pub(super) const NEED_QUOTAS: [Check; 2] = [Check::QuotaNearLimit, Check::QuotaNotEnforced];
+
+const QUOTAS: &str = "/zookeeper/quota";
+
+/// The field of the usage, the fields of its hard and its soft limit, and the units of both.
+const LIMITS: [(&str, [(&str, &str); 2]); 2] = [
+    ("count", [("countHardLimit", "nodes of its quota"), ("count", "nodes of its soft quota")]),
+    ("bytes", [("byteHardLimit", "bytes of its quota"), ("bytes", "bytes of its soft quota")]),
+];
+
+/// What is known about `enforceQuota`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Enforcement {
+    On,
+    Off,
+    /// It can be tried on a quota that is used up.
+    Unknown,
+    /// There is no server.
+    NotApplicable,
+}
+
+/// Checks the quotas in and above `roots`.
+pub(super) async fn check(checks: &mut NodeChecks<'_>, roots: &[ZkPath], enforcement: Enforcement) {
+    let conn = checks.conn;
+    let mut entries = scan(conn, QUOTAS, ScanOptions::default());
+    while let Some(entry) = entries.next().await {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(err) if err.kind() == ErrorKind::NoNode => continue,
+            Err(err) => {
+                return checks.report.leave_unchecked(
+                    &NEED_QUOTAS,
+                    &err.to_string(),
+                    checks.options,
+                );
+            }
+        };
+        let Some(directory) = entry.path.parent().filter(|_| entry.path.name() == LIMITS_NODE)
+        else {
+            continue;
+        };
+        let node =
+            directory.components().skip(2).fold(ZkPath::root(), |path, name| path.child(name));
+        if !roots.iter().any(|root| node.is_in(root) || root.is_in(&node)) {
+            continue;
+        }
+        let stats = directory.child(STATS_NODE);
+        let Ok(usage) = conn.get(&stats).await else {
+            checks.report.leave_unchecked(
+                &NEED_QUOTAS,
+                &format!("{stats} cannot be read"),
+                checks.options,
+            );
+            continue;
+        };
+        check_one(
+            checks,
+            &node,
+            &stats,
+            &Fields::parse(&entry.data),
+            &Fields::parse(&usage.data),
+            enforcement,
+        )
+        .await;
+    }
+}
+
+async fn check_one(
+    checks: &mut NodeChecks<'_>,
+    node: &ZkPath,
+    stats: &ZkPath,
+    limits: &Fields,
+    usage: &Fields,
+    enforcement: Enforcement,
+) {
+    let number = |fields: &Fields, name| fields.get(name).map(i64::cast_unsigned);
+    let mut has_hard_limit = false;
+    let mut has_soft_limit = false;
+    let mut is_used_up = false;
+    for (field, [(hard, hard_unit), (soft, soft_unit)]) in LIMITS {
+        let used = number(usage, field).unwrap_or_default();
+        let hard = number(limits, hard);
+        let soft = number(limits, soft);
+        has_hard_limit |= hard.is_some();
+        has_soft_limit |= soft.is_some();
+        is_used_up |= hard.is_some_and(|limit| used >= limit);
+        if let Some((limit, unit)) =
+            hard.map(|it| (it, hard_unit)).or(soft.map(|it| (it, soft_unit)))
+        {
+            checks.measure(node, Gauge::Quota { stats: stats.clone(), field, unit }, used, limit);
+        }
+    }
+    if has_soft_limit && !has_hard_limit {
+        let finding = Finding::new(Check::QuotaNotEnforced, "its quota has only soft limits");
+        checks.add(finding.with_severity(Severity::Notice), node);
+    }
+    let enforcement = match enforcement {
+        _ if !has_hard_limit || !checks.options.wants(Check::QuotaNotEnforced) => return,
+        Enforcement::Unknown if is_used_up => try_to_exceed(checks, node).await,
+        known => known,
+    };
+    match enforcement {
+        Enforcement::Off => checks.add(
+            Finding::new(
+                Check::QuotaNotEnforced,
+                "it has a hard limit, but a member lacks enforceQuota=true",
+            ),
+            node,
+        ),
+        Enforcement::Unknown => {
+            let reason = "only the admin server shows enforceQuota; give --admin-port";
+            checks.report.leave_unchecked(&[Check::QuotaNotEnforced], reason, checks.options);
+        }
+        Enforcement::On | Enforcement::NotApplicable => {}
+    }
+}
+
+/// Sends a create that exceeds the quota of `node`, in a transaction whose second step always fails.
+async fn try_to_exceed(checks: &NodeChecks<'_>, node: &ZkPath) -> Enforcement {
+    let probe = node.child(&format!("probe-{:016x}", fastrand::u64(..)));
+    let steps = Multi::new()
+        .create(&probe, "x", Mode::Persistent)
+        .check(probe.child("missing"), Version::Any);
+    match checks.conn.multi(steps).await {
+        Err(err) if err.kind() == ErrorKind::QuotaExceeded => Enforcement::On,
+        Err(err) if err.index() == Some(1) => Enforcement::Off,
+        _ => Enforcement::Unknown,
+    }
+}

@@ -1,0 +1,83 @@
+//! The members of ensembles: asks them (`words`, `survey`), records the replies (`observed`), and draws
+//! conclusions (`roster`, `judge`).
+
+pub(crate) mod judge;
+pub(crate) mod observed;
+pub(crate) mod roster;
+pub(crate) mod survey;
+#[cfg(test)]
+pub(crate) mod tests;
+pub(crate) mod words;
+
+use futures::stream::{self, StreamExt as _};
+
+pub use self::observed::Survey;
+use crate::model::{Check, CheckOptions, MemberState, MemberStatus, Report, Role, Target, Verdict};
+
+/// How many ensembles are surveyed at once. Each takes about two file descriptors for each member.
+pub(crate) const MAX_CONCURRENT_SURVEYS: usize = 64;
+
+/// The checks that explain the list of members, although they do not decide the verdict.
+const ALSO_IN_STATUS: [Check; 3] =
+    [Check::StaleConnectString, Check::Reservation, Check::Configuration];
+
+/// Returns the members and the verdict of each of `targets`, in their order.
+///
+/// Each member is asked for `srvr`, and for `mntr` and `conf` if it allows them. It also opens a session, and commits
+/// a transaction that changes no node. Targets with the same servers share one survey. The reports have only the
+/// findings about the members, and list nothing as unchecked; [`doctor`](crate::doctor) has all.
+///
+/// An unreachable ensemble is no error, but has the verdict `Down`. The [crate](crate) has an example.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, its sessions expire.
+pub async fn status(targets: &[Target], options: &CheckOptions) -> Vec<Report> {
+    let groups = by_servers(targets);
+    let checks: Vec<_> = groups.iter().map(|group| status_of(group, options)).collect();
+    in_order(stream::iter(checks).buffer_unordered(MAX_CONCURRENT_SURVEYS).concat().await)
+}
+
+async fn status_of(group: &[(usize, &Target)], options: &CheckOptions) -> Vec<(usize, Report)> {
+    let mut report = match group.first() {
+        Some((_, first)) if first.hosts().is_some() => {
+            survey::survey(first, None, options).await.survey.judge(options)
+        }
+        _ => in_memory(),
+    };
+    report.findings.retain(|it| it.decides_verdict() || ALSO_IN_STATUS.contains(&it.check));
+    report.unchecked.clear();
+    group.iter().map(|(index, target)| (*index, report.clone().about(target))).collect()
+}
+
+/// Groups the targets that have the same servers. Each keeps its index.
+pub(crate) fn by_servers(targets: &[Target]) -> Vec<Vec<(usize, &Target)>> {
+    let mut groups: Vec<Vec<(usize, &Target)>> = Vec::new();
+    for (index, target) in targets.iter().enumerate() {
+        let fits = |group: &&mut Vec<(usize, &Target)>| {
+            group.first().is_some_and(|it| it.1.shares_servers_with(target))
+        };
+        match groups.iter_mut().find(fits) {
+            Some(group) => group.push((index, target)),
+            None => groups.push(vec![(index, target)]),
+        }
+    }
+    groups
+}
+
+pub(crate) fn in_order<T>(mut numbered: Vec<(usize, T)>) -> Vec<T> {
+    numbered.sort_by_key(|(index, _)| *index);
+    numbered.into_iter().map(|(_, item)| item).collect()
+}
+
+/// Returns the report about an ensemble in this process.
+pub(crate) fn in_memory() -> Report {
+    let mut server = MemberStatus::new(None, Some("memory".into()), MemberState::Ok);
+    server.role = Some(Role::Standalone);
+    Report {
+        verdict: Verdict::Healthy,
+        summary: "in memory".into(),
+        members: vec![server],
+        ..Report::new("")
+    }
+}

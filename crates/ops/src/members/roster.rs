@@ -1,0 +1,323 @@
+//! `Roster`: decides which address of a survey is which member, and what state each server is in.
+
+use zkcells_wire::membership::{Member, Membership};
+
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, has_opened};
+use super::words::{FLUSHES, QUEUED, WordReply};
+use crate::model::text::{counted, exact, printable};
+use crate::model::{MemberState, MemberStatus, Role};
+
+/// The servers of a survey, each once.
+pub(crate) struct Roster<'a> {
+    pub(crate) membership: Option<Membership>,
+    pub(crate) rows: Vec<Row<'a>>,
+    /// Addresses that lead to several servers, such as those of load balancers.
+    pub(crate) balancers: Vec<&'a Observed>,
+}
+
+/// One server.
+pub(crate) struct Row<'a> {
+    pub(crate) status: MemberStatus,
+    /// Its index in the survey, and what it has said; `None` for a member without a known address.
+    pub(crate) seen: Option<(usize, &'a Observed)>,
+    /// Whether the connect string has one of its addresses.
+    pub(crate) is_listed: bool,
+}
+
+impl<'a> Row<'a> {
+    pub(crate) fn observed(&self) -> Option<&'a Observed> {
+        self.seen.map(|(_, observed)| observed)
+    }
+
+    pub(crate) fn rejects_client(&self) -> bool {
+        self.observed().is_some_and(|it| matches!(it.write, Some(WriteTest::Rejected(_))))
+    }
+
+    /// Whether it has committed a transaction in this ensemble.
+    pub(crate) fn commits(&self) -> bool {
+        self.status.state != MemberState::Foreign
+            && self.observed().is_some_and(|it| it.session().is_some())
+    }
+}
+
+impl<'a> Roster<'a> {
+    pub(crate) fn of(survey: &'a Survey) -> Self {
+        let membership = survey.membership();
+        let mut roster = Roster { membership, rows: Vec::new(), balancers: Vec::new() };
+        for (index, server) in survey.servers.iter().enumerate() {
+            if is_balancer(server) {
+                roster.balancers.push(server);
+            } else if !is_unused_family(server, survey) && !roster.is_false_lead(server, survey) {
+                roster.add(index, server, survey);
+            }
+        }
+        roster.add_missing_members();
+        for row in &mut roster.rows {
+            row.status.role = role_of(row, roster.membership.as_ref());
+        }
+        roster.find_silent_leader();
+        let is_outside =
+            |row: &Row<'_>| row.status.id.is_none() || row.status.role == Some(Role::NonMember);
+        roster.rows.sort_by_key(|row| (is_outside(row), row.status.id));
+        roster
+    }
+
+    /// Whether only a list of members that does not count has led to `server`.
+    fn is_false_lead(&self, server: &Observed, survey: &Survey) -> bool {
+        let is_there = |member: &Member| match server.source {
+            Source::Guess => server
+                .host
+                .rsplit_once(':')
+                .is_some_and(|(host, _)| host == member.host_for_clients()),
+            _ => member.client_address().as_ref() == Some(&server.host),
+        };
+        let is_named = self.membership.iter().flat_map(|it| &it.members).any(is_there);
+        let is_doubtful = survey.authority().is_some_and(Observed::may_list_old_members);
+        let is_foreign = server.resumption == Some(Resumption::Unknown);
+        let is_own = server.session().is_some() && !is_foreign;
+        let is_discovered = matches!(server.source, Source::Membership | Source::Guess);
+        is_discovered && !is_own && (!is_named || (is_doubtful && is_foreign))
+    }
+
+    fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
+        let status = status_of(server, self.id_of(server), survey);
+        let is_listed = server.source == Source::ConnectString;
+        let row = Row { status, seen: Some((index, server)), is_listed };
+        // A guess that leads nowhere says nothing about the member.
+        if server.source == Source::Guess
+            && !row.commits()
+            && !server.first().is_not_serving
+            && server.first().mode.is_none()
+        {
+            return;
+        }
+        let is_own = |row: &Row<'_>| row.status.state != MemberState::Foreign;
+        let has_same_id =
+            |other: &Row<'_>| row.status.id.is_some() && other.status.id == row.status.id;
+        let is_same = |other: &&mut Row<'_>| match &self.membership {
+            Some(_) => has_same_id(other) && is_own(other) && is_own(&row),
+            // Two addresses of one standalone server know each other's sessions.
+            None => other.commits() && row.commits() && is_standalone(other) && is_standalone(&row),
+        };
+        // The address in the configuration leads to the member alone. Any other may be a load balancer's.
+        let is_direct = |row: &Row<'_>| {
+            row.observed().is_some_and(|it| {
+                it.expected_id == row.status.id && matches!(it.srvr, WordReply::Text(_))
+            })
+        };
+        match self.rows.iter_mut().find(is_same) {
+            None => self.rows.push(row),
+            Some(other) if is_direct(&row) && !is_direct(other) && other.commits() => {
+                *other = Row { is_listed: is_listed || other.is_listed, ..row };
+            }
+            Some(other) if is_direct(other) && !is_direct(&row) => other.is_listed |= is_listed,
+            Some(other) if row.commits() && !other.commits() && !other.is_listed => *other = row,
+            // A listed address that no longer leads to its member is reported by itself.
+            Some(other) if row.commits() && !other.commits() => {
+                other.status.id = None;
+                self.rows.push(row);
+            }
+            Some(other) => other.is_listed |= is_listed,
+        }
+    }
+
+    fn id_of(&self, server: &Observed) -> Option<u64> {
+        if server.first().mode == Some("standalone") {
+            return None;
+        }
+        let stated = server.setting("serverId");
+        let (Some(session), Some(membership), None) = (server.session(), &self.membership, stated)
+        else {
+            return stated.or(server.expected_id);
+        };
+        if let Some(expected) = server.expected_id.filter(|id| has_opened(*id, session)) {
+            return Some(expected);
+        }
+        let ids = membership.members.iter().map(|member| member.id);
+        match ids.filter(|id| has_opened(*id, session)).collect::<Vec<_>>()[..] {
+            [] => Some(session.cast_unsigned() >> 56),
+            [id] => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Adds the members at which no address has arrived.
+    fn add_missing_members(&mut self) {
+        let Some(membership) = &self.membership else { return };
+        let has_row = |id| {
+            self.rows
+                .iter()
+                .any(|it| it.status.id == Some(id) && it.status.state != MemberState::Foreign)
+        };
+        let missing: Vec<_> =
+            membership.members.iter().map(|it| it.id).filter(|id| !has_row(*id)).collect();
+        let is_nameless = |row: &&mut Row<'_>| {
+            row.status.id.is_none() && !row.commits() && row.status.state != MemberState::Foreign
+        };
+        let mut nameless: Vec<_> = self.rows.iter_mut().filter(is_nameless).collect();
+        // Without client ports in the configuration, a server that is down cannot say which member it is.
+        if let ([id], [row]) = (&missing[..], &mut nameless[..]) {
+            row.status.id = Some(*id);
+            return;
+        }
+        for id in missing {
+            let mut status = MemberStatus::new(Some(id), None, MemberState::Unchecked);
+            status.problem = Some(
+                "no address that was tried leads to it; add its address to the connect string"
+                    .into(),
+            );
+            self.rows.push(Row { status, seen: None, is_listed: false });
+        }
+    }
+
+    /// Marks the only voter that can be the leader, if it serves no clients although its followers commit.
+    fn find_silent_leader(&mut self) {
+        if self.leader().is_some() || self.committing().next().is_none() {
+            return;
+        }
+        let mut others = self.rows.iter_mut().filter(|row| row.status.role == Some(Role::Voter));
+        if let (Some(row), None) = (others.next(), others.next())
+            && row.observed().is_some_and(|it| it.first().is_not_serving)
+        {
+            row.status.state = MemberState::Unchecked;
+            row.status.problem =
+                Some("it serves no clients, but seems to lead, as with leaderServes=no".into());
+        }
+    }
+
+    /// Returns the rows of the configured voters.
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &Row<'a>> {
+        self.rows.iter().filter(|row| {
+            matches!(row.status.role, Some(Role::Leader | Role::Follower | Role::Voter))
+        })
+    }
+
+    /// Returns the rows of the servers that have committed a transaction in this ensemble.
+    pub(crate) fn committing(&self) -> impl Iterator<Item = (&MemberStatus, &'a Observed)> {
+        self.rows
+            .iter()
+            .filter(|row| row.commits())
+            .filter_map(|row| Some((&row.status, row.observed()?)))
+    }
+
+    /// Returns the leader or the standalone server, if it commits.
+    pub(crate) fn leader(&self) -> Option<&Row<'a>> {
+        self.rows.iter().find(|row| row.commits() && row.observed().is_some_and(Observed::leads))
+    }
+}
+
+fn is_standalone(row: &Row<'_>) -> bool {
+    row.observed().is_some_and(|it| it.first().mode == Some("standalone") && !it.is_gateway())
+}
+
+/// Whether `conf` and the session came from different servers.
+fn is_balancer(server: &Observed) -> bool {
+    let stated = server.setting("serverId").filter(|_| server.membership().is_some());
+    stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
+}
+
+/// Whether this is the IPv6 address of a host that serves on IPv4, or the reverse.
+fn is_unused_family(server: &Observed, survey: &Survey) -> bool {
+    let is_ipv4 = |it: &Observed| it.address.is_some_and(|address| address.is_ipv4());
+    let replies = |it: &Observed| matches!(it.srvr, WordReply::Text(_));
+    let is_better = |other: &Observed| {
+        other.host == server.host
+            && is_ipv4(other) != is_ipv4(server)
+            && (replies(other) || is_ipv4(other))
+    };
+    !replies(server) && survey.servers.iter().any(is_better)
+}
+
+fn role_of(row: &Row<'_>, membership: Option<&Membership>) -> Option<Role> {
+    let mode = row.observed().and_then(|it| it.latest().mode);
+    let by_mode = match mode {
+        Some("standalone") if row.observed().is_some_and(Observed::is_gateway) => {
+            Some(Role::Gateway)
+        }
+        Some("standalone") => Some(Role::Standalone),
+        Some("leader") => Some(Role::Leader),
+        Some("follower") => Some(Role::Follower),
+        Some("observer") => Some(Role::Observer),
+        _ => None,
+    };
+    let Some(membership) = membership else { return by_mode };
+    if row.status.state == MemberState::Foreign {
+        return Some(Role::NonMember);
+    }
+    Some(match (membership.member(row.status.id?), by_mode) {
+        (None, _) => Role::NonMember,
+        (Some(member), _) if member.is_observer => Role::Observer,
+        (Some(_), Some(role @ (Role::Leader | Role::Follower))) => role,
+        (Some(_), _) => Role::Voter,
+    })
+}
+
+fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatus {
+    let shares_name = survey.servers.iter().any(|other| {
+        other.host == server.host
+            && other.address != server.address
+            && !is_unused_family(other, survey)
+    });
+    let address =
+        server.address.filter(|_| shares_name).map_or(server.host.clone(), |it| it.to_string());
+    let (state, problem) = state_of(server, survey);
+    let latest = server.latest();
+    MemberStatus {
+        problem,
+        version: latest.version.map(printable),
+        zxid: latest.zxid.map(|zxid| format!("{zxid:#x}")),
+        lag: server.lag.filter(|_| state != MemberState::Foreign),
+        nodes: latest.nodes,
+        connections: server.first().connections.map(|all| all.saturating_sub(1)),
+        watches: server.metric("watch_count"),
+        latency_ms: latest.latency_ms.filter(|latency| latency.is_finite()),
+        ..MemberStatus::new(id, Some(address), state)
+    }
+}
+
+fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>) {
+    let wait = exact(survey.probe_timeout);
+    let is_stalled = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
+    let has_timed_out = server.write == Some(WriteTest::TimedOut);
+    // A write that timed out is older than the timeout, so whatever the server lacks afterwards is lag.
+    let lag = server
+        .lag
+        .filter(|lag| lag.millis.is_none() || (has_timed_out && lag.transactions != Some(0)));
+    let (state, problem) = match (&server.srvr, &server.write) {
+        (WordReply::Refused(why), _) => (MemberState::Down, why.clone()),
+        (WordReply::Silent, _) => (MemberState::Frozen, format!("no reply within {wait}")),
+        (WordReply::TooLong, _) => (MemberState::NotServing, "its reply is not ZooKeeper's".into()),
+        (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
+        _ if server.resumption == Some(Resumption::Unknown) => {
+            (MemberState::Foreign, "the other servers do not know its sessions".into())
+        }
+        (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
+        _ if server.first().mode == Some("read-only") => {
+            (MemberState::NotServing, "it has no quorum, and is in read-only mode".into())
+        }
+        _ if is_stalled => {
+            let queued = counted(server.growth(QUEUED).unwrap_or_default(), "request");
+            (
+                MemberState::DiskStalled,
+                format!("it has queued {queued} for its log, and written none within {wait}"),
+            )
+        }
+        _ if lag.is_some() => {
+            let behind = lag.and_then(|lag| lag.transactions);
+            let behind = behind.map_or("an epoch".into(), |it| counted(it, "transaction"));
+            (MemberState::Lagging, format!("it is {behind} and more than {wait} behind the leader"))
+        }
+        (WordReply::HungUp, Some(WriteTest::Failed(_))) => (
+            MemberState::NotServing,
+            "it closes connections at once, as at maxClientCnxns, or on a port for TLS".into(),
+        ),
+        (_, Some(WriteTest::Failed(why))) => {
+            (MemberState::NotServing, format!("a new session fails: {why}"))
+        }
+        (_, Some(WriteTest::TimedOut)) => {
+            (MemberState::NotServing, format!("it did not commit a transaction within {wait}"))
+        }
+        (_, Some(WriteTest::Committed { .. })) => return (MemberState::Ok, None),
+    };
+    (state, Some(problem))
+}

@@ -1,0 +1,413 @@
+//! Finds the members of an ensemble, and tries each of them.
+//!
+//! 1. Each address is asked for `srvr`, opens a session, reads the configuration, and commits a transaction that
+//!    changes nothing. Members that a configuration names are tried as soon as it is read.
+//! 2. The leader says its zxid, and each other server must reach it.
+//! 3. The leader resumes the session of each other server. A leader of another ensemble does not know it.
+//!
+//! The addresses are tried concurrently, so any number of frozen servers costs one timeout.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout};
+use zkcells::unstable::dialer;
+use zkcells::unstable::servers::{ProbedServer, ServerSession, Servers};
+use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions};
+use zkcells_wire::membership::{CONFIG_NODE, Transport, is_loopback};
+
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, parse};
+use super::words::{Asker, FLUSHES, WordReply};
+use crate::model::{CheckOptions, Lag, Target};
+use crate::reservation;
+
+/// The most addresses that one survey tries.
+const MAX_ADDRESSES: usize = 64;
+/// The most bytes of `/zookeeper/config` that are kept.
+const MAX_CONFIG_BYTES: usize = 64 << 10;
+/// The first pause between two looks at a server that has not caught up. Each further pause is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+/// How long a zxid must stand still before the numbers of nodes are compared. `srvr` does not read both at once.
+const REST: Duration = Duration::from_millis(100);
+/// A path whose parent never exists.
+const MISSING: &str = "/zookeeper/config/missing/probe";
+
+/// A survey, and the means to ask its servers again.
+pub(crate) struct Surveyed {
+    pub(crate) survey: Survey,
+    /// One for each of the survey's servers; `None` for a host without an address.
+    pub(crate) askers: Vec<Option<Asker>>,
+}
+
+/// A host to try, and why.
+#[derive(Clone)]
+struct Lead {
+    hosts: Hosts,
+    source: Source,
+    expected_id: Option<u64>,
+}
+
+/// One address after its first step.
+struct Tried {
+    observed: Observed,
+    asker: Option<Asker>,
+    session: Option<ServerSession>,
+}
+
+enum Step {
+    Resolved(Lead, Vec<(String, Result<ProbedServer, String>)>),
+    /// With the position of the address in the order of discovery.
+    Tried(usize, Box<Tried>),
+}
+
+struct Surveyor<'a> {
+    target: &'a Target,
+    options: &'a CheckOptions,
+    session_options: SessionOptions,
+}
+
+/// Surveys the servers of `target`, and `newcomer`, an id and an address that no configuration has yet.
+pub(crate) async fn survey(
+    target: &Target,
+    newcomer: Option<(u64, Hosts)>,
+    options: &CheckOptions,
+) -> Surveyed {
+    let session_options = dialer::options(&target.config, None);
+    let surveyor = Surveyor { target, options, session_options };
+    let mut all = surveyor.try_all(newcomer).await;
+    let mut survey = Survey { probe_timeout: options.probe_timeout, ..Survey::default() };
+    survey.servers = all.iter().map(|tried| tried.observed.clone()).collect();
+    if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
+        let listed = timeout(options.probe_timeout, reservation::list(session)).await;
+        survey.reservations = listed.ok().and_then(Result::ok);
+    }
+    if all.len() > 1 {
+        surveyor.compare(&all, &mut survey).await;
+    }
+    let sessions: Vec<_> = all.iter_mut().filter_map(|tried| tried.session.take()).collect();
+    // A session that cannot be closed expires.
+    let _ = timeout(options.probe_timeout, join_all(sessions.iter().map(|it| it.close()))).await;
+    Surveyed { survey, askers: all.into_iter().map(|tried| tried.asker).collect() }
+}
+
+impl Surveyor<'_> {
+    async fn try_all(&self, newcomer: Option<(u64, Hosts)>) -> Vec<Tried> {
+        let Some(hosts) = self.target.hosts() else { return Vec::new() };
+        let mut steps: FuturesUnordered<BoxFuture<'_, Step>> = FuturesUnordered::new();
+        // One lookup for each host, so that a slow name does not hide the others.
+        let each = hosts.hosts().iter().filter_map(|host| host.parse().ok());
+        let listed =
+            each.map(|hosts| Lead { hosts, source: Source::ConnectString, expected_id: None });
+        let newcomer = newcomer.map(|(id, hosts)| Lead {
+            hosts,
+            source: Source::Newcomer,
+            expected_id: Some(id),
+        });
+        steps.extend(listed.chain(newcomer).map(|lead| self.resolve(lead).boxed()));
+
+        let mut known: Vec<(Lead, String, Option<SocketAddr>)> = Vec::new();
+        let mut followed = HashSet::new();
+        let mut all = Vec::new();
+        while let Some(step) = steps.next().await {
+            match step {
+                Step::Resolved(lead, found) => {
+                    for (host, server) in found {
+                        let address = server.as_ref().ok().map(ProbedServer::address);
+                        let is_same = |it: &&mut (Lead, String, _)| {
+                            it.2 == address && (address.is_some() || it.1 == host)
+                        };
+                        if let Some((earlier, ..)) = known.iter_mut().find(is_same) {
+                            earlier.expected_id = earlier.expected_id.or(lead.expected_id);
+                            if lead.source == Source::ConnectString {
+                                earlier.source = lead.source;
+                            }
+                        } else if known.len() < MAX_ADDRESSES {
+                            let position = known.len();
+                            known.push((lead.clone(), host.clone(), address));
+                            let trying = self.try_one(host, server, lead.source);
+                            steps.push(
+                                trying.map(move |it| Step::Tried(position, Box::new(it))).boxed(),
+                            );
+                        }
+                    }
+                }
+                Step::Tried(position, tried) => {
+                    let listed = known.iter().filter(|it| it.0.source == Source::ConnectString);
+                    let listed: Vec<_> = listed.map(|it| it.1.clone()).collect();
+                    for lead in self.leads_of(&tried.observed, &listed) {
+                        if followed.len() < MAX_ADDRESSES && followed.insert(lead.hosts.clone()) {
+                            steps.push(self.resolve(lead).boxed());
+                        }
+                    }
+                    all.push((position, *tried));
+                }
+            }
+        }
+        all.sort_by_key(|(position, _)| *position);
+        let mut all: Vec<Tried> = all.into_iter().map(|(_, tried)| tried).collect();
+        for (tried, (lead, ..)) in all.iter_mut().zip(known) {
+            tried.observed.source = lead.source;
+            tried.observed.expected_id = lead.expected_id;
+        }
+        let place =
+            |host: &String| hosts.hosts().iter().position(|it| it == host).unwrap_or(usize::MAX);
+        all.sort_by_key(|it| {
+            (place(&it.observed.host), it.observed.host.clone(), it.observed.address)
+        });
+        all
+    }
+
+    /// Returns the members that the configuration of `server` names.
+    fn leads_of(&self, server: &Observed, listed: &[String]) -> Vec<Lead> {
+        let membership = server.membership().unwrap_or_default();
+        let transport =
+            if self.target.config.tls.is_some() { Transport::Tls } else { Transport::Plain };
+        let is_remote = server.address.is_some_and(|address| !address.ip().is_loopback());
+        let lead = |member| {
+            let address = membership.address_for(member, listed, transport)?;
+            // On this machine, that address would be some other server.
+            let is_local = is_loopback(&address);
+            let is_stated = member.client_address().as_ref() == Some(&address);
+            let source = if is_stated { Source::Membership } else { Source::Guess };
+            let hosts = address.parse().ok().filter(|_| !(is_local && is_remote))?;
+            Some(Lead { hosts, source, expected_id: Some(member.id) })
+        };
+        membership.members.iter().filter_map(lead).collect()
+    }
+
+    async fn resolve(&self, lead: Lead) -> Step {
+        let servers = Servers::new(&lead.hosts, self.target.config.tls.clone());
+        let found = servers.list(self.options.probe_timeout).await;
+        let found = found.unwrap_or_else(|why| vec![(lead.hosts.to_string(), Err(why))]);
+        Step::Resolved(lead, found)
+    }
+
+    async fn try_one(
+        &self,
+        host: String,
+        server: Result<ProbedServer, String>,
+        source: Source,
+    ) -> Tried {
+        let server = match server {
+            Ok(server) => server,
+            Err(why) => {
+                let observed = Observed::new(host, source, WordReply::Refused(why));
+                return Tried { observed, asker: None, session: None };
+            }
+        };
+        let CheckOptions { probe_timeout, read_timeout, .. } = *self.options;
+        let mut asker = Asker { server, admin: None, probe_timeout, read_timeout };
+        let mut observed = Observed::new(host, source, asker.srvr().await);
+        observed.address = Some(asker.server.address());
+        let mut session = None;
+        let is_reachable = matches!(observed.srvr, WordReply::Text(_) | WordReply::HungUp);
+        if is_reachable && !observed.first().is_not_serving {
+            asker.find_admin(&self.options.admin_ports, self.target.config.tls.is_some()).await;
+            observed.has_admin =
+                (!self.options.admin_ports.is_empty()).then_some(asker.admin.is_some());
+            let before = asker.metrics().await;
+            let (settings, members) = asker.settings().await.unzip();
+            observed.settings = settings;
+            observed.conf_members = members.flatten().filter(|it| it.len() <= MAX_CONFIG_BYTES);
+            observed.properties = asker.properties().await;
+            let writing = self.write(&asker.server, &mut session, &mut observed.config);
+            observed.write = Some(match timeout(probe_timeout, writing).await {
+                Ok(Ok(committed)) => committed,
+                Ok(Err(err)) if err.kind() == ErrorKind::AuthFailed => {
+                    WriteTest::Rejected(reason(&err))
+                }
+                Ok(Err(err)) => WriteTest::Failed(reason(&err)),
+                Err(_) => WriteTest::TimedOut,
+            });
+            if let Some(before) = before {
+                // After a write test that timed out, the disk has had its time.
+                let wait =
+                    if observed.session().is_some() { probe_timeout } else { Duration::ZERO };
+                let mut looks = Looks::during(wait);
+                while looks.next().await {
+                    observed.metrics = asker.metrics().await.map(|after| (before.clone(), after));
+                    if observed.growth(FLUSHES) != Some(0) {
+                        break;
+                    }
+                }
+            }
+        }
+        // Closing a session that commits nothing would cost another timeout.
+        let session = session.filter(|_| observed.session().is_some());
+        Tried { observed, asker: Some(asker), session }
+    }
+
+    async fn write(
+        &self,
+        server: &ProbedServer,
+        session: &mut Option<ServerSession>,
+        config: &mut Option<String>,
+    ) -> Result<WriteTest, Error> {
+        let session = session.insert(ServerSession::open(server, &self.session_options).await?);
+        // With local sessions, the handshake alone does not need a quorum.
+        session.sync("/").await?;
+        let node =
+            session.get(CONFIG_NODE).await.ok().filter(|it| it.data.len() <= MAX_CONFIG_BYTES);
+        *config = node.map(|node| String::from_utf8_lossy(&node.data).into_owned());
+        Ok(WriteTest::Committed { session: session.id(), timeout: session.timeout() })
+    }
+
+    /// Compares each server with the reference server: its lag, its ensemble, and its number of nodes.
+    async fn compare(&self, all: &[Tried], survey: &mut Survey) {
+        let Some(index) = survey.reference() else { return };
+        let Some(Tried { asker: Some(reference), observed, .. }) = all.get(index) else { return };
+        if observed.is_gateway() {
+            return;
+        }
+        let srvr = reference.srvr().await;
+        let goal = parse(&srvr).zxid.filter(|_| parse(&srvr).mode == Some("leader"));
+        let mut comparisons = Vec::new();
+        for (position, (tried, observed)) in all.iter().zip(&mut survey.servers).enumerate() {
+            if position == index {
+                observed.later_srvr = Some(srvr.clone());
+            } else if let (Some(asker), Some(_)) = (&tried.asker, &observed.write) {
+                comparisons.push(self.compare_one(
+                    asker,
+                    tried.session.as_ref(),
+                    reference,
+                    goal,
+                    observed,
+                ));
+            }
+        }
+        join_all(comparisons).await;
+
+        let counts = survey.servers.iter().filter(|it| it.session().is_some());
+        let counts: HashSet<_> = counts.map(|it| it.latest().nodes).collect();
+        if counts.len() > 1 {
+            let pairs =
+                all.iter().zip(&mut survey.servers).filter(|(_, it)| it.session().is_some());
+            let pairs =
+                pairs.filter_map(|(tried, observed)| Some((tried.asker.as_ref()?, observed)));
+            let counts: Vec<_> =
+                pairs.map(|(asker, observed)| count_nodes(asker, observed)).collect();
+            join_all(counts).await;
+        }
+    }
+
+    async fn compare_one(
+        &self,
+        asker: &Asker,
+        session: Option<&ServerSession>,
+        reference: &Asker,
+        goal: Option<i64>,
+        observed: &mut Observed,
+    ) {
+        let wait = self.options.probe_timeout;
+        let start = Instant::now();
+        let mut looks = Looks::during(wait);
+        let mut first = None;
+        while looks.next().await {
+            let reply = asker.srvr().await;
+            let zxid = parse(&reply).zxid;
+            observed.later_srvr = Some(reply);
+            let (Some(zxid), Some(goal)) = (zxid, goal) else { break };
+            let is_same_epoch = zxid >> 32 == goal >> 32;
+            let behind = is_same_epoch.then(|| goal.saturating_sub(zxid).max(0).cast_unsigned());
+            let waited = if first.is_none() { 0 } else { start.elapsed().as_millis() as u64 };
+            let transactions = *first.get_or_insert(behind);
+            observed.lag = Some(Lag { transactions, millis: (zxid >= goal).then_some(waited) });
+            if zxid >= goal {
+                break;
+            }
+        }
+        if let Some(session) = session {
+            observed.resumption =
+                timeout(wait, resume(session, &reference.server)).await.ok().flatten();
+        }
+    }
+}
+
+/// Resumes `session` on `reference`, and ends it there. `None` if that shows nothing.
+async fn resume(session: &ServerSession, reference: &ProbedServer) -> Option<Resumption> {
+    for resumption in [Resumption::Known, Resumption::LocalSession] {
+        match session.resume_on(reference).await {
+            Ok(resumed) => {
+                resumed.close().await.ok()?;
+                return Some(resumption);
+            }
+            Err(err) if err.kind() != ErrorKind::SessionExpired => return None,
+            Err(_) if resumption == Resumption::LocalSession => break,
+            // A local session is known to its own server only, until it asks for an ephemeral node.
+            Err(_) => match session.create(MISSING, "", Mode::Ephemeral).await.err()?.kind() {
+                ErrorKind::Unsupported => return Some(Resumption::LocalSession),
+                ErrorKind::NoNode | ErrorKind::NoAuth => {}
+                _ => return None,
+            },
+        }
+    }
+    // The session may really have expired.
+    session.sync("/").await.ok().map(|()| Resumption::Unknown)
+}
+
+async fn count_nodes(asker: &Asker, observed: &mut Observed) {
+    let look = async || {
+        sleep(REST).await;
+        let reply = asker.srvr().await;
+        parse(&reply).zxid.zip(parse(&reply).nodes)
+    };
+    let first = look().await;
+    observed.nodes_at = look().await.filter(|second| Some(*second) == first);
+}
+
+fn reason(err: &Error) -> String {
+    err.detail().map_or_else(|| err.kind().to_string(), String::from)
+}
+
+/// The times at which a server is asked again: at once, and then after growing pauses, until the end.
+struct Looks {
+    end: Instant,
+    pause: Duration,
+}
+
+impl Looks {
+    fn during(time: Duration) -> Self {
+        Looks { end: Instant::now() + time, pause: Duration::ZERO }
+    }
+
+    /// Waits for the next look. Returns `false` if the time is up.
+    async fn next(&mut self) -> bool {
+        let left = self.end.saturating_duration_since(Instant::now());
+        if !self.pause.is_zero() {
+            if left.is_zero() {
+                return false;
+            }
+            sleep(self.pause.min(left)).await;
+        }
+        self.pause = FIRST_PAUSE.max(self.pause * 2);
+        true
+    }
+}
+
+impl Surveyed {
+    /// Returns the servers that have committed a transaction, with the means to ask them.
+    pub(crate) fn committing(&mut self) -> impl Iterator<Item = (&Asker, &mut Observed)> {
+        let pairs = self.askers.iter().zip(&mut self.survey.servers);
+        pairs
+            .filter_map(|(asker, observed)| Some((asker.as_ref()?, observed)))
+            .filter(|(_, it)| it.session().is_some())
+    }
+
+    /// Asks for the recent digests of each tree.
+    pub(crate) async fn add_digests(&mut self) {
+        async fn add(asker: &Asker, observed: &mut Observed) {
+            observed.digests = asker.digests().await;
+        }
+        let asking: Vec<_> =
+            self.committing().map(|(asker, observed)| add(asker, observed)).collect();
+        join_all(asking).await;
+    }
+
+    pub(crate) fn asker(&self, index: usize) -> Option<&Asker> {
+        self.askers.get(index)?.as_ref()
+    }
+}

@@ -1,0 +1,79 @@
+//! Replays what real servers have said while they were sick. `tests/long members` makes the sicknesses, and records
+//! them with `BLESS=1`.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::Survey;
+use super::words::WordReply;
+use crate::model::{Check, CheckOptions, MemberState, Verdict};
+
+fn recordings() -> &'static Path {
+    Path::new(concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/surveys"))
+}
+
+pub(crate) fn recorded(name: &str) -> Survey {
+    let file = fs::read(recordings().join(format!("3.9.5/{name}.json"))).unwrap();
+    serde_json::from_value(serde_json::from_slice::<Value>(&file).unwrap()["survey"].take())
+        .unwrap()
+}
+
+#[test]
+fn each_recorded_sickness_is_named_and_nothing_else() {
+    for version in ["3.8.0", "3.9.5"] {
+        let files: Vec<_> = fs::read_dir(recordings().join(version)).unwrap().collect();
+        assert!(files.len() > 20);
+        for file in files {
+            let file = file.unwrap().path();
+            let recording: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+            let survey: Survey = serde_json::from_value(recording["survey"].clone()).unwrap();
+            let report = survey.judge(&CheckOptions::default());
+            let mut found: Vec<_> =
+                report.findings.iter().map(|it| (it.check.name(), it.member)).collect();
+            found.sort_unstable();
+            assert_eq!(json!(report.verdict), recording["verdict"], "{file:?}");
+            assert_eq!(json!(found), recording["findings"], "{file:?}");
+        }
+    }
+}
+
+#[test]
+fn a_stalled_leader_without_mntr_is_unchecked_and_not_ok() {
+    let mut survey = recorded("stalled-leader");
+    survey.servers.iter_mut().for_each(|server| server.metrics = None);
+    let report = survey.judge(&CheckOptions::default());
+    assert!(report.unchecked.iter().any(|gap| gap.check == Check::DiskStalled));
+}
+
+#[test]
+fn a_member_that_could_not_be_asked_is_never_spare() {
+    let report = recorded("one-address-without-client-ports").judge(&CheckOptions::default());
+    assert_eq!((report.verdict, report.spare_voters), (Verdict::Unknown, None));
+    assert_eq!(report.members.iter().filter(|it| it.state == MemberState::Unchecked).count(), 3);
+}
+
+#[test]
+fn hostile_replies_are_not_printed_as_they_are() {
+    let mut survey = recorded("healthy");
+    let text = "Zookeeper version: 1\u{1b}[2J\nMode: \u{1b}[2J\nZxid: 0xffffffffffffffff\n\
+        Connections: 0\nLatency min/avg/max: 0/NaN/0\n";
+    for server in &mut survey.servers {
+        server.srvr = WordReply::Text(text.into());
+        server.later_srvr = None;
+        server.conf_members = Some("server.1=\u{1b}[2J:1:2".into());
+    }
+    let report = survey.judge(&CheckOptions::default());
+    assert_eq!(report.verdict, Verdict::Unknown);
+    assert!(!json!(report).to_string().contains("\\u001b"));
+}
+
+#[test]
+fn the_guide_describes_every_check() {
+    let guide = Path::new(env!("ZKCELLS_REPOSITORY")).join("etc/docs/operating.md");
+    let guide = fs::read_to_string(guide).unwrap();
+    for check in Check::ALL {
+        assert!(guide.contains(&format!("`{check}`")), "{check}");
+    }
+}

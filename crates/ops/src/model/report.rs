@@ -1,0 +1,245 @@
+//! `Report`: the members of an ensemble, its verdict, and its findings.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Serialize;
+
+use super::finding::{Check, Finding, Severity, Unchecked};
+use super::target::{CheckOptions, Target};
+
+/// Implements `Display` with the name that JSON has, too.
+macro_rules! display_as_in_json {
+    ($($name:ident),*) => {$(
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                let name = serde_json::to_value(self).map_err(|_| fmt::Error)?;
+                f.pad(name.as_str().unwrap_or_default())
+            }
+        }
+    )*};
+}
+
+display_as_in_json!(Verdict, Role, MemberState);
+
+/// The state of an ensemble as a whole, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Each member has committed a transaction, and none has shown a fault.
+    Healthy,
+    /// No fault has shown, but some members could not be asked.
+    Unknown,
+    /// The ensemble works, but a member has a fault.
+    Degraded,
+    /// The ensemble commits transactions, but a promise of ZooKeeper does not hold.
+    Failing,
+    /// No server commits a transaction.
+    Down,
+}
+
+/// What a server is in its ensemble, by the leader's configuration and its own mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Role {
+    /// It says that it leads.
+    Leader,
+    /// It votes, and follows.
+    Follower,
+    /// It is configured to vote, but neither leads nor follows.
+    Voter,
+    /// It is a member without a vote.
+    Observer,
+    /// It is the only server.
+    Standalone,
+    /// It is not a member, whatever it says.
+    NonMember,
+    /// It is a gateway, behind which the members cannot be seen.
+    Gateway,
+}
+
+/// How a server behaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum MemberState {
+    /// It has committed a transaction, and is caught up.
+    Ok,
+    /// It does not catch up in time.
+    Lagging,
+    /// It does not write its log.
+    DiskStalled,
+    /// It replies, but commits no transaction.
+    NotServing,
+    /// It does not reply.
+    Frozen,
+    /// It refuses connections, or has no address.
+    Down,
+    /// It belongs to another ensemble.
+    Foreign,
+    /// Its address is unknown, or it rejects the credentials.
+    Unchecked,
+}
+
+/// How far a member is behind its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct Lag {
+    /// The transactions that it lacked; `None` if it was in another epoch.
+    pub transactions: Option<u64>,
+    /// How long it took to get them, in milliseconds; `None` if it did not get them in time.
+    pub millis: Option<u64>,
+}
+
+/// One member, or another server in the connect string. A field is `None` if it could not be found out.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct MemberStatus {
+    /// The server id. For a server that is no member and refuses `conf`, it is the id modulo 256.
+    pub id: Option<u64>,
+    /// The `host:port` for clients.
+    pub address: Option<String>,
+    /// Its role.
+    pub role: Option<Role>,
+    /// Its state.
+    pub state: MemberState,
+    /// Why the state is not `Ok`.
+    pub problem: Option<String>,
+    /// The version of ZooKeeper.
+    pub version: Option<String>,
+    /// Its latest transaction, in hexadecimal.
+    pub zxid: Option<String>,
+    /// Its lag. A leader has none.
+    pub lag: Option<Lag>,
+    /// The number of nodes.
+    pub nodes: Option<u64>,
+    /// The number of client connections, without those of this check.
+    pub connections: Option<u64>,
+    /// The number of watches. It needs `mntr` or the admin server.
+    pub watches: Option<u64>,
+    /// Its average latency since it started, in milliseconds.
+    pub latency_ms: Option<f64>,
+}
+
+impl MemberStatus {
+    pub(crate) fn new(id: Option<u64>, address: Option<String>, state: MemberState) -> Self {
+        MemberStatus {
+            id,
+            address,
+            role: None,
+            state,
+            problem: None,
+            version: None,
+            zxid: None,
+            lag: None,
+            nodes: None,
+            connections: None,
+            watches: None,
+            latency_ms: None,
+        }
+    }
+
+    /// Returns the host of [`address`](Self::address), without brackets.
+    pub fn host(&self) -> Option<&str> {
+        Some(self.address.as_ref()?.rsplit_once(':')?.0.trim_matches(['[', ']']))
+    }
+}
+
+/// Names the server, such as `member 2 (zk2:2181)`.
+impl fmt::Display for MemberStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let noun = if self.role == Some(Role::NonMember) { "server" } else { "member" };
+        match (self.id, &self.address) {
+            (Some(id), Some(address)) => write!(f, "{noun} {id} ({address})"),
+            (Some(id), None) => write!(f, "{noun} {id}"),
+            (None, address) => f.write_str(address.as_deref().unwrap_or("a server")),
+        }
+    }
+}
+
+/// The result of checking one ensemble, or one data directory.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// The name of the cell, or of the directory.
+    pub cell: String,
+    /// The number of the ensemble in a replicated cell, from 1.
+    pub ensemble: Option<usize>,
+    /// The state of the members as a whole. It is `Unknown` for a directory.
+    pub verdict: Verdict,
+    /// The reason for the verdict, in one line.
+    pub summary: String,
+    /// How many voters the configuration has.
+    pub voters: Option<usize>,
+    /// How many more voters can fail without an outage.
+    pub spare_voters: Option<usize>,
+    /// The members by id, and then other servers.
+    pub members: Vec<MemberStatus>,
+    /// The problems, the worst first.
+    pub findings: Vec<Finding>,
+    /// How many findings of each check exceeded [`max_findings`](CheckOptions::max_findings).
+    pub omitted: BTreeMap<Check, usize>,
+    /// What could not be checked.
+    pub unchecked: Vec<Unchecked>,
+}
+
+impl Report {
+    /// Returns a report about `name` that says nothing yet.
+    pub fn new(name: impl Into<String>) -> Self {
+        Report {
+            cell: name.into(),
+            ensemble: None,
+            verdict: Verdict::Unknown,
+            summary: String::new(),
+            voters: None,
+            spare_voters: None,
+            members: Vec::new(),
+            findings: Vec::new(),
+            omitted: BTreeMap::new(),
+            unchecked: Vec::new(),
+        }
+    }
+
+    /// Returns the highest severity of the findings.
+    pub fn worst(&self) -> Option<Severity> {
+        self.findings.iter().map(|finding| finding.severity).max()
+    }
+
+    /// Adds `finding` in its place, unless `options` skip its check or limit its number.
+    pub fn add(&mut self, finding: Finding, options: &CheckOptions) {
+        if !options.wants(finding.check) {
+            return;
+        }
+        let rank = |it: &Finding| (std::cmp::Reverse(it.severity), it.check);
+        let start = self.findings.partition_point(|it| rank(it) < rank(&finding));
+        let end = self.findings.partition_point(|it| rank(it) <= rank(&finding));
+        if end - start < options.max_findings {
+            self.findings.insert(end, finding);
+        } else {
+            *self.omitted.entry(finding.check).or_default() += 1;
+        }
+    }
+
+    /// Lists `checks` as unchecked. A check keeps its first reason.
+    pub(crate) fn leave_unchecked(
+        &mut self,
+        checks: &[Check],
+        reason: &str,
+        options: &CheckOptions,
+    ) {
+        for check in checks.iter().copied().filter(|check| options.wants(*check)) {
+            if self.unchecked.iter().all(|known| known.check != check) {
+                self.unchecked.push(Unchecked { check, reason: reason.into() });
+            }
+        }
+    }
+
+    pub(crate) fn about(self, target: &Target) -> Self {
+        Report { cell: target.config.name.to_string(), ensemble: target.ensemble, ..self }
+    }
+
+    pub(crate) fn member(&self, id: u64) -> Option<&MemberStatus> {
+        self.members.iter().find(|it| it.id == Some(id) && it.state != MemberState::Foreign)
+    }
+}

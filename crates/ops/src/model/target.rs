@@ -1,0 +1,154 @@
+//! `Target`: one ensemble of a cell. `CheckOptions`: deadlines and thresholds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use zkcells::unstable::{dialer, largest_request};
+use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, WithTimeout, ZkPath};
+
+use super::finding::Check;
+
+/// One ensemble of a cell, and the nodes that [`doctor`](crate::doctor) reads there.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The cell, with the address of this ensemble alone.
+    pub(crate) config: CellConfig,
+    /// The number of the ensemble in a replicated cell, from 1.
+    pub(crate) ensemble: Option<usize>,
+    /// The path that stands for the root of the cell in findings and in `subtrees`.
+    pub(crate) top: ZkPath,
+    pub(crate) subtrees: Vec<ZkPath>,
+}
+
+impl Target {
+    /// Returns each ensemble of `cell`: one, unless the cell is replicated.
+    pub fn all_of(cell: &CellConfig) -> Vec<Target> {
+        let top = Cells::path_of(&cell.name);
+        let target = |address: &Address, ensemble: Option<usize>| {
+            let mut config = cell.clone();
+            config.address = address.clone();
+            config.replica = ensemble.map_or(0, |number| number - 1);
+            Target { config, ensemble, top: top.clone(), subtrees: vec![top.clone()] }
+        };
+        match &cell.address {
+            Address::Replicated(replicas) => replicas
+                .ensembles
+                .iter()
+                .zip(1..)
+                .map(|(it, number)| target(it, Some(number)))
+                .collect(),
+            address => vec![target(address, None)],
+        }
+    }
+
+    /// Spells paths without `/zk/<cell>`.
+    #[must_use]
+    pub fn without_prefix(self) -> Self {
+        Target { top: ZkPath::root(), subtrees: vec![ZkPath::root()], ..self }
+    }
+
+    /// Limits the checks of nodes to `subtrees`, which are paths in this cell.
+    #[must_use]
+    pub fn with_subtrees(self, subtrees: Vec<ZkPath>) -> Self {
+        Target { subtrees, ..self }
+    }
+
+    /// Replaces the servers that are asked first, for a caller that knows newer ones than the configuration.
+    #[must_use]
+    pub fn with_servers(mut self, servers: &[String]) -> Self {
+        if let Some(hosts) = self.hosts() {
+            let chroot = hosts.chroot().as_str();
+            if let Ok(hosts) = format!("{}{chroot}", servers.join(",")).parse() {
+                self.config.address = Address::Zk(hosts);
+            }
+        }
+        self
+    }
+
+    /// Returns the servers; `None` for a cell in memory.
+    pub(crate) fn hosts(&self) -> Option<&Hosts> {
+        match &self.config.address {
+            Address::Zk(hosts) => Some(hosts),
+            _ => None,
+        }
+    }
+
+    /// Whether both targets have the same servers and credentials, so that one survey serves both.
+    pub(crate) fn shares_servers_with(&self, other: &Target) -> bool {
+        let servers = |target: &Target| target.hosts().map(Hosts::without_chroot);
+        servers(self).is_some()
+            && servers(self) == servers(other)
+            && self.config.tls == other.config.tls
+            && self.config.auth == other.config.auth
+    }
+
+    /// Returns the `jute.maxbuffer` that the configuration states, or else the default, in bytes.
+    pub(crate) fn max_request(&self) -> u64 {
+        largest_request(self.config.max_request) as u64
+    }
+
+    /// Connects to the whole tree of the ensemble. Also returns the root of the cell in it.
+    pub(crate) fn connect(&self, timeout: Duration) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+        let (conn, root) = dialer::whole_ensemble(&self.config, Some(Duration::ZERO))?;
+        Ok((Arc::new(WithTimeout::new(conn, timeout)), root))
+    }
+
+    /// Like `connect`, but each call waits for servers that refuse connections.
+    pub(crate) fn connect_patiently(
+        &self,
+        timeout: Duration,
+    ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+        let (conn, root) = dialer::whole_ensemble(&self.config, None)?;
+        Ok((Arc::new(WithTimeout::new(conn, timeout)), root))
+    }
+}
+
+/// The deadlines, limits and thresholds of checks.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// How long a server may take to reply, to catch up with its leader, or to write to its disk. Default: 2 s.
+    pub probe_timeout: Duration,
+    /// How long a read of nodes, or a long reply such as a list of all sessions, may take. Default: 10 s.
+    pub read_timeout: Duration,
+    /// The ports at which admin servers are looked for, on the host of each member. Default: none.
+    pub admin_ports: Vec<u16>,
+    /// The share of a limit from which it is reported, from 0 to 1. Default: 0.8.
+    pub warn_at: f64,
+    /// How many snapshots a data directory may have. Default: 50.
+    pub max_snapshots: usize,
+    /// How many nodes are read in a second, in each ensemble. Default: 50,000.
+    pub nodes_per_second: u32,
+    /// How many findings of one check are kept for a cell. Default: 20.
+    pub max_findings: usize,
+    /// Whether the trees of all members are compared even without a sign that they differ. Default: no.
+    pub compares_trees: bool,
+    /// The checks that are left out. Default: none.
+    pub skipped: Vec<Check>,
+}
+
+impl Default for CheckOptions {
+    fn default() -> Self {
+        CheckOptions {
+            probe_timeout: Duration::from_secs(2),
+            read_timeout: zkcells::DEFAULT_TIMEOUT,
+            admin_ports: Vec::new(),
+            warn_at: 0.8,
+            max_snapshots: 50,
+            nodes_per_second: 50_000,
+            max_findings: 20,
+            compares_trees: false,
+            skipped: Vec::new(),
+        }
+    }
+}
+
+impl CheckOptions {
+    pub(crate) fn wants(&self, check: Check) -> bool {
+        !self.skipped.contains(&check)
+    }
+
+    pub(crate) fn is_near(&self, used: u64, limit: u64) -> bool {
+        used > 0 && used as f64 >= limit as f64 * self.warn_at
+    }
+}

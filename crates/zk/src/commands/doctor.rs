@@ -1,0 +1,300 @@
+//! `zk doctor`: checks cells or a data directory, and says what is wrong and what to do.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::{CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_ops::{
+    Check, CheckOptions, Finding, Report, Severity, Survey, Target, check_files, doctor,
+};
+use zkcells_server::Gateway;
+
+use crate::context::Context;
+use crate::exit::{FAILED, PARTIAL, Stop};
+use crate::input::args::PathArgs;
+use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
+use crate::input::target;
+use crate::term::describe::{counted, printable};
+use crate::term::health::{item, print_findings, print_verdict, title};
+use crate::term::names::{cell_depth, display_name};
+use crate::term::output::{Output, print_message, with_causes};
+use crate::term::progress::Progress;
+
+/// The arguments of `zk doctor`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Checks the members, their settings and clients, and every node. It changes no node.
+Each finding has a severity, the name of its check, the evidence, and what to do.
+What could not be checked is listed as unchecked. With -0, only the paths of findings
+are printed. etc/docs/operating.md describes each check.
+
+Exit codes:
+  0  no finding, or only notices
+  3  warnings; with --strict, also anything unchecked
+  1  failures
+
+Examples:
+  zk doctor                                  all cells
+  zk doctor nyc --admin-port 8080
+  zk doctor --offline /var/lib/zookeeper     a data directory
+  zk doctor /zk/nyc/kafka --only orphan      nodes that Kafka has left behind
+  zk doctor --gateway                        before a gateway starts on this machine")]
+pub(crate) struct DoctorArgs {
+    /// The cells, or subtrees to which the checks of nodes are limited [default: all cells]
+    #[arg(value_name = "CELL|PATH")]
+    places: Vec<String>,
+    /// Exit with 3 if anything could not be checked
+    #[arg(long)]
+    strict: bool,
+    /// Make only these checks
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
+    only: Vec<Check>,
+    /// Leave these checks out
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
+    skip: Vec<Check>,
+    /// Compare the trees of all members, even without a sign that they differ. This reads every node from each
+    #[arg(long)]
+    compare: bool,
+    /// Also check that a gateway on this machine can serve the cells safely. This reads every ACL
+    #[arg(long)]
+    gateway: bool,
+    /// Report counters, sizes and quotas from this share of their limit
+    #[arg(long, value_name = "PERCENT", default_value = "80", value_parser = parse_percent)]
+    warn_at: f64,
+    /// Report a data directory with more snapshots than this
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    max_snapshots: usize,
+    /// Read at most this many nodes a second from each ensemble
+    #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(100..))]
+    rate: u32,
+    /// Print at most this many findings of each check for a cell
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// With --json: add what the servers have said, for a bug report
+    #[arg(long)]
+    survey: bool,
+    #[command(flatten)]
+    probe: ProbeArgs,
+    /// The name that `--offline` has.
+    #[arg(skip)]
+    pub(crate) offline_name: Option<PathBuf>,
+    /// Why those files give no tree.
+    #[arg(skip)]
+    pub(crate) damage: Option<Error>,
+}
+
+fn parse_percent(text: &str) -> Result<f64, &'static str> {
+    let percent = text.trim_end_matches('%').parse().ok().filter(|it| *it > 0.0 && *it <= 100.0);
+    percent.map(|it: f64| it / 100.0).ok_or("expected a number above 0, and at most 100")
+}
+
+impl DoctorArgs {
+    fn options(&self, context: &Context) -> CheckOptions {
+        let is_skipped = |check: &Check| {
+            self.skip.contains(check) || !(self.only.is_empty() || self.only.contains(check))
+        };
+        let mut options = self.probe.options(context);
+        options.skipped = Check::ALL.iter().copied().filter(is_skipped).collect();
+        // Other checks would seem to pass for a cell that cannot be used.
+        options.skipped.retain(|check| ![Check::NoQuorum, Check::Configuration].contains(check));
+        options.compares_trees = self.compare;
+        options.warn_at = self.warn_at;
+        options.max_snapshots = self.max_snapshots;
+        options.nodes_per_second = self.rate;
+        options.max_findings = self.limit as usize;
+        options
+    }
+}
+
+pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), Stop> {
+    let options = args.options(context);
+    let places = places(context, if args.damage.is_some() { &[] } else { &args.places }).await?;
+    let mut results = match (&context.offline, &args.offline_name) {
+        (Some(tree), Some(name)) => {
+            let roots = places.into_values().flatten().next().unwrap_or(vec![ZkPath::root()]);
+            let log_dir = context.offline_options.log_dir.as_deref();
+            let limit = context.cells.cell(&CellName::local())?.max_request.unwrap_or(MAX_REQUEST);
+            vec![(check_files(tree, name, log_dir, &roots, limit, &options).await, None)]
+        }
+        (None, Some(name)) => {
+            let mut report = Report::new(name.to_string_lossy());
+            report.summary = "the tree cannot be read, so nothing else was checked".into();
+            let evidence = args.damage.as_ref().map(with_causes).unwrap_or_default();
+            let finding =
+                Finding::new(Check::DamagedFile, evidence).with_severity(Severity::Failure);
+            report.add(finding, &CheckOptions::default());
+            vec![(report, None)]
+        }
+        _ => check_cells(context, places, &options).await?,
+    };
+    if args.gateway || args.only.contains(&Check::Gateway) {
+        check_gateway(&context.cells, &mut results, &options).await;
+    }
+    if let Some((err, (report, _))) = context.cells.wrong_local_cell().zip(results.first_mut()) {
+        report.add(Finding::new(Check::Configuration, with_causes(&err)), &options);
+    }
+
+    let reports: Vec<&Report> = results.iter().map(|(report, _)| report).collect();
+    let has_gaps = args.strict && reports.iter().any(|report| !report.unchecked.is_empty());
+    match reports.iter().filter_map(|report| report.worst()).max() {
+        Some(Severity::Failure) => context.exit_with(FAILED),
+        _ if context.exit_code() == FAILED => {}
+        Some(Severity::Warning) => context.exit_with(PARTIAL),
+        _ if has_gaps => context.exit_with(PARTIAL),
+        _ => {}
+    }
+    let out = &mut context.out;
+    for (report, survey) in &results {
+        out.item(|| {
+            let item =
+                item(report).with("omitted", &report.omitted).with("unchecked", &report.unchecked);
+            item.with("survey", survey.as_ref().filter(|_| args.survey))
+        })?;
+        if out.is_null_terminated() {
+            report
+                .findings
+                .iter()
+                .filter_map(|it| it.path.as_ref())
+                .try_for_each(|path| out.line(display_name(path)))?;
+            report.omitted.iter().for_each(|(check, count)| {
+                print_message(format!("{count} more of {check}; --limit shows them"))
+            });
+        } else if survey.is_some() {
+            print_verdict(out, report)?;
+            print_findings(out, report)?;
+        } else {
+            out.line(format!(
+                "{}: {}; {}",
+                title(report),
+                report.summary,
+                counted(report.findings.len(), "finding")
+            ))?;
+            print_findings(out, report)?;
+        }
+    }
+    print_unchecked(out, &reports)
+}
+
+/// Returns the cells to check, each with its subtrees; `None` for the whole cell.
+async fn places(
+    context: &mut Context,
+    texts: &[String],
+) -> Result<BTreeMap<CellName, Option<Vec<ZkPath>>>, Stop> {
+    let is_subtree = |text: &&String| {
+        text.starts_with('/') && target::depth(target::trimmed(text)) > cell_depth()
+    };
+    let is_everything =
+        |text: &String| text == "/" || (cell_depth() > 0 && target::trimmed(text) == Cells::PREFIX);
+    if let Some(directory) =
+        texts.iter().find(|text| std::path::Path::new(text).join("version-2").is_dir())
+    {
+        let why = format!("this is a data directory; use zk doctor --offline {directory}");
+        return Err(Stop::Usage(
+            Error::new("", directory.as_str(), ErrorKind::BadArguments).with_detail(why),
+        ));
+    }
+    let (paths, names): (Vec<&String>, Vec<&String>) = texts.iter().partition(is_subtree);
+    let mut places = BTreeMap::new();
+    let nodes = PathArgs { force: false, paths: paths.into_iter().cloned().collect() };
+    let mut found = target::resolve(context, &nodes).await;
+    found.sort_by(|one, other| one.path.cmp(&other.path));
+    for target in found {
+        let is_missing = context.conn.exists(&target.path).await.is_ok_and(|stat| stat.is_none());
+        if is_missing {
+            context.report_unless(target.missing, Error::new("", &target.path, ErrorKind::NoNode));
+            continue;
+        }
+        context.count_success();
+        let cell =
+            if cell_depth() == 0 { CellName::local() } else { Cells::cell_of(&target.path)? };
+        let cell = context.cells.cell(&cell)?.name;
+        let top = if cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(&cell) };
+        let path =
+            target.path.components().skip(cell_depth()).fold(top, |path, name| path.child(name));
+        let subtrees: &mut Vec<ZkPath> = places.entry(cell).or_insert(None).get_or_insert_default();
+        if !subtrees.iter().any(|subtree| path.is_in(subtree)) {
+            subtrees.push(path);
+        }
+    }
+    if texts.is_empty() || !names.is_empty() {
+        let names: Vec<String> = if texts.iter().any(is_everything) {
+            Vec::new()
+        } else {
+            names.into_iter().cloned().collect()
+        };
+        places.extend(cells_named(context, &names)?.into_iter().map(|cell| (cell, None)));
+    }
+    if places.is_empty() {
+        return Err(Error::from(ErrorKind::BadArguments)
+            .with_detail("there is nothing to check")
+            .into());
+    }
+    Ok(places)
+}
+
+async fn check_cells(
+    context: &Context,
+    places: BTreeMap<CellName, Option<Vec<ZkPath>>>,
+    options: &CheckOptions,
+) -> Result<Vec<(Report, Option<Survey>)>, Error> {
+    let mut targets: Vec<Target> = Vec::new();
+    for (cell, subtrees) in places {
+        for target in targets_of(context, &cell)? {
+            targets.push(subtrees.clone().into_iter().fold(target, Target::with_subtrees));
+        }
+    }
+    let progress = Progress::new("nodes read");
+    let results = doctor(&targets, options, &|nodes| progress.add(nodes)).await;
+    Ok(results.into_iter().map(|(report, survey)| (report, Some(survey))).collect())
+}
+
+/// Adds the problems of a gateway to the report of each cell, or of its first ensemble.
+async fn check_gateway(
+    cells: &Cells,
+    results: &mut [(Report, Option<Survey>)],
+    options: &CheckOptions,
+) {
+    let gateway = Gateway::builder(cells.clone());
+    for (report, _) in
+        results.iter_mut().filter(|(it, survey)| survey.is_some() && it.ensemble <= Some(1))
+    {
+        let Ok(cell) = CellName::new(&report.cell) else { continue };
+        for problem in gateway.check_cell(&cell).await {
+            report.add(Finding::new(Check::Gateway, with_causes(&problem.with_op(""))), options);
+        }
+        if let Some(problem) = gateway.check_admission(&cell).await {
+            let finding = Finding::new(Check::Gateway, with_causes(&problem.with_op("")));
+            report.add(finding.with_severity(Severity::Notice), options);
+        }
+    }
+}
+
+/// Prints what was not checked. Cells with the same gap share a line.
+fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(), Stop> {
+    const MAX_NAMED: usize = 5;
+    let mut gaps = BTreeMap::<(Vec<Check>, &str), Vec<String>>::new();
+    for report in reports {
+        let mut by_reason = BTreeMap::<&str, Vec<Check>>::new();
+        for gap in &report.unchecked {
+            by_reason.entry(&gap.reason).or_default().push(gap.check);
+        }
+        for (reason, checks) in by_reason {
+            gaps.entry((checks, reason)).or_default().push(title(report));
+        }
+    }
+    for ((checks, reason), cells) in gaps {
+        let checks = match checks.len() {
+            count if count > 12 => counted(count, "check"),
+            _ => checks.iter().map(|check| check.name()).collect::<Vec<_>>().join(", "),
+        };
+        let place = match cells.len() {
+            _ if reports.len() == 1 => String::new(),
+            count if count > MAX_NAMED => format!(" in {count} cells"),
+            _ => format!(" in {}", cells.join(", ")),
+        };
+        let line = format!("unchecked{place}: {checks}: {}", printable(reason));
+        if out.is_null_terminated() { print_message(line) } else { out.line(line)? }
+    }
+    Ok(())
+}

@@ -1,0 +1,505 @@
+//! `zk member`: gates for restarts, rolling restarts, and changes of the members.
+
+use std::ffi::OsString;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::{Child, Command};
+use zkcells::{Error, ErrorKind};
+use zkcells_data::inspect::item::Item;
+use zkcells_ops::{
+    Change, ChangePlan, Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart,
+    Target, can_stop, release, wait_for,
+};
+
+use crate::context::Context;
+use crate::exit::{FAILED, NOT_ACQUIRED, Stop};
+use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
+use crate::sys::command::resolve;
+use crate::term::describe::counted;
+use crate::term::names::shell_quoted;
+use crate::term::output::print_message;
+use crate::term::prompt;
+
+/// How long a member may take to restart and catch up, without `--timeout`.
+const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+
+/// The subcommands of `zk member`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum MemberCommand {
+    /// Reserve a member for a stop, if the others can spare it
+    #[command(after_help = "\
+Exits with 0 only if all other voters are caught up and voting, and no member is reserved.
+The reservation then makes every further request fail, until \"zk member wait\" or
+\"zk member release\" ends it. Exits with 5 if the answer is no. --timeout keeps trying.
+
+Example:
+  zk member can-stop --cell nyc 2 &&
+    ssh zk2 systemctl restart zookeeper &&
+    zk member wait --cell nyc 2")]
+    CanStop {
+        /// The member: its id, its address, or its host
+        member: String,
+        #[command(flatten)]
+        gate: GateArgs,
+    },
+    /// Wait until a member has restarted, is caught up and votes; then end its reservation
+    #[command(after_help = "\
+Exits with 5 if that takes longer than --timeout, by default 5m. The reservation then stays.
+A member that is not reserved need not have restarted.")]
+    Wait {
+        /// The member: its id, its address, or its host
+        member: String,
+        #[command(flatten)]
+        gate: GateArgs,
+    },
+    /// End the reservation of a member that will not be stopped after all
+    Release {
+        /// The member: its id, its address, or its host
+        member: String,
+        #[command(flatten)]
+        ensemble: EnsembleArgs,
+    },
+    /// Restart the members one at a time, the leader last
+    #[command(after_help = "\
+COMMAND must stop and start one member. In its arguments, {id}, {host} and {address} stand for
+that member; they are also in $ZK_MEMBER_ID, $ZK_MEMBER_HOST and $ZK_MEMBER_ADDRESS.
+
+Each member passes the gates of \"can-stop\" and \"wait\". The restart stops at the first doubt,
+with the exit code 5, or with 1 if COMMAND fails. --timeout, by default 5m, limits COMMAND
+and the wait after it.
+
+Example:
+  zk member restart --cell nyc -- ssh {host} sudo systemctl restart zookeeper")]
+    Restart {
+        /// Restart only these members: ids, addresses, or hosts
+        #[arg(long, value_name = "MEMBER", value_delimiter = ',')]
+        only: Vec<String>,
+        #[command(flatten)]
+        plan: PlanArgs,
+        /// The command that restarts one member
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
+    /// Add a running server to the ensemble
+    #[command(after_help = CHANGE_HELP)]
+    Add {
+        /// The new server line, such as '4=zk4:2888:3888;2181'
+        #[arg(value_name = "SERVER")]
+        new: String,
+        #[command(flatten)]
+        plan: PlanArgs,
+    },
+    /// Remove a member from the ensemble
+    #[command(after_help = CHANGE_HELP)]
+    Remove {
+        /// The member: its id, its address, or its host
+        member: String,
+        #[command(flatten)]
+        plan: PlanArgs,
+    },
+    /// Add a running server, then remove a member
+    #[command(after_help = CHANGE_HELP)]
+    Replace {
+        /// The member that leaves: its id, its address, or its host
+        member: String,
+        /// The new server line, with a new id, such as '4=zk4:2888:3888;2181'
+        #[arg(value_name = "SERVER")]
+        new: String,
+        #[command(flatten)]
+        plan: PlanArgs,
+    },
+}
+
+const CHANGE_HELP: &str = "\
+This needs reconfigEnabled=true on the servers, and --auth with the super user or with an
+identity that may write /zookeeper/config. A new server must already run, with the current
+members and itself in its zoo.cfg.
+
+The plan is applied only if the members have not changed since, and every voter of the new
+configuration is caught up and voting. Otherwise the exit code is 5, or 1.
+
+Example:
+  zk member replace --cell nyc --auth digest:super.txt 1 '4=zk4:2888:3888;2181'";
+
+/// The ensemble that a subcommand is about.
+#[derive(Debug, clap::Args)]
+pub(crate) struct EnsembleArgs {
+    /// The cell; required if there are several
+    #[arg(long, value_name = "CELL")]
+    cell: Option<String>,
+    /// The number of the ensemble, in a replicated cell
+    #[arg(long, value_name = "N")]
+    ensemble: Option<usize>,
+}
+
+/// The options of the gate.
+#[derive(Debug, clap::Args)]
+pub(crate) struct GateArgs {
+    #[command(flatten)]
+    ensemble: EnsembleArgs,
+    /// Accept a result that cannot survive one more failure, as long as a majority remains
+    #[arg(long)]
+    allow_degraded: bool,
+    /// Refuse if the leader's disk or a restart cannot be checked, which needs mntr or --admin-port
+    #[arg(long)]
+    strict: bool,
+    /// A name that only this run uses. With it, a repeated can-stop is not refused by its own reservation
+    #[arg(long, value_name = "NAME")]
+    holder: Option<String>,
+    /// Without mntr, how long each follower must stay connected: (syncLimit + 1) × tickTime, unless conf shows them
+    #[arg(long, value_name = "DURATION", default_value = "12s", value_parser = humantime::parse_duration)]
+    sync_limit: Duration,
+    /// Go on despite the findings of these checks of zk doctor, such as trees-differ
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
+    skip: Vec<Check>,
+    #[command(flatten)]
+    probe: ProbeArgs,
+}
+
+/// The options of the subcommands that show a plan.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PlanArgs {
+    /// Apply the plan without asking
+    #[arg(short, long)]
+    yes: bool,
+    /// Only print the plan
+    #[arg(short = 'n', long, conflicts_with = "yes")]
+    dry_run: bool,
+    #[command(flatten)]
+    gate: GateArgs,
+}
+
+impl EnsembleArgs {
+    fn target(&self, context: &Context) -> Result<Target, Stop> {
+        let usage =
+            |why: String| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
+        let [cell] = &cells_named(context, self.cell.as_slice())?[..] else {
+            return Err(usage("name one cell with --cell, or one ensemble with --server".into()));
+        };
+        let targets = targets_of(context, cell)?;
+        let number = self.ensemble.or((targets.len() == 1).then_some(1));
+        let target = number.and_then(|number| targets.get(number.checked_sub(1)?)).cloned();
+        target.ok_or_else(|| {
+            usage(format!(
+                "{cell} has {}; choose one with --ensemble",
+                counted(targets.len(), "ensemble")
+            ))
+        })
+    }
+}
+
+impl GateArgs {
+    fn open(&self, context: &Context) -> Result<(Target, GateOptions), Stop> {
+        let mut options = GateOptions::default();
+        options.checks = self.probe.options(context);
+        options.checks.skipped = self.skip.clone();
+        options.allows_degraded = self.allow_degraded;
+        options.is_strict = self.strict;
+        options.sync_limit = self.sync_limit;
+        options.holder = self.holder.clone();
+        Ok((self.ensemble.target(context)?, options))
+    }
+}
+
+impl PlanArgs {
+    /// Returns whether the plan is to be applied.
+    async fn confirm(&self, context: &mut Context) -> Result<bool, Stop> {
+        context.out.flush()?;
+        if self.dry_run || self.yes {
+            return Ok(self.yes);
+        }
+        if prompt::is_possible() && prompt::ask("apply this plan?").await {
+            return Ok(true);
+        }
+        let why = if prompt::is_possible() {
+            "nothing was changed"
+        } else {
+            "nothing was changed; add --yes to apply this plan"
+        };
+        Err(Error::from(ErrorKind::Cancelled).with_detail(why).into())
+    }
+}
+
+/// Why a subcommand has ended early.
+enum Halt {
+    Member(MemberError),
+    Other(Stop),
+}
+
+impl From<MemberError> for Halt {
+    fn from(err: MemberError) -> Self {
+        Halt::Member(err)
+    }
+}
+
+impl From<Stop> for Halt {
+    fn from(stop: Stop) -> Self {
+        Halt::Other(stop)
+    }
+}
+
+pub(super) async fn run(context: &mut Context, command: MemberCommand) -> Result<(), Stop> {
+    let (code, why) = match dispatch(context, command).await {
+        Ok(()) => return Ok(()),
+        Err(Halt::Other(stop)) => return Err(stop),
+        Err(Halt::Member(MemberError::Failed(err))) => return Err(err.into()),
+        Err(Halt::Member(MemberError::Unsafe(why))) => (NOT_ACQUIRED, format!("not safe: {why}")),
+        Err(Halt::Member(MemberError::NotReady(why))) => (NOT_ACQUIRED, why),
+        Err(Halt::Member(err)) => (FAILED, err.to_string()),
+    };
+    context.exit_with(code);
+    context.out.item(|| Item::default().with("event", "refused").with("reason", &why))?;
+    context.out.flush()?;
+    print_message(format!("{}: {why}", context.subcommand()));
+    Ok(())
+}
+
+async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), Halt> {
+    let wait = context.wait_limit;
+    match command {
+        MemberCommand::CanStop { member, gate } => {
+            let (target, options) = gate.open(context.named("member can-stop"))?;
+            let permit = can_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
+            permit.notes.iter().for_each(print_message);
+            Ok(print_step(context, "reserved", &permit, "may stop, and is reserved")?)
+        }
+        MemberCommand::Wait { member, gate } => {
+            let (target, options) = gate.open(context.named("member wait"))?;
+            let permit = wait_for(&target, &member, wait.unwrap_or(DEFAULT_WAIT), &options).await?;
+            permit.notes.iter().for_each(print_message);
+            Ok(print_step(context, "rejoined", &permit, "is caught up")?)
+        }
+        MemberCommand::Release { member, ensemble } => {
+            let target = ensemble.target(context.named("member release"))?;
+            let (id, was_reserved) = release(&target, &member, &GateOptions::default()).await?;
+            context.out.item(|| {
+                Item::default()
+                    .with("event", "released")
+                    .with("id", id)
+                    .with("was_reserved", was_reserved)
+            })?;
+            Ok(context.out.line(format!(
+                "member {id} {}",
+                if was_reserved { "is no longer reserved" } else { "was not reserved" }
+            ))?)
+        }
+        MemberCommand::Restart { only, plan, command } => {
+            restart(
+                context.named("member restart"),
+                &only,
+                &plan,
+                &command,
+                wait.unwrap_or(DEFAULT_WAIT),
+            )
+            .await
+        }
+        MemberCommand::Add { new, plan } => {
+            change(context.named("member add"), Some(&new), None, &plan).await
+        }
+        MemberCommand::Remove { member, plan } => {
+            change(context.named("member remove"), None, Some(&member), &plan).await
+        }
+        MemberCommand::Replace { member, new, plan } => {
+            change(context.named("member replace"), Some(&new), Some(&member), &plan).await
+        }
+    }
+}
+
+fn print_step(context: &mut Context, event: &str, permit: &Permit, text: &str) -> Result<(), Stop> {
+    context.out.item(|| {
+        Item::default()
+            .with("event", event)
+            .with("member", &permit.member)
+            .with("unchecked", &permit.notes)
+    })?;
+    context.out.line(format!("{} {text}", permit.member))?;
+    context.out.flush()
+}
+
+async fn restart(
+    context: &mut Context,
+    only: &[String],
+    args: &PlanArgs,
+    command: &[OsString],
+    wait: Duration,
+) -> Result<(), Halt> {
+    let (target, options) = args.gate.open(context)?;
+    let mut restart = RollingRestart::plan(&target, only, &options).await?;
+    context
+        .out
+        .item(|| Item::default().with("event", "plan").with("members", restart.remaining()))?;
+    for member in restart.remaining() {
+        let role = member.role.map(|role| format!(", {role}")).unwrap_or_default();
+        let words = words_for(command, member);
+        let words: Vec<_> = words.iter().map(|word| shell_quoted(word.to_string_lossy())).collect();
+        context.out.line(format!("plan: restart {member}{role}: {}", words.join(" ")))?;
+    }
+    if !args.confirm(context).await? {
+        return Ok(());
+    }
+    let mut progress = RestartProgress { reserved: None, remaining: Vec::new() };
+    let mut noted = Vec::new();
+    loop {
+        progress.remaining = restart.remaining().iter().filter_map(|it| it.id).collect();
+        if let Some(member) = restart.remaining().first() {
+            context.out.line(format!("checking that the others can spare {member}"))?;
+            context.out.flush()?;
+        }
+        let Some(permit) = restart.next().await? else { return Ok(()) };
+        progress.reserved = Some(permit.id);
+        print_new_notes(&permit, &mut noted);
+        print_step(context, "restarting", &permit, "is being restarted")?;
+        let child = match spawn(command, &permit.member) {
+            Ok(child) => child,
+            Err(why) => {
+                release(&target, &permit.id.to_string(), &options).await?;
+                progress.reserved = None;
+                return Err(MemberError::Invalid(why).into());
+            }
+        };
+        finish(child, wait).await.map_err(MemberError::Invalid)?;
+        let rejoined = restart.rejoined(&permit, wait).await?;
+        progress.reserved = None;
+        print_new_notes(&rejoined, &mut noted);
+        print_step(context, "rejoined", &rejoined, "is caught up")?;
+    }
+}
+
+/// Says how to go on if it is dropped before the last member has rejoined, as after an error or a signal.
+struct RestartProgress {
+    reserved: Option<u64>,
+    remaining: Vec<u64>,
+}
+
+impl Drop for RestartProgress {
+    fn drop(&mut self) {
+        if self.remaining.is_empty() {
+            return;
+        }
+        let ids: Vec<_> = self.remaining.iter().map(u64::to_string).collect();
+        let reserved = self.reserved.map(|id| {
+            format!("member {id} stays reserved until \"zk member wait {id}\" or \"zk member release {id}\"; after that, ")
+        });
+        print_message(format!(
+            "the restart is incomplete; {}go on with --only {}",
+            reserved.unwrap_or_default(),
+            ids.join(",")
+        ));
+    }
+}
+
+fn print_new_notes(permit: &Permit, noted: &mut Vec<String>) {
+    for note in &permit.notes {
+        if !noted.contains(note) {
+            print_message(note);
+            noted.push(note.clone());
+        }
+    }
+}
+
+/// Returns the placeholder, the variable and the value of each thing that a command learns about `member`.
+fn values_of(member: &MemberStatus) -> [(&'static str, &'static str, String); 3] {
+    [
+        ("{id}", "ZK_MEMBER_ID", member.id.unwrap_or_default().to_string()),
+        ("{host}", "ZK_MEMBER_HOST", member.host().unwrap_or_default().into()),
+        ("{address}", "ZK_MEMBER_ADDRESS", member.address.clone().unwrap_or_default()),
+    ]
+}
+
+fn words_for(command: &[OsString], member: &MemberStatus) -> Vec<OsString> {
+    let values = values_of(member);
+    let fill = |text: &str| {
+        values.iter().fold(text.to_string(), |text, (mark, _, value)| text.replace(mark, value))
+    };
+    command
+        .iter()
+        .map(|word| word.to_str().map_or_else(|| word.clone(), |text| fill(text).into()))
+        .collect()
+}
+
+/// Starts the operator's command for `member`. Its output goes to stderr.
+fn spawn(command: &[OsString], member: &MemberStatus) -> Result<Child, String> {
+    let mut words = words_for(command, member).into_iter();
+    let program = words.next().unwrap_or_default();
+    let mut child = Command::new(resolve(&program));
+    child.args(words).envs(values_of(member).map(|(_, variable, value)| (variable, value)));
+    child.stdout(Stdio::from(std::io::stderr()));
+    child.spawn().map_err(|err| format!("{} cannot be run: {err}", program.to_string_lossy()))
+}
+
+async fn finish(mut child: Child, wait: Duration) -> Result<(), String> {
+    match tokio::time::timeout(wait, child.wait()).await {
+        Ok(Ok(status)) if status.success() => Ok(()),
+        Ok(Ok(status)) => Err(format!("the command has failed with {status}")),
+        Ok(Err(err)) => Err(format!("the command cannot be awaited: {err}")),
+        // Killing it could leave the member stopped.
+        Err(_) => Err(format!(
+            "the command still runs after {}, and was left running",
+            humantime::format_duration(wait)
+        )),
+    }
+}
+
+async fn change(
+    context: &mut Context,
+    joining: Option<&str>,
+    leaving: Option<&str>,
+    args: &PlanArgs,
+) -> Result<(), Halt> {
+    let (target, options) = args.gate.open(context)?;
+    let mut plan = ChangePlan::new(&target, joining, leaving, &options).await?;
+    let version = format!("{:x}", plan.membership().version);
+    let steps: Vec<_> = plan.steps().iter().map(Change::to_string).collect();
+    context.out.item(|| {
+        Item::default()
+            .with("event", "plan")
+            .with("version", &version)
+            .with("steps", &steps)
+            .with("notes", plan.notes())
+    })?;
+    for line in steps.iter().chain(plan.notes()) {
+        context.out.line(format!("plan: {line}"))?;
+    }
+    if !args.confirm(context).await? {
+        return Ok(());
+    }
+    let planned_notes = plan.notes().len();
+    let mut removed = None;
+    loop {
+        let step = plan.apply_next().await.inspect_err(|_| {
+            if let [Change::Remove(member)] = plan.steps()
+                && joining.is_some()
+            {
+                print_message(format!(
+                    "the new server was added; finish with \"zk member remove {}\"",
+                    member.id
+                ));
+            }
+        });
+        let Some(step) = step? else { break };
+        let version = format!("{:x}", plan.membership().version);
+        context.out.item(|| {
+            Item::default()
+                .with("event", "applied")
+                .with("step", step.to_string())
+                .with("version", &version)
+        })?;
+        context.out.line(format!("done: {step}"))?;
+        context.out.flush()?;
+        if let Change::Remove(member) = step {
+            removed = Some(member.id);
+        }
+    }
+    plan.notes().iter().skip(planned_notes).for_each(print_message);
+    if let Some(id) = removed {
+        print_message(format!("stop server {id} now: a removed member keeps serving clients"));
+    }
+    let addresses: Vec<_> =
+        plan.membership().members.iter().filter_map(|it| it.client_address()).collect();
+    print_message(format!(
+        "the members are now {}; update connect strings, and the server lines that your deployment writes, because a restart of all members with old files undoes this change",
+        addresses.join(",")
+    ));
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! The options with which `zk status`, `doctor` and `member` choose ensembles and ask their servers.
+
+use std::time::Duration;
+
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use zkcells::{CellName, Cells, Error, ErrorKind};
+use zkcells_ops::{Check, CheckOptions, Target};
+
+use crate::context::Context;
+use crate::exit::Stop;
+
+/// How servers are asked.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProbeArgs {
+    /// How long a server may take to reply, to catch up with its leader, or to write to its disk
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_probe_timeout)]
+    #[arg(env = "ZK_PROBE_TIMEOUT", hide_env_values = true)]
+    probe_timeout: Duration,
+    /// Also ask the admin server at this port of each member's host, usually 8080
+    #[arg(long, value_name = "PORT", value_delimiter = ',')]
+    #[arg(env = "ZK_ADMIN_PORT", hide_env_values = true)]
+    admin_port: Vec<u16>,
+}
+
+impl ProbeArgs {
+    pub(crate) fn options(&self, context: &Context) -> CheckOptions {
+        let mut options = CheckOptions::default();
+        options.probe_timeout = self.probe_timeout;
+        options.read_timeout = context.timeout.max(self.probe_timeout);
+        options.admin_ports = self.admin_port.clone();
+        options
+    }
+}
+
+fn parse_probe_timeout(text: &str) -> Result<Duration, &'static str> {
+    let allowed = Duration::from_millis(1)..=Duration::from_secs(600);
+    let timeout = humantime::parse_duration(text).ok().filter(|it| allowed.contains(it));
+    timeout.ok_or("expected a duration from 1ms to 10m, such as 5s")
+}
+
+/// Parses the name of a check.
+pub(crate) fn check_names() -> impl TypedValueParser<Value = Check> {
+    let names = Check::ALL.iter().map(|check| PossibleValue::new(check.name()).help(check.about()));
+    PossibleValuesParser::new(names).try_map(|name| {
+        Check::ALL.iter().copied().find(|check| check.name() == name).ok_or("unknown check")
+    })
+}
+
+/// Returns the cells that `names` name or match, each once; all cells if there are no names.
+pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<CellName>, Stop> {
+    let known = context.cells.known();
+    if names.is_empty() {
+        return Ok(known);
+    }
+    let mut cells = Vec::new();
+    for text in names {
+        if context.is_single_ensemble {
+            let why =
+                "there are no cells with --server, ZK_SERVER or --offline; leave the name out";
+            return Err(Stop::Usage(
+                Error::new("", text.as_str(), ErrorKind::BadArguments).with_detail(why),
+            ));
+        }
+        let name =
+            text.strip_prefix(Cells::PREFIX).and_then(|it| it.strip_prefix('/')).unwrap_or(text);
+        let name = name.trim_end_matches('/');
+        let pattern = glob::Pattern::new(name).ok().filter(|_| name.contains(['*', '?', '[']));
+        let found = match pattern {
+            Some(pattern) => {
+                known.iter().filter(|cell| pattern.matches(cell.as_str())).cloned().collect()
+            }
+            None => vec![context.cells.cell(&CellName::new(name)?)?.name],
+        };
+        if found.is_empty() {
+            return Err(Error::new("", text.as_str(), ErrorKind::UnknownCell)
+                .with_detail("nothing matches")
+                .into());
+        }
+        for cell in found {
+            if !cells.contains(&cell) {
+                cells.push(cell);
+            }
+        }
+    }
+    Ok(cells)
+}
+
+/// Returns the ensembles of `cell`, with paths as the command line spells them.
+pub(crate) fn targets_of(context: &Context, cell: &CellName) -> Result<Vec<Target>, Error> {
+    // Each member takes some connections, and the soft limit is often 256 or 1,024.
+    zkcells_os::process::raise_max_open_files();
+    let targets = Target::all_of(&context.cells.cell(cell)?).into_iter();
+    Ok(targets
+        .map(|it| if context.is_single_ensemble { it.without_prefix() } else { it })
+        .collect())
+}

@@ -1,0 +1,75 @@
+//! Prints the reports of `zk status` and `zk doctor`.
+
+use zkcells_data::inspect::item::Item;
+use zkcells_ops::{Finding, Report, Severity, Verdict};
+
+use super::describe::printable;
+use super::names::display_name;
+use super::output::{Colour, Output};
+use crate::exit::Stop;
+
+/// Returns the name of the cell, with the number of the ensemble if the cell is replicated.
+pub(crate) fn title(report: &Report) -> String {
+    match report.ensemble {
+        Some(number) => format!("{} (ensemble {number})", report.cell),
+        None => printable(&report.cell),
+    }
+}
+
+/// Prints the line with the verdict.
+pub(crate) fn print_verdict(out: &mut Output, report: &Report) -> Result<(), Stop> {
+    let colour = match report.verdict {
+        Verdict::Healthy => Colour::Green,
+        Verdict::Unknown | Verdict::Degraded => Colour::Yellow,
+        Verdict::Failing | Verdict::Down => Colour::Red,
+    };
+    out.line(format!(
+        "{}: {}: {}",
+        title(report),
+        out.paint(colour, report.verdict),
+        printable(&report.summary)
+    ))
+}
+
+/// Prints each finding. Consecutive findings share their advice.
+pub(crate) fn print_findings(out: &mut Output, report: &Report) -> Result<(), Stop> {
+    for group in report
+        .findings
+        .chunk_by(|one, other| one.check == other.check && one.advice == other.advice)
+    {
+        for Finding { check, severity, path, evidence, .. } in group {
+            let colour = match severity {
+                Severity::Failure => Colour::Red,
+                Severity::Warning => Colour::Yellow,
+                Severity::Notice => Colour::Cyan,
+            };
+            let path =
+                path.as_ref().map(|path| format!("{}: ", display_name(path))).unwrap_or_default();
+            out.line(format!(
+                "  {}  {check}: {path}{}",
+                out.paint(colour, format!("{severity:7}")),
+                printable(evidence)
+            ))?;
+        }
+        if let Some(first) = group.first() {
+            out.line(format!("           what to do: {}", first.advice))?;
+        }
+    }
+    for (check, count) in &report.omitted {
+        out.line(format!("           {count} more of {check}; --limit shows them"))?;
+    }
+    Ok(())
+}
+
+/// Returns the JSON object of a report, without the lists that only `zk doctor` has.
+pub(crate) fn item(report: &Report) -> Item {
+    Item::default()
+        .with("cell", &report.cell)
+        .with("ensemble", report.ensemble)
+        .with("verdict", report.verdict)
+        .with("summary", &report.summary)
+        .with("voters", report.voters)
+        .with("spare_voters", report.spare_voters)
+        .with("members", &report.members)
+        .with("findings", &report.findings)
+}

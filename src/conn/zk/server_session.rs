@@ -1,0 +1,171 @@
+//! `ServerSession`: a session on one connection to one server, for tools that examine or change that server.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+
+use super::client::{ClientHandle, ConnectError, ResumeToken, Sasl, Transport, Unprepared};
+use super::dial::servers::ProbedServer;
+use super::dial::{connect_once, explain_rejection};
+use crate::conn::options::SessionOptions;
+use crate::conn::{CLOSE_TIMEOUT, Conn, Pending};
+use crate::model::{Error, ErrorKind, Reply, Request, Result};
+
+/// A session that never reconnects and never retries. So each reply proves that its one connection still works.
+///
+/// It has no watches or leases, and runs on the runtime of its caller. If it is dropped without
+/// [`close`](Conn::close), the session expires.
+pub struct ServerSession {
+    host: String,
+    options: SessionOptions,
+    token: ResumeToken,
+    timeout: Duration,
+    broken: Shared<BoxFuture<'static, ()>>,
+    transport: Mutex<Option<Transport>>,
+}
+
+impl ServerSession {
+    /// Opens a session on `server`. It has no deadline of its own.
+    ///
+    /// # Errors
+    ///
+    /// `AuthFailed` if the server rejects the credentials, and otherwise `NotSent`.
+    pub async fn open(server: &ProbedServer, options: &SessionOptions) -> Result<Self> {
+        Self::connect(server, options, None).await
+    }
+
+    /// Resumes this session on `server`, which makes the old connection useless. It has no deadline of its own.
+    ///
+    /// # Errors
+    ///
+    /// `SessionExpired` if `server` does not know the session, and the errors of [`open`](Self::open).
+    pub async fn resume_on(&self, server: &ProbedServer) -> Result<Self> {
+        Self::connect(server, &self.options, Some(&self.token)).await
+    }
+
+    async fn connect(
+        server: &ProbedServer,
+        options: &SessionOptions,
+        resume: Option<&ResumeToken>,
+    ) -> Result<Self> {
+        let host = server.host();
+        let failed = |kind, why: String| Error::new("connect", host, kind).with_detail(why);
+        let sasl = Sasl::prepare(&options.auth, host).await.map_err(|err| match err {
+            Unprepared::Failed(why) => failed(ErrorKind::AuthFailed, why),
+            Unprepared::TimedOut(why) => failed(ErrorKind::NotSent, why),
+        })?;
+        let connected = connect_once(server, options, resume, sasl.as_ref()).await;
+        let transport = connected.map_err(|err| match err {
+            ConnectError::AuthFailed | ConnectError::Anonymous => {
+                failed(ErrorKind::AuthFailed, explain_rejection(host, sasl.as_ref(), options))
+            }
+            ConnectError::SessionEnded(why) => failed(ErrorKind::SessionExpired, why),
+            ConnectError::HungUp => failed(ErrorKind::NotSent, "it closes the connection".into()),
+            ConnectError::Other(why) => failed(ErrorKind::NotSent, why),
+        })?;
+        Ok(ServerSession {
+            host: host.into(),
+            options: options.clone(),
+            token: transport.client.resume_token(),
+            timeout: transport.client.session_timeout(),
+            broken: transport.until_broken().boxed().shared(),
+            transport: Mutex::new(Some(transport)),
+        })
+    }
+
+    /// Returns the session id. Its top byte is the id of the server that has opened it, modulo 256.
+    pub fn id(&self) -> i64 {
+        self.token.session_id()
+    }
+
+    /// Returns the session timeout that the server has granted.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Adds the `server.` lines `joining` and removes the ids `leaving`, if the configuration has `version`.
+    ///
+    /// It has no deadline of its own.
+    ///
+    /// # Errors
+    ///
+    /// | kind | reason |
+    /// |---|---|
+    /// | `Unsupported` | Reconfiguration is off, or the server is standalone. |
+    /// | `BadVersion`, `Contended` | Another reconfiguration was faster, or is in progress. |
+    /// | `NotSent` | The new configuration would have no quorum. |
+    /// | `NoAuth`, `BadArguments` | The server has refused the client, or the change. |
+    /// | `ConnectionLoss` | The outcome is unknown. |
+    pub async fn reconfigure(
+        &self,
+        joining: &[&str],
+        leaving: &[&str],
+        version: i64,
+    ) -> Result<()> {
+        let client = self.client()?;
+        tokio::select! {
+            biased;
+            done = client.reconfigure(joining, leaving, version) => done,
+            () = self.broken.clone() => Err(ErrorKind::ConnectionLoss.into()),
+        }
+    }
+
+    fn client(&self) -> Result<ClientHandle> {
+        let transport = self.transport.lock();
+        Ok(transport.as_ref().ok_or(ErrorKind::Closed)?.client.clone())
+    }
+}
+
+impl Conn for ServerSession {
+    fn call(&self, mut request: Request) -> Pending<Reply> {
+        request.fill_acl(&self.options.acl);
+        let request = Arc::new(request);
+        let client = match self.client() {
+            Ok(client) => client,
+            Err(err) => return Pending::ready(Err(err)),
+        };
+        let reply = client.send(request.clone(), false, |result| result);
+        let broken = self.broken.clone();
+        Pending::new(async move {
+            let reply = tokio::select! {
+                biased;
+                reply = reply => reply,
+                () = broken => Err(ErrorKind::ConnectionLoss.into()),
+                () = tokio::time::sleep(request.deadline().remaining()) => Err(ErrorKind::Timeout.into()),
+            };
+            reply.map(|it| it.reply).map_err(|err| match err.kind() {
+                ErrorKind::ConnectionLoss | ErrorKind::Timeout if request.op.is_write() => {
+                    request.error(ErrorKind::OutcomeUnknown)
+                }
+                _ => err.with_op(request.op.name()).at(&request.path),
+            })
+        })
+    }
+
+    fn close(&self) -> Pending<()> {
+        let closed = self.transport.lock().take().map(Transport::close);
+        Pending::new(async move {
+            if let Some(closed) = closed {
+                // Otherwise the session expires.
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, closed).await;
+            }
+            Ok(())
+        })
+    }
+}
+
+impl fmt::Display for ServerSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "server({})", self.host)
+    }
+}
+
+impl fmt::Debug for ServerSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,242 @@
+"""Real ZooKeeper servers whose settings, members, disks and links a test controls."""
+
+import contextlib
+import os
+import random
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import tempfile
+import threading
+import time
+import zlib
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+JETTY = [f"jetty9-{part}" for part in "server servlet util util-ajax http io security".split()]
+ADMIN_JARS = [*JETTY, "jackson-core", "jackson-databind", "jackson-annotations", "servlet-api"]
+ADMIN = "".join(f":/usr/share/java/{name}.jar" for name in ADMIN_JARS)
+DEBIAN = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
+CLASS_PATH = os.environ.get("ZKCELLS_CLASS_PATH", DEBIAN)
+SUPERUSER = "replicator:local"
+SUPER_DIGEST = "replicator:E/bFhlGe9VVwRnuqZfisjA3pRAQ="
+ALL_WORDS = {"4lw.commands.whitelist": "*"}
+RECONFIG = {"reconfigEnabled": "true", "standaloneEnabled": "false", "DigestAuthenticationProvider.superDigest": SUPER_DIGEST}
+
+WORK = Path(tempfile.mkdtemp(prefix="zkcells-members-"))
+started = []
+taken_ports = set()
+
+
+def build_helpers():
+    """Compiles the server's main class, and the library that stalls a disk."""
+    javac = ["java", "-m", "jdk.compiler/com.sun.tools.javac.Main", "-proc:none", "-cp", DEBIAN]
+    subprocess.run([*javac, "-d", WORK, REPOSITORY / "cells/Server.java"], check=True, stderr=subprocess.DEVNULL)
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", WORK / "stall.so", Path(__file__).with_name("stall.c")], check=True)
+
+
+def free_port():
+    """Returns a port below the range for outgoing connections."""
+    while True:
+        port = random.randrange(10000, 20000)
+        with socket.socket() as probe:
+            if port not in taken_ports and probe.connect_ex(("127.0.0.1", port)) != 0:
+                taken_ports.add(port)
+                return port
+
+
+def until(what, condition, seconds=60):
+    end = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < end, f"waited {seconds} s until {what}"
+        time.sleep(0.1)
+    return result
+
+
+class Server:
+    """One server. Settings that are not given have ZooKeeper's defaults, except for the tick."""
+
+    def __init__(self, number, settings=(), properties=()):
+        self.id = number
+        self.port, self.quorum_port, self.election_port, self.admin_port = (free_port() for _ in range(4))
+        self.address = f"127.0.0.1:{self.port}"
+        self.settings = {"tickTime": 500, "initLimit": 20, "syncLimit": 10, "admin.enableServer": "false", **dict(settings)}
+        self.properties = list(properties)
+        self.role = "participant"
+        self.class_path = CLASS_PATH
+        self.process = None
+        self.directory = Path(tempfile.mkdtemp(dir=WORK))
+        self.data = self.directory / "data"
+        self.data.mkdir()
+        (self.data / "myid").write_text(str(number))
+        started.append(self)
+
+    def line(self, has_client_port=True):
+        client = f";{self.address}" if has_client_port else ""
+        return f"server.{self.id}=127.0.0.1:{self.quorum_port}:{self.election_port}:{self.role}{client}"
+
+    def configure(self, lines):
+        settings = {"dataDir": self.data, "admin.serverPort": self.admin_port, "admin.serverAddress": "127.0.0.1", **self.settings}
+        if not any(";" in line for line in lines):
+            settings |= {"clientPort": self.port, "clientPortAddress": "127.0.0.1"}
+        text = [f"{key}={value}" for key, value in settings.items()]
+        (self.directory / "zoo.cfg").write_text("\n".join(text + lines) + "\n")
+        return self
+
+    def start(self):
+        command = [
+            "java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Djava.net.preferIPv4Stack=true",
+            "-Dzookeeper.preAllocSize=1024", "-Dzookeeper.jmx.log4j.disable=true",
+            *self.properties, "-cp", f"{self.class_path}{ADMIN}:{WORK}", "Server", self.directory / "zoo.cfg",
+        ]
+        environment = {**os.environ, "LD_PRELOAD": str(WORK / "stall.so"), "STALL_FILE": str(self.directory / "stall")}
+        with open(self.directory / "log", "a") as log:
+            self.process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        return self
+
+    def seed(self, nodes):
+        """Gives the server a snapshot. `nodes` maps each path to its data, version, child creates and owner."""
+        text = lambda value: struct.pack(">i", len(value)) + value.encode()
+        zxid = 5 << 32 | 7
+        # No sessions, and one ACL: everyone may read.
+        data = b"ZKSN" + struct.pack(">iqiiqii", 2, -1, 0, 1, 1, 1, 1) + text("world") + text("anyone")
+        built_in = {path: {} for path in ("", "/zookeeper", "/zookeeper/config", "/zookeeper/quota")}
+        for path, node in {**built_in, **nodes}.items():
+            acl = 1 if path == "/zookeeper/config" else -1
+            created = 0 if path in built_in else zxid
+            counters = node.get("version", 0), node.get("creates", 100), 0, node.get("owner", 0), created
+            data += text(path) + text(node.get("data", "")) + struct.pack(">qqqqqiiiqq", acl, created, created, 0, 0, *counters)
+        data += text("/")
+        files = self.data / "version-2"
+        files.mkdir()
+        (files / f"snapshot.{zxid:x}").write_bytes(data + struct.pack(">q", zlib.adler32(data)) + text("/"))
+        for name in "acceptedEpoch", "currentEpoch":
+            (files / name).write_text("5")
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+    def freeze(self):
+        self.process.send_signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self.process.send_signal(signal.SIGCONT)
+
+    def stall_disk(self):
+        (self.directory / "stall").touch()
+
+    def mend_disk(self):
+        (self.directory / "stall").unlink()
+
+    def ask(self, word):
+        try:
+            with socket.create_connection(("127.0.0.1", self.port), timeout=2) as stream:
+                stream.sendall(word.encode())
+                return stream.makefile().read()
+        except OSError:
+            return ""
+
+    def field(self, name):
+        lines = self.ask("srvr").splitlines()
+        return next((line.split(": ")[1] for line in lines if line.startswith(f"{name}: ")), None)
+
+    def mode(self):
+        return self.field("Mode")
+
+
+class Ensemble:
+    def __init__(self, ids=(1, 2, 3), settings=(), properties=(), observers=(), has_client_ports=True):
+        self.servers = [Server(number, settings, properties) for number in (*ids, *observers)]
+        for server in self.servers[len(ids):]:
+            server.role = "observer"
+        lines = [server.line(has_client_ports) for server in self.servers]
+        for server in self.servers:
+            server.configure(lines if len(lines) > 1 else [])
+
+    def start(self):
+        for server in self.servers:
+            server.start()
+        return self.until_all_serve()
+
+    def until_all_serve(self):
+        until("all servers serve", lambda: all(server.mode() for server in self.servers))
+        return self
+
+    @property
+    def address(self):
+        return ",".join(server.address for server in self.servers)
+
+    def leader(self):
+        leaders = lambda: [server for server in self.servers if server.mode() in ("leader", "standalone")]
+        return until("a server leads", leaders)[0]
+
+    def followers(self):
+        return [server for server in self.servers if server.mode() == "follower"]
+
+    def epoch(self):
+        return int(self.leader().field("Zxid"), 16) >> 32
+
+    def newcomer(self, number):
+        """Starts a server that knows the members, but is not a member yet."""
+        server = Server(number, self.servers[0].settings, self.servers[0].properties)
+        server.configure([other.line() for other in (*self.servers, server)]).start()
+        until("the new server serves", server.mode)
+        return server
+
+
+class SlowLink:
+    """A proxy to any of `ports`. What comes from there is held for `delay` seconds."""
+
+    def __init__(self, *ports):
+        self.delay = 0
+        self.pairs = []
+        self.is_abandoned = False
+        self.port = free_port()
+        self.listener = socket.create_server(("127.0.0.1", self.port))
+        threading.Thread(target=self.accept, args=(ports,), daemon=True).start()
+
+    def accept(self, ports):
+        while True:
+            near, _ = self.listener.accept()
+            if self.is_abandoned:
+                near.close()
+                continue
+            try:
+                far = socket.create_connection(("127.0.0.1", random.choice(ports)))
+            except OSError:
+                near.close()
+                continue
+            self.pairs.append((near, far))
+            threading.Thread(target=self.forward, args=(near, far, lambda: 0), daemon=True).start()
+            threading.Thread(target=self.forward, args=(far, near, lambda: self.delay), daemon=True).start()
+
+    def abandon(self):
+        """Disconnects the near side, and leaves the far side connected to nobody."""
+        self.is_abandoned = True
+        for near, _ in self.pairs:
+            near.shutdown(socket.SHUT_RDWR)
+
+    def forward(self, source, target, delay):
+        try:
+            while data := source.recv(1 << 20):
+                time.sleep(delay())
+                target.sendall(data)
+        except OSError:
+            pass
+        if not self.is_abandoned:
+            with contextlib.suppress(OSError):
+                target.shutdown(socket.SHUT_RDWR)
+
+
+def stop_all():
+    while started:
+        started.pop().kill()
+
+
+def clean_up():
+    stop_all()
+    shutil.rmtree(WORK)

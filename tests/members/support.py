@@ -1,0 +1,102 @@
+"""What the tests of `zk status`, `doctor` and `member` share: the command, clients, and the main loop."""
+
+import json
+import logging
+import os
+import subprocess
+import sys
+import threading
+import time
+import traceback
+
+import servers
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException
+
+logging.disable(logging.CRITICAL)
+cleanups = []
+
+
+def command(address, *arguments):
+    return ["zk", "--server", address, *map(str, arguments)]
+
+
+def zk(address, *arguments, code=0):
+    """Runs `zk`, checks its exit code unless `code` is None, and returns all its output."""
+    done = subprocess.run(command(address, *arguments), capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=400)
+    if os.environ.get("VERBOSE"):
+        print("$ zk", *arguments, f"\n{done.stdout[:3000]}{done.stderr}", flush=True)
+    assert code in (None, done.returncode), f"zk {arguments} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout + done.stderr
+
+
+def doctor(address, *arguments):
+    (report,) = json.loads(zk(address, "--json", "doctor", *arguments, code=None))
+    return report
+
+
+def background(*words):
+    process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    cleanups.append(lambda: (process.terminate(), process.wait()))
+    return process
+
+
+def client(address):
+    kazoo = KazooClient(address, timeout=10)
+    kazoo.start(timeout=30)
+    cleanups.append(kazoo.stop)
+    return kazoo
+
+
+class Load:
+    """Creates, sets and deletes nodes until the test ends. `confirmed` is the last number whose write was confirmed."""
+
+    def __init__(self, address):
+        self.kazoo = client(address)
+        self.kazoo.ensure_path("/load/last")
+        self.session = self.kazoo.client_id[0]
+        self.confirmed = 0
+        self.is_running = True
+        self.thread = threading.Thread(target=self.run, daemon=True)
+        self.thread.start()
+        cleanups.append(self.stop)
+
+    def run(self):
+        number = 0
+        while self.is_running:
+            number += 1
+            try:
+                created = [self.kazoo.create_async("/load/n", ephemeral=True, sequence=True) for _ in range(10)]
+                for deleted in [self.kazoo.delete_async(one.get(30)) for one in created]:
+                    deleted.get(30)
+                self.kazoo.set("/load/last", str(number).encode())
+                self.confirmed = number
+            except (KazooException, self.kazoo.handler.timeout_exception):
+                time.sleep(0.1)
+
+    def stop(self):
+        self.is_running = False
+        self.thread.join(40)
+
+
+def main(tests):
+    """Runs the `tests` whose names contain an argument; all, without arguments."""
+    servers.build_helpers()
+    chosen = [test for test in tests if not sys.argv[1:] or any(part in test.__name__ for part in sys.argv[1:])]
+    failed = []
+    try:
+        for test in chosen:
+            start = time.monotonic()
+            try:
+                test()
+            except Exception:
+                traceback.print_exc()
+                failed.append(test.__name__)
+            while cleanups:
+                cleanups.pop()()
+            servers.stop_all()
+            print(f"{test.__name__}: {'FAILED' if test.__name__ in failed else 'ok'}, {time.monotonic() - start:.0f} s", flush=True)
+    finally:
+        servers.clean_up()
+    print(f"{len(chosen) - len(failed)} passed, {len(failed)} failed")
+    sys.exit(bool(failed))
