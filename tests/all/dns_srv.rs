@@ -161,5 +161,6 @@ async fn the_command_takes_the_address_as_server_cell_and_path() {
     assert_eq!(dir.run(&["find", &app]), done(&format!("{app}\n{motd}\n")));
     assert_eq!(dir.run(&["cp", &motd, "-"]), done("hello"));
     let (_, cells, _) = dir.run(&["cells"]);
-    assert!(cells.contains("healthy") && cells.contains(&address), "{cells}");
+    // The records also list a dead server.
+    assert!(cells.contains("degraded") && cells.contains(&address), "{cells}");
 }

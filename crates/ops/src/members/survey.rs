@@ -33,6 +33,8 @@ const MAX_CONFIG_BYTES: usize = 64 << 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// How long a zxid must stand still before the numbers of nodes are compared. `srvr` does not read both at once.
 const REST: Duration = Duration::from_millis(100);
+/// How often a server may hang up on a new session before it counts as not serving.
+const MAX_HANDSHAKES: usize = 10;
 /// A path whose parent never exists.
 const MISSING: &str = "/zookeeper/config/missing/probe";
 
@@ -241,13 +243,24 @@ impl Surveyor<'_> {
         Tried { observed, asker: Some(asker), session }
     }
 
+    /// Opens a session. A healthy 3.8.0 with TLS and SASL hangs up on some handshakes, and clients just try again.
+    async fn open(&self, server: &ProbedServer) -> Result<ServerSession, Error> {
+        for _ in 1..MAX_HANDSHAKES {
+            match ServerSession::open(server, &self.session_options).await {
+                Err(err) if err.kind() == ErrorKind::NotSent => sleep(FIRST_PAUSE).await,
+                opened => return opened,
+            }
+        }
+        ServerSession::open(server, &self.session_options).await
+    }
+
     async fn write(
         &self,
         server: &ProbedServer,
         session: &mut Option<ServerSession>,
         config: &mut Option<String>,
     ) -> Result<WriteTest, Error> {
-        let session = session.insert(ServerSession::open(server, &self.session_options).await?);
+        let session = session.insert(self.open(server).await?);
         // With local sessions, the handshake alone does not need a quorum.
         session.sync("/").await?;
         let node =
