@@ -133,6 +133,7 @@ pub mod naming;
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 pub mod recipes;
+pub mod rollout;
 mod runtime;
 #[cfg(any(test, feature = "unstable"))]
 mod spy;

@@ -261,7 +261,7 @@ pub(super) fn to_request(op: MultiOp) -> Request {
 }
 
 /// Turns the error of a batch into the error of the operation that failed.
-pub(super) fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> Error {
+pub(crate) fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> Error {
     let err = err.with_op(operation);
     match err.index().and_then(|index| ops.get(index)) {
         None => err,

@@ -96,7 +96,8 @@ pub trait Source: Send + Sync {
 
     /// Whether entries have only names and data, as files do.
     ///
-    /// Then ACLs and stats are not compared, and empty data equals null data.
+    /// Then stats are not compared, and empty data equals null data. ACLs are compared only if it
+    /// [has ACLs](Self::has_acls), and only for the entries that have one.
     fn has_only_data(&self) -> bool {
         false
     }
@@ -339,7 +340,7 @@ async fn open_pairs<'a>(
     let only_data = [source.has_only_data(), target.has_only_data()];
     let mut aspects = aspects;
     if only_data.contains(&true) {
-        aspects.acl = false;
+        aspects.acl &= [source, target].iter().all(|tree| tree.has_acls() || !tree.has_only_data());
         aspects.counters = false;
     }
     if aspects.acl

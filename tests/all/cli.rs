@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use crate::support::command::{PROBE_TIMEOUT, Workdir, signal, silent, zk};
+use crate::support::command::{JOURNAL, PROBE_TIMEOUT, Workdir, signal, silent, zk};
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
@@ -27,7 +27,7 @@ fn demo(name: &str) -> Sandbox {
 pub(crate) fn prepare(command: &mut Command) {
     let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
     let path = format!("{}:{}", zk.display(), std::env::var("PATH").unwrap());
-    command.env("PATH", path).env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT);
+    command.env("PATH", path).env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT).env("ZK_JOURNAL", JOURNAL);
     command.env("ZK_CLIENT_CONFIG", "etc/demo.json").env("ZK_CLIENT_LOCAL_CELL", "nyc");
 }
 
@@ -213,9 +213,9 @@ fn rm_asks_on_a_terminal_before_more_than_100_deletes() {
         let serve = "zk serve --memory --port 0 --exit-with-parent >out & read a b ZK_SERVER <out";
         on_terminal(&format!("mkfifo out; {serve}; export ZK_SERVER; {script}; kill $!"), keys)
     };
-    let prompt = "delete 101 nodes? [y/N] ";
+    let prompt = "apply this plan? [y/N] ";
     let refused = rm(100, "-r", &[(prompt, "\n")]);
-    assert!(refused.contains("nothing was deleted\r\n/a/b\r\n"), "{refused}");
+    assert!(refused.contains("nothing was changed\r\n/a/b\r\n"), "{refused}");
     for shown in [rm(100, "-r", &[(prompt, "y\n")]), rm(100, "-ry", &[]), rm(99, "-r", &[])] {
         assert!(shown.contains("ls /a/b: no such node"), "{shown}");
     }
@@ -224,7 +224,7 @@ fn rm_asks_on_a_terminal_before_more_than_100_deletes() {
 #[test]
 fn progress_appears_only_on_a_terminal_and_is_erased_before_a_message() {
     let (_listener, address) = silent();
-    let rm = format!("exec zk --server {address} rm -ry /a/b --timeout");
+    let rm = format!("exec zk --server {address} rm -ry --no-undo /a/b --timeout");
     let shown = on_terminal(&format!("{rm} 60s"), &[("0 of 1 nodes deleted", "\x03")]);
     assert!(shown.contains("\r\x1b[2Kzk: rm: stopped after deleting 0 nodes"), "{shown:?}");
     let piped = on_terminal(&format!("{rm} 1500ms 2>&1 | cat"), &[]);

@@ -70,8 +70,8 @@ fn a_tree_on_two_ensembles_is_created_read_copied_and_removed() {
     assert_eq!(zk.run(&["touch", &star, &odd]), done(""));
     assert_eq!(zk.run(&["rm", &at("/zk/nyc/{}/tablets/a\\*")]), done(""));
     assert_eq!(zk.run(&["ls", &at("/zk/local/{}/tablets")]), done("nyc-1\n日\\ 本\n"));
-    assert_eq!(zk.run(&["rm", "-r", &at("/zk/*/{}/tablets")]), done(""));
-    assert_eq!(zk.run(&["rm", &at("/zk/*/{}")]), done(""));
+    assert_eq!(zk.run(&["rm", "-ry", &at("/zk/*/{}/tablets")]).0, Some(0));
+    assert_eq!(zk.run(&["rm", "--yes", &at("/zk/*/{}")]).0, Some(0));
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
     for round in 0..rounds(4, 50) {
         assert_eq!(zk.run(&["touch", "-p", "/zk/nyc/a/top", "/zk/nyc/a/top-not"]), done(""));
         assert_eq!(zk.run(&["multi", "tree"]).0, Some(0));
-        let rm = zk.zk(&["rm", "-r", "--timeout=5s", &format!("/{root}/a/top")]);
+        let rm = zk.zk(&["rm", "-ry", "--no-undo", "--timeout=5s", &format!("/{root}/a/top")]);
         let by = (round % 4 != 0).then_some("-INT");
         let (code, errors) = stop_after(rm, &address, random.usize(size / 2..2 * size), by);
         assert_eq!(code, Some(if by.is_some() { 130 } else { 1 }), "{errors}");
@@ -126,7 +126,7 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
         let reported: usize = rest.split(' ').next().unwrap().parse().unwrap();
         let deleted = paths.len() - zk.run(&["ls", "-R", "/zk/nyc/a/top"]).1.lines().count();
         assert!((reported..=reported + 300).contains(&deleted), "{deleted}: {errors}");
-        assert_eq!(zk.run(&["rm", "-rf", "/zk/nyc/a/top"]), done(""));
+        assert_eq!(zk.run(&["rm", "-rfy", "--no-undo", "/zk/nyc/a/top"]), done(""));
         assert_eq!(zk.run(&["ls", "/zk/nyc/a"]), done("top-not\n"));
     }
 }

@@ -39,6 +39,7 @@ fn with_actual_output(text: &str) -> String {
         crate::cli::prepare(command);
         // The long timeout is for busy machines.
         command.env("ZK_CLIENT_CONFIG", "cells.json").env("ZK_TIMEOUT", "60s");
+        command.env("ZK_JOURNAL", ".journal");
     };
 
     // Every second part is a fenced block, which starts with its language.

@@ -32,6 +32,7 @@ const LAYERS: &[&str] = &[
     "conn::meta",
     "conn::cached",
     "change",
+    "rollout",
     "wildcard",
     "view",
     "recipes",

@@ -63,6 +63,7 @@ mod recipes_pauses;
 mod recipes_queues;
 mod reload;
 mod retries;
+mod rollouts;
 mod rw_lock;
 mod search;
 mod secured;

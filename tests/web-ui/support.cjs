@@ -17,7 +17,7 @@ const bytes = (args, input) => execFileSync("zk", args, { input, maxBuffer: 1 <<
 const zk = (...args) => bytes(args).toString();
 const put = (path, data) => {
   zk("--literal", "touch", "-p", path);
-  bytes(["--literal", "set", path, "-"], data);
+  bytes(["--literal", "set", "--allow-invalid-json", path, "-"], data);
 };
 
 const background = (command, ...args) => {

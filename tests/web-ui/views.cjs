@@ -108,6 +108,7 @@ module.exports = {
     await page.shows("Found in 3 of 3 cells, with 2 different values");
     assert.deepEqual(await sjc.locator("mark").allTextContents(), ["2", "8"]);
     assert.match(await page.getByRole("region", { name: "nyc" }).locator(".varies").innerText(), /"pool": 20/);
+    assert.match(await page.getByRole("row", { name: "outlier" }).innerText(), /80\s+outlier\s+sjc/);
     await page.says("live");
     await inspect(page, "compare");
     put("/zk/nyc/app/flags", "");

@@ -17,6 +17,25 @@ const editor = async (browser, path, data) => {
 };
 
 module.exports = {
+  async an_edit_reaches_all_cells_by_a_plan_that_fails_if_a_cell_has_changed(browser) {
+    const settings = (site, pool) => `{"site": "${site}", "pool": ${pool}}`;
+    put("/zk/sjc/planned", settings("sjc", 12));
+    const { page, dialog, replace } = await editor(browser, "/zk/nyc/planned", settings("nyc", 10));
+    await replace("10", "20");
+    await page.press("Review changes");
+    await page.press("Plan for all cells");
+    await dialog.getByText("pool: 12 -> 20").waitFor();
+    await inspect(page, "plan");
+    put("/zk/sjc/planned", settings("rival", 12));
+    await page.press("Apply to 2 cells");
+    await dialog.getByText("nothing was written").waitFor();
+    await page.press("Back");
+    await page.press("Plan for all cells");
+    await page.press("Apply to 2 cells");
+    await dialog.getByRole("row", { name: "sjc changed" }).waitFor();
+    assert.equal(zk("cat", "/zk/{nyc,sjc}/planned"), settings("nyc", 20) + settings("rival", 20));
+  },
+
   async the_editor_keeps_all_bytes_that_it_did_not_change(browser) {
     const mixed = "\ufeffa=1\r\nb=2\n\0\u2028\rc=3\r\n\nb=2\r\n \tend";
     const binary = Buffer.from([...Array(256).keys(), ...Buffer.from("\\x41 c=3")]);

@@ -4,8 +4,10 @@
 
 pub mod archive;
 pub mod decode;
+pub mod fields;
 pub mod inspect;
 pub mod offline;
+pub mod plans;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/backups.md")]

@@ -92,6 +92,25 @@ pub fn hide_from_others(file: &File) -> io::Result<()> {
     Ok(())
 }
 
+/// Takes an exclusive lock on `file` until it is closed, and waits for it. On Windows, nothing is locked.
+#[cfg_attr(windows, expect(unused_variables))]
+pub fn lock(file: &File) -> io::Result<()> {
+    #[cfg(unix)]
+    rustix::fs::flock(file, rustix::fs::FlockOperation::LockExclusive)?;
+    Ok(())
+}
+
+/// Like [`lock`], but returns `false` at once if another open file has the lock.
+#[cfg_attr(windows, expect(unused_variables))]
+pub fn try_lock(file: &File) -> io::Result<bool> {
+    #[cfg(unix)]
+    match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
+        locked => locked?,
+    }
+    Ok(true)
+}
+
 /// Whether the mode of a file lets other users write it.
 #[cfg_attr(windows, expect(unused_variables))]
 pub fn others_may_write(metadata: &Metadata) -> bool {

@@ -1,7 +1,7 @@
 //! The `zk` command-line tool: reads and writes the tree of all cells.
 //!
 //! `parser` reads the command line. `lifecycle` connects, runs one of the `commands` with a `Context`, and
-//! cleans up. Subcommands share the code in `input` (paths, patterns, files), `term` (output, progress,
+//! cleans up. Subcommands share the code in `change` (plans, the journal), `input` (paths, patterns, files), `term` (output, progress,
 //! prompts) and `child` (child processes, signals).
 //!
 //! Exit codes are part of the interface:
@@ -22,6 +22,7 @@
 //! Unreachable cells are named on stderr, and marked in `zk cells`. `zk lock` and `zk elect` pass on the exit
 //! code of their command.
 
+mod change;
 mod child;
 mod commands;
 mod connect;

@@ -23,8 +23,8 @@ Paths:
   zk://host:2181/app  the node `app` on these servers; needs no configuration
   dns-srv://name/app  the same, on the servers in the SRV records of `name`
 
-Commands that read, and `rm`, accept the wildcards * ? [a-z] {a,b}. Quote them
-so that the shell does not expand them.
+Paths can have the wildcards * ? [a-z] {a,b}. Quote them so that the shell does
+not expand them. A change to several cells shows a plan and asks first.
 
 Printed names can be passed back to zk: special characters are escaped, such as
 [*] for a star. With --literal or --json, names are plain text.
@@ -50,7 +50,7 @@ Exit codes:
 /// The headings and subcommands of `zk --help`. All other subcommands come last.
 const GROUPS: [(&str, &str); 6] = [
     ("Read and search", "ls cat stat tree find grep du sessions watch wait log"),
-    ("Write", "create touch set edit rm multi"),
+    ("Write", "create touch set patch edit rm multi undo resume"),
     ("Copy, compare and back up", "cp mv diff sync backup restore zip unzip"),
     ("ACLs and quotas", "acl chmod whoami quota"),
     ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards elock qlock"),

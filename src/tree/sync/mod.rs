@@ -50,6 +50,8 @@ pub struct SyncOptions {
     /// Whether a session without credentials may leave a protected node open to all clients while it
     /// writes that node. After an error it stays open. Default: such a subtree is skipped.
     pub open_temporarily: bool,
+    /// Whether each difference is reported as [`Step::Differs`]. Default: no.
+    pub report_differences: bool,
 }
 
 /// A step that [`sync`] has done. Writes are reported when the server has confirmed them.
@@ -58,6 +60,8 @@ pub struct SyncOptions {
 pub enum Step {
     /// One more node was compared.
     Compared,
+    /// These nodes differ, and the target has not been written yet. See [`SyncOptions::report_differences`].
+    Differs(Box<Pair>),
     /// The node was created.
     Created(ZkPath),
     /// The data of the node was replaced.
@@ -306,6 +310,13 @@ impl Pass<'_> {
         let acl_differs = pair.acl_differs();
         let mut open = OpenNode { path: path.clone(), counter_lag, acl: None, delete: None };
         let mut raise = self.version_raise(&pair);
+        let is_extra = pair.source.is_none()
+            && pair.target.as_ref().is_some_and(|target| !target.stat.is_ephemeral());
+        let is_missing = pair.source.is_some() && pair.target.is_none();
+        let differs = data_differs || acl_differs || counter_lag > 0 || raise.is_some();
+        if self.options.report_differences && (is_extra || is_missing || differs) {
+            self.writer.report(Step::Differs(Box::new(pair.clone())));
+        }
         match (pair.source, pair.target) {
             (Some(source), None) => {
                 let needs =

@@ -35,14 +35,14 @@ pub(super) struct Needs {
 }
 
 /// The writes that raise the version of a node with `data`.
-pub(super) struct VersionRaise {
-    pub(super) from: u32,
-    pub(super) to: u32,
-    pub(super) data: Bytes,
+pub(crate) struct VersionRaise {
+    pub(crate) from: u32,
+    pub(crate) to: u32,
+    pub(crate) data: Bytes,
 }
 
 /// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
-pub(super) struct SyncWriter<'a> {
+pub(crate) struct SyncWriter<'a> {
     conn: &'a dyn Conn,
     dry_run: bool,
     report: &'a mut (dyn FnMut(Step) + Send),
@@ -61,7 +61,7 @@ pub(super) struct SyncWriter<'a> {
 }
 
 impl<'a> SyncWriter<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         conn: &'a dyn Conn,
         options: &SyncOptions,
         report: &'a mut (dyn FnMut(Step) + Send),
@@ -147,7 +147,7 @@ impl<'a> SyncWriter<'a> {
         Ok(None)
     }
 
-    pub(super) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<()> {
+    pub(crate) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<()> {
         // `/zk` may be the virtual list of cells, which has no counter.
         if by == 0 || (*path == "/zk" && self.conn.session(path).await.is_err()) {
             return Ok(());
@@ -166,7 +166,7 @@ impl<'a> SyncWriter<'a> {
         Ok(())
     }
 
-    pub(super) async fn raise_version(&mut self, path: &ZkPath, raise: VersionRaise) -> Result<()> {
+    pub(crate) async fn raise_version(&mut self, path: &ZkPath, raise: VersionRaise) -> Result<()> {
         let VersionRaise { from, to, data } = raise;
         let set = |version: u32, data| MultiOp::Set {
             path: path.clone(),
@@ -289,7 +289,7 @@ impl<'a> SyncWriter<'a> {
     }
 
     /// Sends everything, and waits for the replies.
-    pub(super) async fn flush(&mut self) -> Result<()> {
+    pub(crate) async fn flush(&mut self) -> Result<()> {
         self.send();
         self.await_replies(0).await?;
         self.has_written |= !self.acls.is_empty();

@@ -9,6 +9,9 @@ use zkcells_testkit::cells::fresh_root;
 /// How long servers get to reply to checks, so that a busy machine does not make them look sick.
 pub(crate) const PROBE_TIMEOUT: &str = "60s";
 
+/// The journal of `zk undo`, in place of the user's.
+pub(crate) const JOURNAL: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/journal");
+
 /// The command, with the default action for signals.
 ///
 /// Under `nohup`, and in the background of a script, this process ignores some signals. Its children
@@ -16,7 +19,7 @@ pub(crate) const PROBE_TIMEOUT: &str = "60s";
 pub(crate) fn zk() -> Command {
     let mut command = Command::new("env");
     command.args(["--default-signal=HUP,INT,QUIT", env!("CARGO_BIN_EXE_zk")]);
-    command.env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT);
+    command.env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT).env("ZK_JOURNAL", JOURNAL);
     command
 }
 

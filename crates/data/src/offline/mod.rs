@@ -2,6 +2,7 @@
 
 mod commits;
 mod conn;
+mod deletion;
 mod files;
 mod history;
 mod input;
@@ -25,6 +26,7 @@ use futures::FutureExt as _;
 use zkcells::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
+pub use self::deletion::Deletion;
 pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};

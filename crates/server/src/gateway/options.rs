@@ -28,6 +28,8 @@ pub struct GatewayBuilder {
     pub(super) root: Option<CellName>,
     pub(super) tls: Option<Tls>,
     pub(super) allows_http_writes: bool,
+    /// The logins that may write; empty for all.
+    pub(super) http_writers: Vec<String>,
     pub(super) allowed_hosts: Vec<String>,
     pub(super) login: LoginOptions,
     pub(super) max_per_address: usize,
@@ -61,6 +63,7 @@ impl GatewayBuilder {
             root: None,
             tls: None,
             allows_http_writes: false,
+            http_writers: Vec::new(),
             allowed_hosts: Vec::new(),
             login: LoginOptions::default(),
             max_per_address: 20_000,
@@ -174,6 +177,14 @@ impl GatewayBuilder {
     /// Every user of the port may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
         self.allows_http_writes = true;
+        self
+    }
+
+    /// Limits [writes through HTTP](Self::with_http_writes) to the login `name`, and to those of further calls.
+    ///
+    /// All other logins are read-only, and so are tokens without a name.
+    pub fn with_http_writer(mut self, name: impl Into<String>) -> Self {
+        self.http_writers.push(name.into());
         self
     }
 

@@ -3,11 +3,17 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use bytes::Bytes;
 use futures::stream;
 use futures::stream::StreamExt as _;
+use zkcells::rollout::Edit;
+use zkcells::tree::Entry;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::spans_cells;
+use crate::change::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::acl::{parse_acl, split_entries};
@@ -73,9 +79,6 @@ struct AclPathArgs {
 /// The arguments of `zk acl set`, `add` and `remove`.
 #[derive(Debug, clap::Args)]
 struct AclChangeArgs {
-    /// Print the new ACLs without changing anything
-    #[arg(short = 'n', long)]
-    dry_run: bool,
     /// Allow an ACL without the admin permission, which no client can change afterwards
     #[arg(long)]
     no_admin: bool,
@@ -90,6 +93,8 @@ struct AclChangeArgs {
     entries: String,
     #[command(flatten)]
     nodes: AclPathArgs,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 /// The arguments of `zk chmod`.
@@ -105,9 +110,6 @@ Examples:
   zk chmod n-w /zk/nyc/app/config
   zk chmod -R digest:alice+cd /zk/nyc/app")]
 pub(crate) struct ChmodArgs {
-    /// Print the new ACLs without changing anything
-    #[arg(short = 'n', long)]
-    dry_run: bool,
     /// Allow an ACL without the admin permission, which no client can change afterwards
     #[arg(long)]
     no_admin: bool,
@@ -118,6 +120,8 @@ pub(crate) struct ChmodArgs {
     mode: PermsChange,
     #[command(flatten)]
     nodes: AclPathArgs,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 /// The requested change to the ACL of each node.
@@ -133,7 +137,7 @@ enum AclEdit {
 /// A change, and how to apply it.
 struct AclUpdate {
     change: AclEdit,
-    dry_run: bool,
+    plan: PlanArgs,
     /// Whether the new ACL may lack the admin permission, so that no client can change it again.
     no_admin: bool,
 }
@@ -141,7 +145,7 @@ struct AclUpdate {
 pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop> {
     if let AclCommand::Set(args) | AclCommand::Add(args) | AclCommand::Remove(args) = &args.action
         && !args.force_top
-        && !args.dry_run
+        && !args.plan.confirm.dry_run
         && let Some(err) = refused_top(&args.nodes)
     {
         context.report_as_typed(err);
@@ -150,7 +154,9 @@ pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop
     let entries = |args: &AclChangeArgs| parse_acl(&args.entries, args.password_file.as_deref());
     let (nodes, update) = match args.action {
         AclCommand::Get(nodes) => {
-            (nodes, AclUpdate { change: AclEdit::Nothing, dry_run: true, no_admin: true })
+            let mut plan = PlanArgs::default();
+            plan.confirm.dry_run = true;
+            (nodes, AclUpdate { change: AclEdit::Nothing, plan, no_admin: true })
         }
         AclCommand::Set(args) => update(AclEdit::Set(entries(&args)?), args),
         AclCommand::Add(args) => update(AclEdit::Add(entries(&args)?), args),
@@ -160,12 +166,12 @@ pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop
 }
 
 pub(super) async fn chmod(context: &mut Context, args: ChmodArgs) -> Result<(), Stop> {
-    let ChmodArgs { dry_run, no_admin, force_top, mode, nodes } = args;
-    if let Some(err) = refused_top(&nodes).filter(|_| !force_top && !dry_run) {
+    let ChmodArgs { no_admin, force_top, mode, nodes, plan } = args;
+    if let Some(err) = refused_top(&nodes).filter(|_| !force_top && !plan.confirm.dry_run) {
         context.report_as_typed(err);
         return Ok(());
     }
-    update_all(context, nodes, AclUpdate { change: AclEdit::Perms(mode), dry_run, no_admin }).await
+    update_all(context, nodes, AclUpdate { change: AclEdit::Perms(mode), plan, no_admin }).await
 }
 
 async fn update_all(
@@ -173,10 +179,23 @@ async fn update_all(
     nodes: AclPathArgs,
     update: AclUpdate,
 ) -> Result<(), Stop> {
-    let targets = resolve_nodes(context, &nodes).await;
+    let (targets, failures) = resolve_nodes(context, &nodes).await;
     let shows_paths = nodes.recursive || targets.len() > 1;
     let conn = context.conn.clone();
     let update = &update;
+    let subject = nodes.nodes.paths.join(" ");
+    let dry_run = update.plan.confirm.dry_run;
+    if !dry_run && (update.plan.is_rollout() || spans_cells(&nodes.nodes.paths, &targets)) {
+        let mut planner = Planner::new(conn.clone(), &update.plan, &subject);
+        failures.into_iter().for_each(|err| planner.fail(err));
+        let reads = targets
+            .iter()
+            .map(|target| (target.path.to_string(), update.edits(&*conn, &target.path)));
+        planner.add_all(reads.collect()).await;
+        return planner.run(context).await.map(drop);
+    }
+    failures.into_iter().for_each(|err| context.report(err));
+    let mut recorder = Recorder::new(context, &conn, &update.plan, &subject);
     let lists = targets.into_iter().map(|target| {
         let conn = conn.clone();
         async move {
@@ -189,9 +208,16 @@ async fn update_all(
     let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_UPDATES);
     while let Some((target, list)) = lists.next().await {
         progress.add(1);
-        let Some(list) = context.check(target.missing, list) else { continue };
+        if list.as_ref().is_err_and(Error::may_have_applied) {
+            recorder.give_up("the reply to a write was lost");
+        }
+        let Some((before, list)) = context.check(target.missing, list) else { continue };
+        match before {
+            Some(before) => recorder.add(context, [Edit::SetAcl { before, acl: list.clone() }]),
+            None => recorder.give_up("an old ACL may not be read"),
+        }
         context.out.item(|| Item::new(&target.path).with("acl", &list))?;
-        if update.dry_run {
+        if dry_run {
             let list: Vec<String> = list.iter().map(Acl::notation).collect();
             // Servers may allow control characters in user names.
             let list = list.join(",").replace(char::is_control, "\u{fffd}");
@@ -217,14 +243,15 @@ fn refused_top(args: &AclPathArgs) -> Option<Error> {
 }
 
 fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
-    (args.nodes, AclUpdate { change, dry_run: args.dry_run, no_admin: args.no_admin })
+    (args.nodes, AclUpdate { change, plan: args.plan, no_admin: args.no_admin })
 }
 
-/// Returns the nodes that `args` names, with their descendants if `-R` is given.
-async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTarget> {
+/// Returns the nodes that `args` names, with their descendants if `-R` is given, and the parts that failed.
+async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTarget>, Vec<Error>) {
     let mut nodes = Vec::new();
+    let (targets, mut failures) = target::resolve_all(context, &args.nodes).await;
     let conn = ObservedConn::listing(context.conn.clone());
-    for target in target::resolve(context, &args.nodes).await {
+    for target in targets {
         if args.recursive {
             let walked = tree::walk_partial(&conn, &target.path).await;
             // An unlistable node is still changed, because the change may make it listable.
@@ -236,41 +263,77 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> Vec<NodeTar
                 }
                 _ => Err(err),
             });
+            if let Some(err) = walked.as_ref().err().filter(|err| err.is_unavailable()) {
+                failures.push(err.clone());
+                continue;
+            }
             let Some(walked) = context.check(target.missing, walked) else { continue };
-            walked.failed.into_iter().for_each(|err| context.report(err));
+            failures.extend(walked.failed);
             nodes.push(target);
             nodes.extend(walked.paths.into_iter().map(NodeTarget::found));
         } else {
             nodes.push(target);
         }
     }
-    nodes
+    (nodes, failures)
 }
 
 impl AclUpdate {
-    /// Changes the ACL of one node, and returns the new ACL. With `dry_run`, writes nothing.
-    async fn apply(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>, Error> {
+    /// Returns the node with its present ACL, and its new ACL.
+    async fn read(
+        &self,
+        conn: &dyn Conn,
+        path: &ZkPath,
+    ) -> Result<(Option<Entry>, Vec<Acl>), Error> {
+        let (before, list) = match (conn.acl(path).await, &self.change) {
+            (Ok((old, stat)), change) => {
+                let list = change.apply_to(path, old.clone())?;
+                (Some(Entry::new(path.clone(), Bytes::new(), stat).with_acl(old)), list)
+            }
+            // This works without permission to read the old ACL.
+            (Err(err), AclEdit::Set(list))
+                if err.kind() == ErrorKind::NoAuth && !self.plan.confirm.dry_run =>
+            {
+                (None, list.clone())
+            }
+            (Err(err), _) => return Err(err),
+        };
+        if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
+            return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
+                "no entry would have the admin permission, so no client could change the ACL \
+                 again; use --no-admin to allow it",
+            ));
+        }
+        Ok((before, list))
+    }
+
+    /// Returns the edit for a plan, unless the ACL stays as it is.
+    async fn edits(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Edit>, Error> {
+        match self.read(conn, path).await? {
+            (None, _) => Err(Error::new("", path, ErrorKind::NoAuth)),
+            (Some(before), acl) if before.acl == acl => Ok(Vec::new()),
+            (Some(before), acl) => Ok(vec![Edit::SetAcl { before, acl }]),
+        }
+    }
+
+    /// Changes the ACL of one node, and returns what [`read`](Self::read) does. A dry run writes nothing.
+    async fn apply(
+        &self,
+        conn: &dyn Conn,
+        path: &ZkPath,
+    ) -> Result<(Option<Entry>, Vec<Acl>), Error> {
         for _ in 0..MAX_ATTEMPTS {
-            let (list, version) = match &self.change {
-                // Works without permission to read the old ACL.
-                AclEdit::Set(list) if !self.dry_run => (list.clone(), Version::Any),
-                change => {
-                    let (list, stat) = conn.acl(path).await?;
-                    (change.apply_to(path, list)?, Version::Exact(stat.aversion))
-                }
+            let (before, list) = self.read(conn, path).await?;
+            if self.plan.confirm.dry_run {
+                return Ok((before, list));
+            }
+            let version = match (&before, &self.change) {
+                (None, _) | (_, AclEdit::Set(_)) => Version::Any,
+                (Some(node), _) => Version::Exact(node.stat.aversion),
             };
-            if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
-                return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
-                    "no entry would have the admin permission, so no client could change the ACL \
-                     again; use --no-admin to allow it",
-                ));
-            }
-            if self.dry_run {
-                return Ok(list);
-            }
             match conn.set_acl(path, list.clone(), version).await {
                 Err(err) if err.kind() == ErrorKind::BadVersion => {}
-                set => return set.map(|_| list),
+                set => return set.map(|_| (before, list)),
             }
         }
         Err(Error::new("", path, ErrorKind::BadVersion)

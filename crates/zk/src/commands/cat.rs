@@ -28,7 +28,7 @@ pub(crate) struct CatArgs {
     /// Do not decode the data on a terminal; only escape control characters
     #[arg(long)]
     raw: bool,
-    /// Print each path before its data
+    /// Print each path before its data; a terminal gets them whenever there are several nodes
     #[arg(short)]
     long: bool,
     #[command(flatten)]
@@ -40,6 +40,7 @@ pub(super) async fn run(context: &mut Context, args: CatArgs) -> Result<(), Stop
     let paths = targets.iter().map(|target| target.path.clone());
     let mut ahead = ReadAhead::new(context.conn.clone(), paths);
     let is_interactive = context.out.is_terminal() && !context.out.is_json();
+    let shows_paths = args.long || (is_interactive && targets.len() > 1);
     let decodes = args.decode || (is_interactive && !args.raw);
     for target in &targets {
         // There is a reply for each path.
@@ -53,7 +54,7 @@ pub(super) async fn run(context: &mut Context, args: CatArgs) -> Result<(), Stop
                 .with("text", &text)
                 .with("stat", node.stat)
         })?;
-        if args.long {
+        if shows_paths {
             out.line(format_args!("{}:", display_name(&target.path)))?;
         }
         let data = text.as_ref().map_or(&*node.data, String::as_bytes);

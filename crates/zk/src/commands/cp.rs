@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use futures::stream;
 use futures::stream::StreamExt as _;
+use zkcells::rollout::{Edit, plan_change};
 use zkcells::tree::{Consistency, ScanOptions, Source as _, SyncOptions};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{
-    create_large, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
+    create_large, get_all, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
 };
 use zkcells::{
     Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree,
@@ -20,6 +21,10 @@ use zkcells_data::archive::Cut;
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::{self, LastName, Matches};
+use crate::change::trees::TreeCopy;
+use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -54,6 +59,7 @@ Examples:
   zk cp motd.txt /zk/nyc/motd       file to node; missing parents are created
   zk cp '/zk/nyc/conf/*' conf/      several nodes into a directory
   zk cp -r conf /zk/nyc/conf        a directory to a subtree; also the other way
+  zk cp motd.txt '/zk/*/motd'       to every cell, after a plan
   echo hello | zk cp - /zk/nyc/motd
 
 Names that begin with /zk/ or zk:// are nodes, - is standard input or output,
@@ -77,9 +83,6 @@ pub(crate) struct CpArgs {
     /// Also copy all descendants: subtrees with their sequence counters, or directories
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
-    /// Only show what would be copied
-    #[arg(short = 'n', long)]
-    dry_run: bool,
     /// Ignore source ACLs, which is faster; new nodes get their cell's default ACL
     #[arg(long)]
     no_acl: bool,
@@ -95,6 +98,22 @@ pub(crate) struct CpArgs {
     pub(super) destination: String,
     #[command(flatten)]
     sides: SideOptions,
+    #[command(flatten)]
+    json_check: JsonArgs,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+impl CpArgs {
+    fn sync_options(&self) -> SyncOptions {
+        let mut options = SyncOptions::default();
+        options.aspects.acl = !self.no_acl;
+        options.only_restrict = true;
+        options.open_temporarily = self.open_temporarily;
+        options.keep_extra = true;
+        options.dry_run = self.plan.confirm.dry_run;
+        options
+    }
 }
 
 pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop> {
@@ -129,6 +148,30 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         }
         Endpoint::File(_) => false,
     };
+    if let (Some(path), Some(text)) = (to.path(), node_path(&args.destination)) {
+        let matches =
+            targets::expand(context, &*destination.conn, text, LastName::MayMatch).await?;
+        if let Some(matches) =
+            matches.or_else(|| args.plan.is_rollout().then(|| Matches::of(path.clone())))
+        {
+            let mut planner = Planner::new(destination.conn.clone(), &args.plan, text);
+            let tops = matches.into_paths(&mut planner);
+            let mut written = HashSet::new();
+            for (from, _) in sources {
+                let paths = tops.iter().map(|top| Endpoint::Node(top.clone()));
+                let paths = paths.map(|to| if is_directory { to.child_for(&from) } else { Ok(to) });
+                let paths = paths.collect::<Result<Vec<_>, _>>()?;
+                let paths: Vec<_> = paths.iter().filter_map(Endpoint::path).cloned().collect();
+                if let Some(twice) = paths.iter().find(|path| !written.insert((*path).clone())) {
+                    return Err(usage_error(twice.as_str(), "several sources are copied to it"));
+                }
+                plan_copies(context, &mut planner, (&source, from), (&destination, &paths), &args)
+                    .await?;
+            }
+            return planner.run(context).await.map(drop);
+        }
+    }
+    let mut recorder = Recorder::new(context, &destination.conn, &args.plan, &args.destination);
     let mut copies = Vec::new();
     let mut destinations = HashSet::new();
     let identity = |to: &Endpoint| match to {
@@ -147,23 +190,22 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         }
     }
     if args.recursive {
-        let mut options = SyncOptions::default();
-        options.aspects.acl = !args.no_acl;
-        options.only_restrict = true;
-        options.open_temporarily = args.open_temporarily;
-        options.keep_extra = true;
-        options.dry_run = args.dry_run;
         for (from, _, to) in copies {
-            copy_tree(context, (&source, from), (&destination, to), &options, args.guards).await?;
+            copy_tree(context, (&source, from), (&destination, to), &args, &mut recorder).await?;
         }
+        recorder.settle(context).await;
         return Ok(());
     }
     let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
     let max_bytes = context.max_node_size();
     let mut ahead = ReadAhead::new(source.conn.clone(), paths);
     let acls_from = (!args.no_acl).then_some(&*source.conn);
-    let writer =
-        CopyWriter { conn: &*destination.conn, acls_from, is_offline: context.offline.is_some() };
+    let writer = CopyWriter {
+        conn: &*destination.conn,
+        acls_from,
+        is_offline: context.offline.is_some(),
+        json: args.json_check,
+    };
     let mut batch = Vec::new();
     let mut bytes = 0;
     for (from, missing, to) in copies {
@@ -176,7 +218,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             _ => from.read(max_bytes).await.map(|data| (data, None)),
         };
         match data {
-            Ok((data, _)) if args.dry_run => {
+            Ok((data, _)) if args.plan.confirm.dry_run => {
                 context.count_success();
                 context.out.line(format!(
                     "copy {} to {}",
@@ -192,11 +234,66 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             Err(err) => context.report_unless(missing, err),
         }
         if batch.len() >= MAX_BATCH_NODES || bytes >= MAX_BATCH_BYTES {
-            writer.write(context, std::mem::take(&mut batch)).await?;
+            writer.write(context, std::mem::take(&mut batch), &mut recorder).await?;
             bytes = 0;
         }
     }
-    writer.write(context, batch).await
+    writer.write(context, batch, &mut recorder).await?;
+    recorder.settle(context).await;
+    Ok(())
+}
+
+/// Adds the copies of one source to `planner`.
+async fn plan_copies(
+    context: &Context,
+    planner: &mut Planner<'_>,
+    (source, from): (&Side, Endpoint),
+    (destination, paths): (&Side, &[ZkPath]),
+    args: &CpArgs,
+) -> Result<(), Stop> {
+    if args.recursive {
+        let mut options = args.sync_options();
+        options.only_restrict = from.path().is_some();
+        let tree = match from {
+            Endpoint::Node(path) => source.location(context, path),
+            Endpoint::File(file) => Location::directory(context, &file)?,
+            Endpoint::Stream => return Err(usage_error("-", "-r copies subtrees or directories")),
+        };
+        let copy = TreeCopy {
+            source: &tree,
+            options: &options,
+            guards: args.guards,
+            json: args.json_check,
+            prune: false,
+        };
+        return copy.plan(context, planner, paths).await;
+    }
+    let (data, stat) = match &from {
+        Endpoint::Node(path) => {
+            source.conn.get(path).await.map(|node| (node.data, Some(node.stat)))?
+        }
+        _ => (from.read(context.max_node_size()).await?, None),
+    };
+    let Some(first) = paths.first() else { return Ok(()) };
+    let acls_from = (!args.no_acl).then_some(&*source.conn);
+    let writer = CopyWriter {
+        conn: &*destination.conn,
+        acls_from,
+        is_offline: context.offline.is_some(),
+        json: args.json_check,
+    };
+    let mut copy = PendingCopy {
+        from,
+        missing: Missing::Report,
+        to: Endpoint::Node(first.clone()),
+        data,
+        stat,
+    };
+    let acl = writer.protection(&mut copy).await?;
+    let reads =
+        paths.iter().map(|path| (path.to_string(), writer.plan(path, &copy.data, acl.as_deref())));
+    planner.add_all(reads.collect()).await;
+    Ok(())
 }
 
 /// Copies a subtree or a directory.
@@ -204,29 +301,49 @@ async fn copy_tree(
     context: &mut Context,
     (source, from): (&Side, Endpoint),
     (destination, to): (&Side, Endpoint),
-    options: &SyncOptions,
-    guards: GuardArgs,
+    args: &CpArgs,
+    recorder: &mut Recorder,
 ) -> Result<(), Stop> {
+    let mut options = args.sync_options();
+    options.report_differences = recorder.is_on();
+    let guards = args.guards;
+    let mut record = |context: &Context, edits| recorder.add(context, edits);
     match (from, to) {
         (Endpoint::Node(from), Endpoint::Node(to)) => {
             let from = source.location(context, from);
             let to = destination.location(context, to);
-            sync_report::run(context, &from, &to, options, guards).await.map(drop)
+            sync_report::run(context, &from, &to, &options, guards, &mut record).await.map(drop)
         }
         (Endpoint::File(from), Endpoint::Node(to)) => {
-            let from = Location::directory(context, &from)?;
-            let to = destination.location(context, to);
-            // Files have no ACLs that a copy would need.
-            let mut options = options.clone();
+            let mut from = Location::directory(context, &from)?;
+            from.select_cell(context, &to);
+            // A directory has only the ACLs that it states.
             options.only_restrict = false;
-            sync_report::run(context, &from, &to, &options, guards).await.map(drop)
+            check_json(&from, &destination.subtree(to.clone()), args.json_check).await?;
+            let to = destination.location(context, to);
+            sync_report::run(context, &from, &to, &options, guards, &mut record).await.map(drop)
         }
         (Endpoint::Node(from), Endpoint::File(to)) => {
             let from = source.location(context, from);
-            write_directory(context, &guards.cut(&from, options).await?, to, options).await
+            write_directory(context, &guards.cut(&from, &options).await?, to, &options).await
         }
         _ => Err(usage_error("", "-r copies subtrees to subtrees or directories, and back")),
     }
+}
+
+/// Fails if a file would replace JSON by something else. The copy itself reports all other problems.
+async fn check_json(
+    files: &Location,
+    target: &tree::Subtree<'_>,
+    json: JsonArgs,
+) -> Result<(), Error> {
+    let mut aspects = tree::Aspects::default();
+    aspects.acl = false;
+    let mut pairs = tree::diff(files, target, aspects);
+    while let Some(pair) = pairs.next().await {
+        json.check(&pair.map(Edit::of_pair).unwrap_or_default())?;
+    }
+    Ok(())
 }
 
 /// Writes the nodes of `source` as files in `top`. Subtrees that fail are skipped.
@@ -338,18 +455,65 @@ struct CopyWriter<'a> {
     acls_from: Option<&'a dyn Conn>,
     /// Whether the sources may be in a backup, where an empty ACL is unknown.
     is_offline: bool,
+    json: JsonArgs,
 }
 
 impl CopyWriter<'_> {
+    /// Returns the edits that copy `data` to `path`. `acl` is the protection of the source.
+    async fn plan(
+        &self,
+        path: &ZkPath,
+        data: &Bytes,
+        acl: Option<&[Acl]>,
+    ) -> Result<Vec<Edit>, Error> {
+        if let Some(acl) = acl {
+            self.check_protection(path, acl).await?;
+        }
+        let mut edits = plan_change(self.conn, path, |_| Ok(Some(data.clone()))).await?;
+        if let (Some(Edit::Create(node)), Some(acl)) = (edits.last_mut(), acl) {
+            node.acl = acl.to_vec();
+        }
+        self.json.check(&edits).map(|()| edits)
+    }
+
+    /// Returns the edit that each of `batch` makes, if its destination is a node that can be read.
+    async fn edits(&self, batch: &[PendingCopy]) -> Vec<Result<Option<Edit>, Error>> {
+        let paths: Vec<_> = batch.iter().filter_map(|copy| copy.to.path().cloned()).collect();
+        let mut nodes = get_all(self.conn, &paths).await.into_iter();
+        let edit = |copy: &PendingCopy| {
+            let data = copy.data.clone();
+            let edit = match copy.to.path().and_then(|path| Some((path, nodes.next()?))) {
+                Some((_, Ok(before))) => Edit::Set { before, data },
+                Some((path, Err(err))) if err.kind() == ErrorKind::NoNode => {
+                    Edit::Create(tree::Entry::new(path.clone(), data, Stat::default()))
+                }
+                Some((_, Err(err))) if err.is_unavailable() => return Err(err),
+                _ => return Ok(None),
+            };
+            self.json.check(std::slice::from_ref(&edit)).map(|()| Some(edit))
+        };
+        batch.iter().map(edit).collect()
+    }
+
     /// Writes the copies. Copies of open nodes are written in one batch if possible.
-    async fn write(&self, context: &mut Context, mut batch: Vec<PendingCopy>) -> Result<(), Stop> {
+    async fn write(
+        &self,
+        context: &mut Context,
+        mut batch: Vec<PendingCopy>,
+        recorder: &mut Recorder,
+    ) -> Result<(), Stop> {
         let reads: Vec<_> = batch.iter_mut().map(|copy| self.protection(copy)).collect();
         let acls: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
         let mut copies = Vec::new();
-        for (copy, acl) in batch.into_iter().zip(acls) {
-            match acl {
-                Ok(acl) => copies.push((copy, acl)),
-                Err(err) => context.report_unless(copy.missing, err),
+        let mut edits = Vec::new();
+        let found = self.edits(&batch).await;
+        for ((copy, acl), edit) in batch.into_iter().zip(acls).zip(found) {
+            match (acl, edit) {
+                (Ok(acl), Ok(edit)) => {
+                    copies.push((copy, acl));
+                    edits.push(edit);
+                }
+                (Err(err), _) | (_, Err(err)) => context.report_unless(copy.missing, err),
             }
         }
         let open = copies.iter().filter(|(_, acl)| acl.is_none());
@@ -365,7 +529,12 @@ impl CopyWriter<'_> {
         });
         let writes: Vec<_> = writes.collect();
         let written: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
-        for ((PendingCopy { from, to, data, .. }, _), written) in copies.iter().zip(written) {
+        for (((PendingCopy { from, to, data, .. }, _), written), edit) in
+            copies.iter().zip(written).zip(edits)
+        {
+            if written.as_ref().map_or_else(Error::may_have_applied, |()| true) {
+                recorder.add(context, edit);
+            }
             if context.check(Missing::Report, written).is_none() {
                 continue;
             }
@@ -428,18 +597,26 @@ impl CopyWriter<'_> {
 
     /// Creates `path` with `acl`, or writes to the existing node if its ACL allows no more than `acl`.
     async fn put_protected(&self, path: &ZkPath, data: &[u8], acl: &[Acl]) -> Result<(), Error> {
+        if self.check_protection(path, acl).await?.is_some() {
+            return self.conn.set(path, data, Version::Any).await.map(drop);
+        }
+        self.create(path, data, CreateOptions::default().with_acl(acl.to_vec())).await
+    }
+
+    /// Fails unless `path` can hold a copy that is protected by `acl`. Returns its stat, if it exists.
+    async fn check_protection(&self, path: &ZkPath, acl: &[Acl]) -> Result<Option<Stat>, Error> {
         let refused = |why| Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
         match if_exists(self.conn.acl(path).await)? {
             Some((own, _)) if !is_open(acl) && is_more_open(&own, acl) => refused(
                 "its ACL allows more than the ACL of the source; restrict it with zk acl set, or use \
                  --no-acl",
             ),
-            Some(_) => self.conn.set(path, data, Version::Any).await.map(drop),
+            Some((_, stat)) => Ok(Some(stat)),
             None if acl.iter().any(Acl::is_hidden) => refused(
                 "only clients with the admin permission see the whole ACL of the source; use such \
                  credentials, or --no-acl",
             ),
-            None => self.create(path, data, CreateOptions::default().with_acl(acl.to_vec())).await,
+            None => Ok(None),
         }
     }
 
@@ -488,7 +665,12 @@ mod tests {
             data: "secret".into(),
             stat: Some(stat),
         };
-        let writer = CopyWriter { conn: &conn, acls_from: Some(&conn), is_offline: false };
+        let writer = CopyWriter {
+            conn: &conn,
+            acls_from: Some(&conn),
+            is_offline: false,
+            json: JsonArgs::default(),
+        };
         assert_eq!(writer.protection(&mut copy).await.unwrap(), None);
         assert_eq!(copy.data, "public");
     }

@@ -1,8 +1,13 @@
 //! `zk create`: creates one node in any mode.
 
+use zkcells::rollout::Edit;
+use zkcells::tree::Entry;
 use zkcells::{ConnExt as _, ErrorKind, Mode, tree};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::{self, LastName, Matches, Parents};
+use crate::change::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::endpoint::Endpoint;
@@ -13,7 +18,7 @@ use crate::term::output::print_message;
 /// The arguments of `zk create`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-zk prints the path of the new node.
+zk prints the path of the new node. With wildcards in its parents, zk shows a plan and asks.
 
 Examples:
   zk create -p /zk/nyc/app/config on
@@ -29,10 +34,12 @@ pub(crate) struct CreateArgs {
     pub(super) ephemeral: bool,
     #[command(flatten)]
     node: NewNode,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), Stop> {
-    let CreateArgs { parents, ephemeral, node } = args;
+    let CreateArgs { parents, ephemeral, node, plan } = args;
     let path = node.path()?;
     let mut options = node.options()?;
     if ephemeral {
@@ -42,6 +49,19 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         Some("-") => Endpoint::Stream.read(context.max_node_size()).await?,
         _ => node.data.read(context.max_node_size()).await?,
     };
+    let conn = context.conn.clone();
+    let matches = targets::expand(context, &*conn, &node.path, LastName::IsNew).await?;
+    if let Some(matches) = matches.or_else(|| plan.needs_plan().then(|| Matches::of(path.clone())))
+    {
+        let mut planner = Planner::new(conn.clone(), &plan, &node.path);
+        let paths = matches.into_paths(&mut planner);
+        let read = |path| {
+            targets::plan_new(&*conn, path, data.clone(), &options, Parents::created_if(parents))
+        };
+        planner.add_all(paths.iter().map(|path| (path.to_string(), read(path))).collect()).await;
+        return planner.run(context).await.map(drop);
+    }
+    let new_data = data.clone();
     let created = if parents {
         tree::create_all(&*context.conn, &path, data, options).await
     } else {
@@ -55,6 +75,10 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
         _ => with_parent_hint(err, &path),
     })?;
+    if !ephemeral {
+        let edit = Edit::Create(Entry::new(path.clone(), new_data, stat));
+        Recorder::new(context, &conn, &plan, &node.path).add_confirmed(context, edit, &stat);
+    }
     let lease = if ephemeral { Some(context.conn.lease_seen(&path, &stat).await?) } else { None };
     context.out.item(|| Item::new(&path).with("stat", stat))?;
     context.out.line(display_name(&path))?;

@@ -5,14 +5,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use bytes::Bytes;
 use similar::TextDiff;
 use tokio::process::Command;
+use zkcells::rollout::Edit;
+use zkcells::tree::Entry;
+use zkcells::unstable::tree::get_all;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Stat, Version, ZkPath};
 use zkcells_data::decode;
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
+use zkcells_data::fields::{edits_between, patch};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::{self, LastName, Matches};
+use crate::change::{self, JsonArgs, PlanArgs, Planner};
 use crate::child::signals;
 use crate::child::signals::{SignalHandler, Signals};
 use crate::context::{Context, Missing};
@@ -38,6 +46,9 @@ trailing newline, any that the editor adds is removed.
 If another client changes the data in the meantime, nothing is written. zk shows
 that change, keeps your edits in a file, and tells you how to resume.
 
+With wildcards, zk opens the first match. The JSON fields that you change are then
+changed in all matches, after a plan. Other data must be equal in all of them.
+
 Examples:
   zk edit /zk/nyc/app/config
   EDITOR='sed -i s/db1/db2/' zk edit /zk/nyc/app/config"
@@ -55,24 +66,42 @@ pub(crate) struct EditArgs {
     /// Edit only if the node has this version
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     version: Option<i32>,
-    /// An existing node, without wildcards
+    #[command(flatten)]
+    json_check: JsonArgs,
+    /// An existing node; wildcards are allowed
     path: String,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
+    let conn = context.conn.clone();
+    let matches = targets::expand(context, &*conn, &args.path, LastName::MayMatch).await?;
+    let matches = matches.or_else(|| args.plan.needs_plan().then(|| Matches::of(path.clone())));
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
-    let node = context.conn.get(&path).await;
-    let Some(node) = context.check(missing, node) else { return Ok(()) };
+    let node = match &matches {
+        Some(matches) => first_node(&*conn, matches.paths(), &args.path).await,
+        None => conn.get(&path).await.map(|node| (path, node)),
+    };
+    let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
     let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
     if !context.signal_owner.claim(SignalHandler::Subcommand) {
         // The process is already exiting.
         return Ok(());
     }
-    let ended = match run_editor(&draft.file, &mut signals).await {
+    let edited = run_editor(&draft.file, &mut signals).await;
+    if let (Ok(None), Some(matches)) = (&edited, matches) {
+        tokio::select! {
+            saved = draft.save_all(context, matches, &args) => draft.is_saved = saved?,
+            signal = signals.recv() => context.exit_with(signals::exit_code(signal)),
+        }
+        return Ok(());
+    }
+    let ended = match edited {
         Ok(None) => tokio::select! {
-            saved = draft.save(&*context.conn) => Ok(saved),
+            saved = draft.save(context, &args) => Ok(saved),
             signal = signals.recv() => Err(signal),
         },
         Ok(Some(signal)) => Err(signal),
@@ -92,6 +121,28 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         Err(signal) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
+}
+
+/// Returns the first of `paths` that exists. Fails if the others differ from it, and it has no fields.
+async fn first_node(
+    conn: &dyn Conn,
+    paths: &[ZkPath],
+    pattern: &str,
+) -> Result<(ZkPath, Node), Error> {
+    let mut nodes = get_all(conn, paths).await.into_iter().flatten();
+    let first = nodes.next().ok_or_else(|| targets::nothing_matches(pattern))?;
+    let has_fields = edits_between(&first.data, &first.data).is_some();
+    if let Some(other) = nodes.find(|other| !has_fields && other.data != first.data) {
+        return Err(differs(&other.path, &first.path));
+    }
+    Ok((first.path, Node { data: first.data, stat: first.stat }))
+}
+
+fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
+    let why = format!(
+        "it differs from {edited}, and only the fields of JSON objects can be merged; use zk set"
+    );
+    Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
 
 /// Runs the editor on `file`. Returns the signal if HUP or TERM arrives before the editor exits.
@@ -167,8 +218,8 @@ impl Draft {
         })
     }
 
-    /// Writes the file to the node. Returns `None` if there is nothing to change.
-    async fn save(&mut self, conn: &dyn Conn) -> Result<Option<Stat>, Error> {
+    /// Returns the new data of the node; `None` if the file is unchanged.
+    async fn edited(&self, json: JsonArgs) -> Result<Option<Bytes>, Error> {
         let edited = Endpoint::File(self.file.clone()).read(MAX_UNPACKED).await?;
         let edited = if self.is_binary || self.content.ends_with(b"\n") {
             &edited
@@ -182,6 +233,47 @@ impl Draft {
             Some(format) => format.pack(edited).map_err(|err| file_error(&self.file, err))?,
             None => edited.to_vec(),
         };
+        let data = Bytes::from(data);
+        json.check(&[self.edit(&self.node, &data)])?;
+        Ok(Some(data))
+    }
+
+    fn edit(&self, old: &Node, data: &Bytes) -> Edit {
+        Edit::Set {
+            before: Entry::new(self.path.clone(), old.data.clone(), old.stat),
+            data: data.clone(),
+        }
+    }
+
+    /// Applies the edits to all `matches` by a plan. Returns whether none of them is left unwritten.
+    async fn save_all(
+        &self,
+        context: &mut Context,
+        matches: Matches,
+        args: &EditArgs,
+    ) -> Result<bool, Stop> {
+        let Some(data) = self.edited(args.json_check).await? else { return Ok(true) };
+        let edits = edits_between(&self.node.data, &data);
+        let compute = |path: &ZkPath, node: Option<&Node>| match (node, &edits) {
+            (None, _) => Ok(None),
+            (Some(node), _) if node.data == self.node.data => Ok(Some(data.clone())),
+            (Some(node), Some(edits)) => {
+                patch(path, &node.data, edits).map(|data| Some(data.into()))
+            }
+            (Some(_), None) => Err(differs(path, &self.path)),
+        };
+        let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+        change::data::run(context, planner, matches, args.json_check, &compute).await
+    }
+
+    /// Writes the file to the node. Returns `None` if there is nothing to change.
+    async fn save(
+        &mut self,
+        context: &mut Context,
+        args: &EditArgs,
+    ) -> Result<Option<Stat>, Error> {
+        let Some(data) = self.edited(args.json_check).await? else { return Ok(None) };
+        let conn = context.conn.clone();
         for _ in 0..MAX_ATTEMPTS {
             // Versions are not enough: a re-created node may have the same version.
             conn.sync(&self.path).await?;
@@ -191,7 +283,13 @@ impl Draft {
             }
             match conn.set(&self.path, &data, Version::Exact(current.stat.version)).await {
                 Err(err) if err.kind() == ErrorKind::BadVersion => {}
-                written => return written.map(Some),
+                written => {
+                    if written.as_ref().map_or_else(Error::may_have_applied, |_| true) {
+                        Recorder::new(context, &conn, &args.plan, &args.path)
+                            .add(context, [self.edit(&current, &data)]);
+                    }
+                    return written.map(Some);
+                }
             }
         }
         Err(Error::new("", &self.path, ErrorKind::Contended))

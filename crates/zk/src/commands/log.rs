@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use zkcells::wildcard::Pattern;
-use zkcells::{Acl, Mode, ZkPath};
+use zkcells::{Mode, ZkPath};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{History, LoggedOp, Transaction};
 
@@ -120,8 +120,7 @@ fn lines(change: &LoggedOp) -> Vec<Line<'_>> {
             Line { data: Some(data), ..line("set", Some(path), details) }
         }
         LoggedOp::SetAcl { path, acl, .. } => {
-            let entries: Vec<_> = acl.iter().map(without_hash).collect();
-            line("set-acl", Some(path), zkcells_data::decode::escaped(&entries.join(",")))
+            line("set-acl", Some(path), zkcells_data::plans::acl_text(acl))
         }
         LoggedOp::Delete(path) => line("delete", Some(path), String::new()),
         LoggedOp::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),
@@ -134,15 +133,6 @@ fn lines(change: &LoggedOp) -> Vec<Line<'_>> {
             return deletes.chain([line("close", None, String::new())]).collect();
         }
     }]
-}
-
-fn without_hash(entry: &Acl) -> String {
-    match entry.id.split_once(':') {
-        Some((user, _)) if entry.scheme == "digest" => {
-            format!("digest:{user}:***:{}", entry.perms.to_string().replace('-', ""))
-        }
-        _ => entry.notation(),
-    }
 }
 
 fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(), Stop> {

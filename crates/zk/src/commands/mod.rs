@@ -44,6 +44,7 @@ mod sync;
 mod top;
 mod touch;
 mod tree;
+mod undo;
 mod wait;
 mod watch;
 mod who;
@@ -106,8 +107,14 @@ pub(super) enum Subcommand {
     Edit(edit::EditArgs),
     /// Apply several writes as one atomic transaction
     Multi(multi::MultiArgs),
-    /// Write data to an existing node
+    /// Write data to nodes
     Set(set::SetArgs),
+    /// Set or remove fields of JSON nodes
+    Patch(set::PatchArgs),
+    /// Take back an earlier change
+    Undo(undo::UndoArgs),
+    /// Finish a rollout that was interrupted
+    Resume(undo::ResumeArgs),
     /// Copy data between nodes and files
     Cp(cp::CpArgs),
     /// Move or rename subtrees, even across ensembles
@@ -120,7 +127,7 @@ pub(super) enum Subcommand {
     Restore(sync::RestoreArgs),
     /// Make one subtree match another, even across ensembles
     Sync(sync::SyncArgs),
-    /// Compare subtrees and backups
+    /// Compare subtrees and backups, or the fields of a node in all cells
     Diff(diff::DiffArgs),
     /// Save node data to a zip archive, in the format of Vitess
     Zip(zip::ZipArgs),
@@ -234,7 +241,7 @@ impl Subcommand {
             Self::Log(_) => true,
             Self::Restore(args) => is_directory(&args.file),
             Self::Sync(args) => is_directory(&args.source),
-            Self::Diff(args) => is_directory(&args.source) || is_directory(&args.target),
+            Self::Diff(args) => is_directory(&args.source) || args.target.iter().any(is_directory),
             Self::Serve(args) => args.in_memory.tree.as_ref().is_some_and(|tree| tree.is_dir()),
             _ => false,
         }
@@ -246,12 +253,13 @@ impl Subcommand {
             Self::Log(_) => return true,
             Self::Cells(args) => return args.is_add(),
             Self::Top(_) => return true,
+            Self::Undo(args) => return args.list,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Mv(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Restore(args) if args.data_dir.is_some() => return true,
             Self::Restore(args) => args.target.iter().collect(),
             Self::Sync(args) => vec![&args.source, &args.target],
-            Self::Diff(args) => vec![&args.source, &args.target],
+            Self::Diff(args) => [&args.source].into_iter().chain(&args.target).collect(),
             _ => Vec::new(),
         };
         !trees.is_empty() && !trees.iter().any(|text| is_node(text) || *text == "/")
@@ -267,6 +275,8 @@ impl Subcommand {
             | Self::Sync(_)
             | Self::Diff(_)
             | Self::Touch(_) => true,
+            // The journal keeps the old data exactly.
+            Self::Set(_) | Self::Edit(_) | Self::Rm(_) | Self::Undo(_) | Self::Resume(_) => true,
             Self::Cat(_) | Self::Watch(_) | Self::Who(_) => options.json,
             _ => false,
         }
@@ -311,6 +321,9 @@ impl Subcommand {
             Self::Edit(args) => edit::run(context.named("edit"), args).boxed(),
             Self::Multi(args) => multi::run(context.named("multi"), args).boxed(),
             Self::Set(args) => set::run(context.named("set"), args).boxed(),
+            Self::Patch(args) => set::patch(context.named("patch"), args).boxed(),
+            Self::Undo(args) => undo::undo(context.named("undo"), args).boxed(),
+            Self::Resume(args) => undo::resume(context.named("resume"), args).boxed(),
             Self::Cp(args) => cp::run(context.named("cp"), args).boxed(),
             Self::Mv(args) => mv::run(context.named("mv"), args).boxed(),
             Self::Rm(args) => rm::run(context.named("rm"), args).boxed(),

@@ -3,9 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Parser;
+use zkcells::rollout::Edit;
+use zkcells::unstable::tree::get_all;
 use zkcells::{ConnExt as _, Error, ErrorKind, MultiOp, MultiReply, Version};
+use zkcells_data::fields::is_json;
 use zkcells_data::inspect::item::Item;
 
+use crate::change::JsonArgs;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::endpoint::Endpoint;
@@ -38,6 +42,8 @@ pub(crate) struct MultiArgs {
     /// Do not ask before deleting more than 100 nodes
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    json_check: JsonArgs,
     /// The file of operations, or - for standard input
     file: PathBuf,
 }
@@ -76,6 +82,7 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
             let deletes = ops.iter().filter(|op| matches!(op, MultiOp::Delete { .. })).count();
             prompt::confirm_deletes(deletes).await?;
         }
+        check_json(context, &ops, args.json_check).await?;
         replies = context.conn.multi(ops.clone()).await.map_err(|err| {
             let failed = err.index().and_then(|index| numbers.get(index).zip(ops.get(index)));
             let Some((number, op)) = failed else { return err };
@@ -94,6 +101,19 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
         context.out.line(format_args!("{:8}{}", op.name(), display_name(path)))?;
     }
     Ok(())
+}
+
+/// Fails if one of `ops` sets a node with JSON to something else. The transaction reports unreadable nodes.
+async fn check_json(context: &Context, ops: &[MultiOp], json: JsonArgs) -> Result<(), Error> {
+    let sets = ops.iter().filter_map(|op| match op {
+        MultiOp::Set { path, data, .. } if !is_json(data) => Some((path.clone(), data.clone())),
+        _ => None,
+    });
+    let (paths, data): (Vec<_>, Vec<_>) = sets.unzip();
+    let nodes = get_all(&*context.conn, &paths).await.into_iter().zip(data);
+    let edits: Vec<_> =
+        nodes.filter_map(|(node, data)| Some(Edit::Set { before: node.ok()?, data })).collect();
+    json.check(&edits)
 }
 
 /// Parses `file` into line numbers and operations. Fails if the operations exceed `max_bytes`.

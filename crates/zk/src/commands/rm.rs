@@ -5,10 +5,18 @@ use std::collections::{HashMap, HashSet};
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::conn::plumbing::Reply;
-use zkcells::{ConnExt as _, Error, ErrorKind, Read, ReadReply, Version, ZkPath, tree};
+use zkcells::rollout::{Edit, plan_removal};
+use zkcells::tree::ScanOptions;
+use zkcells::unstable::if_exists;
+use zkcells::{
+    Conn, ConnExt as _, Error, ErrorKind, Multi, Pending, Read, ReadReply, Version, ZkPath, tree,
+};
 use zkcells_data::inspect::item::Item;
 
-use crate::context::Context;
+use crate::change::journal::Recorder;
+use crate::change::targets::spans_cells;
+use crate::change::{MAX_PLAN_BYTES, PlanArgs, Planner, warning};
+use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target;
@@ -17,12 +25,19 @@ use crate::term::describe::counted;
 use crate::term::observed::{ObservedConn, count_children};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
+use crate::term::prompt::MAX_UNCONFIRMED_DELETES;
 use crate::term::{names, prompt};
 
 /// How many nodes are deleted at the same time.
 const MAX_CONCURRENT_DELETES: usize = 64;
 /// How many subtrees are deleted at the same time.
 const MAX_CONCURRENT_TREES: usize = 4;
+
+/// How many subtrees are read for a plan at the same time.
+const MAX_CONCURRENT_PLANS: usize = 16;
+
+/// How often a small subtree is read and deleted if other clients change it in between.
+const MAX_ATTEMPTS: usize = 5;
 
 const RECURSIVE_HINT: &str = "use -r to delete them, too";
 
@@ -34,18 +49,14 @@ below it (/zk/nyc/vt), even through a wildcard. In that case nothing is deleted.
 --force-top overrides this. With --server, the nodes directly below / are protected
 in the same way, and / itself is never deleted.
 
-On a terminal, rm asks for confirmation before deleting more than 100 nodes.
+For several cells or more than 100 nodes, rm shows a plan and asks; scripts pass --yes.
+It then deletes nothing if another client has changed these nodes since. For a subtree
+that is busy, unreadable or larger than 128 MiB, add --no-undo.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted
   zk rm -rf '/zk/*/app/jobs'        delete it in all cells")]
 pub(crate) struct RmArgs {
-    /// Print the nodes without deleting them
-    #[arg(short = 'n', long)]
-    dry_run: bool,
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    yes: bool,
     /// Also delete all descendants
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
@@ -54,6 +65,8 @@ pub(crate) struct RmArgs {
     force_top: bool,
     #[command(flatten)]
     nodes: PathArgs,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop> {
@@ -63,20 +76,207 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         context.report_as_typed(err);
         return Ok(());
     }
-    let mut targets = target::resolve(context, &args.nodes).await;
-    if args.dry_run {
+    if args.plan.confirm.dry_run {
+        let targets = target::resolve(context, &args.nodes).await;
         return dry_run(context, &args, targets).await;
     }
-    if !args.yes && prompt::is_possible() {
-        if args.recursive {
-            let count;
-            (targets, count) = count_trees(context, targets).await;
-            prompt::confirm_deletes(count).await?;
-        } else {
-            prompt::confirm_deletes(targets.len()).await?;
+    let conn = context.conn.clone();
+    let subject = args.nodes.paths.join(" ");
+    let mut planner = Planner::new(conn.clone(), &args.plan, &subject);
+    let (targets, failures) = target::resolve_all(context, &args.nodes).await;
+    let spans_cells = spans_cells(&args.nodes.paths, &targets);
+    if spans_cells {
+        failures.into_iter().for_each(|err| planner.fail(err));
+    } else {
+        failures.into_iter().for_each(|err| context.report(err));
+    }
+    let mut recorder = Recorder::new(context, &conn, &args.plan, &subject);
+    if (args.plan.no_undo || !(recorder.is_on() || spans_cells)) && !args.plan.is_rollout() {
+        targets.iter().for_each(|target| planner.add(target.path.as_str(), Ok(Vec::new())));
+        planner.check_failures(context)?;
+        return delete_without_plan(context, &args, targets, spans_cells).await;
+    }
+    let plans = read_plans(context, &args, &targets).await;
+    let count: usize = plans.iter().flatten().map(Vec::len).sum();
+    let is_too_large =
+        plans.iter().any(|plan| plan.as_ref().is_err_and(|err| err.kind() == ErrorKind::TooLarge));
+    if spans_cells || count > MAX_UNCONFIRMED_DELETES || is_too_large || args.plan.is_rollout() {
+        for (target, plan) in targets.iter().zip(plans) {
+            match plan.and_then(|edits| without_children(edits, &args, &targets)) {
+                Err(err)
+                    if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {}
+                Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::TooLarge) => {
+                    planner.fail(err.with_detail(
+                        "it cannot be saved for zk undo; add --no-undo to delete it anyway",
+                    ));
+                }
+                plan => planner.add(target.path.as_str(), plan),
+            }
+        }
+        return planner.run(context).await.map(drop);
+    }
+    if plans.iter().any(|plan| plan.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth)) {
+        recorder.give_up("some of its nodes cannot be read");
+        return delete_without_plan(context, &args, targets, false).await;
+    }
+    // All are queued in order, so that they take one round trip.
+    let sent: Vec<_> = plans
+        .into_iter()
+        .map(|plan| plan.map(|edits| (send_deletes(&*conn, &edits), edits)))
+        .collect();
+    for (target, sent) in targets.iter().zip(sent) {
+        let done = finish_deletes(context, &args, &target.path, sent, &mut recorder).await;
+        if context.check(target.missing, done).is_some() {
+            context.out.item(|| Item::new(&target.path))?;
         }
     }
-    delete(context, &args, targets).await
+    Ok(())
+}
+
+/// Deletes the nodes of `edits` in one transaction, if they have not changed.
+fn send_deletes(conn: &dyn Conn, edits: &[Edit]) -> Pending<()> {
+    let nodes = edits
+        .iter()
+        .filter_map(|edit| if let Edit::Delete(node) = edit { Some(node) } else { None });
+    if let [node] = nodes.clone().collect::<Vec<_>>()[..] {
+        return conn.delete(&node.path, Version::Exact(node.stat.version));
+    }
+    let deletes = nodes.fold(Multi::new(), |multi, node| {
+        multi.delete(&node.path, Version::Exact(node.stat.version))
+    });
+    conn.multi(deletes).and_then(|_| Ok(()))
+}
+
+/// Waits for the deletes of the small subtree `top`, and records exactly what they have deleted.
+///
+/// If other clients have changed the subtree, it is read and deleted again.
+async fn finish_deletes(
+    context: &Context,
+    args: &RmArgs,
+    top: &ZkPath,
+    mut sent: Result<(Pending<()>, Vec<Edit>), Error>,
+    recorder: &mut Recorder,
+) -> Result<(), Error> {
+    let conn = &*context.conn;
+    for attempt in 1.. {
+        let (reply, edits) = sent?;
+        let done =
+            reply.await.map_err(|err| match err.index().and_then(|index| edits.get(index)) {
+                Some(edit) => err.at(edit.path()).at_index(None),
+                None => err,
+            });
+        match done.as_ref().map_err(Error::kind) {
+            Err(ErrorKind::NotEmpty) if !args.recursive => {
+                return done.map_err(|err| err.with_detail(RECURSIVE_HINT));
+            }
+            Err(ErrorKind::BadVersion | ErrorKind::NotEmpty | ErrorKind::NoNode)
+                if attempt < MAX_ATTEMPTS => {}
+            Err(
+                ErrorKind::BadVersion
+                | ErrorKind::NotEmpty
+                | ErrorKind::NoNode
+                | ErrorKind::TooLarge,
+            ) => break,
+            Err(_) if !done.as_ref().is_err_and(Error::may_have_applied) => return done,
+            _ => {
+                let counters = edits
+                    .iter()
+                    .filter_map(Edit::irreversibility)
+                    .filter(|why| why.kind() == ErrorKind::TooLarge);
+                counters.for_each(|why| print_message(warning(&why)));
+                recorder.add(context, edits);
+                return done;
+            }
+        }
+        let edits = plan_removal(conn, top, scan_options(args)).await;
+        sent = edits.map(|edits| (send_deletes(conn, &edits), edits));
+    }
+    print_message(format!(
+        "zk undo cannot restore {}: other clients keep changing it",
+        names::display_name(top)
+    ));
+    let done = if args.recursive {
+        tree::remove_all(conn, top).await.map(drop)
+    } else {
+        conn.delete(top, Version::Any).await
+    };
+    if_exists(done).map(drop)
+}
+
+fn scan_options(args: &RmArgs) -> ScanOptions {
+    if args.recursive { ScanOptions::default() } else { ScanOptions::default().with_max_depth(0) }
+}
+
+/// Reads what each of `targets` would delete. It stops reading when that is too much.
+async fn read_plans(
+    context: &Context,
+    args: &RmArgs,
+    targets: &[NodeTarget],
+) -> Vec<Result<Vec<Edit>, Error>> {
+    let conn = ObservedConn::listing(context.conn.clone());
+    let options = scan_options(args);
+    let reads: Vec<_> =
+        targets.iter().map(|target| plan_removal(&conn, &target.path, options.clone())).collect();
+    let concurrency = if args.recursive { MAX_CONCURRENT_PLANS } else { MAX_CONCURRENT_DELETES };
+    let mut results = stream::iter(reads).buffered(concurrency);
+    let mut plans = Vec::new();
+    let mut bytes = 0;
+    while let Some(plan) = results.next().await {
+        bytes += plan.iter().flatten().map(Edit::size).sum::<usize>();
+        if bytes > MAX_PLAN_BYTES {
+            break;
+        }
+        plans.push(plan);
+    }
+    plans.resize(targets.len(), Err(ErrorKind::TooLarge.into()));
+    plans
+}
+
+/// Fails without `-r` if the node of `edits` has children that are not among `targets`.
+fn without_children(
+    edits: Vec<Edit>,
+    args: &RmArgs,
+    targets: &[NodeTarget],
+) -> Result<Vec<Edit>, Error> {
+    if let (false, [Edit::Delete(node)]) = (args.recursive, &edits[..])
+        && node.stat.num_children > 0
+    {
+        let children =
+            targets.iter().filter(|target| target.path.parent().as_ref() == Some(&node.path));
+        if children.count() < node.stat.num_children.unsigned_abs() as usize {
+            return Err(Error::new("", &node.path, ErrorKind::NotEmpty).with_detail(RECURSIVE_HINT));
+        }
+    }
+    Ok(edits)
+}
+
+/// Deletes whatever is there, after a question that only has the number of nodes.
+async fn delete_without_plan(
+    context: &mut Context,
+    args: &RmArgs,
+    mut targets: Vec<NodeTarget>,
+    spans_cells: bool,
+) -> Result<(), Stop> {
+    if !args.plan.confirm.yes {
+        let mut count = targets.len();
+        if args.recursive {
+            (targets, count) = count_trees(context, targets).await;
+        }
+        if count > MAX_UNCONFIRMED_DELETES || (spans_cells && count > 0) {
+            let cancelled = |why| Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+            let nodes = counted(count, "node");
+            let place = if spans_cells { " in all matching cells" } else { "" };
+            if !prompt::is_possible() {
+                return cancelled(format!(
+                    "nothing was deleted; add --yes to delete {nodes}{place}"
+                ));
+            }
+            if !prompt::ask(&format!("delete {nodes}{place}, for good?")).await {
+                return cancelled("nothing was deleted".into());
+            }
+        }
+    }
+    delete(context, args, targets).await
 }
 
 /// Counts the nodes of subtrees. Reports and skips subtrees whose size is unknown.

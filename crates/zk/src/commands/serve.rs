@@ -107,6 +107,9 @@ pub(crate) struct ServeArgs {
     /// Allow writes through --http, for everyone who can use it
     #[arg(long, help_heading = GATEWAY_HEADING, requires = "http", conflicts_with = "memory")]
     write: bool,
+    /// With --write: let only these logins write; all others are read-only
+    #[arg(long, help_heading = GATEWAY_HEADING, value_name = "NAMES", value_delimiter = ',', requires = "write")]
+    writers: Vec<String>,
     /// Answer DNS queries at this address, over UDP and TCP
     #[arg(long, help_heading = GATEWAY_HEADING, value_name = "IP:PORT", requires = "dns_zone")]
     #[arg(conflicts_with = "memory")]
@@ -355,6 +358,7 @@ async fn run_gateway(
     let options = args.listen_tls.tls().into_iter().fold(options, GatewayBuilder::with_tls);
     let options = args.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
     let options = if args.write { options.with_http_writes() } else { options };
+    let options = args.writers.iter().fold(options, GatewayBuilder::with_http_writer);
     let options = args.traffic.apply(args.access.apply(options));
     let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
     let main_port = main_ports.next().map_or(2181, |port| port.number);

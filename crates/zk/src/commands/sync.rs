@@ -13,9 +13,15 @@ use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::archive::SnapshotOptions;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::{self, LastName, Matches};
+use crate::change::trees::TreeCopy;
+use crate::change::{JsonArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::location::{Check, FilterArgs, Location, not_a_node, place_of, places_of};
+use crate::input::location::{
+    Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of,
+};
 use crate::input::side::Side;
 use crate::input::{address, target};
 use crate::options::SideOptions;
@@ -23,7 +29,7 @@ use crate::term::describe::{printable, time};
 use crate::term::names::{display_name, is_node};
 use crate::term::output::print_message;
 use crate::term::sync_report::GuardArgs;
-use crate::term::{snapshot_report, sync_report};
+use crate::term::{prompt, snapshot_report, sync_report};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -34,6 +40,11 @@ Examples:
   zk sync zk://old:2181/ zk://new:2181/ --yes   copy a whole ensemble
   zk sync zk://old:2181/ zk://old:2181/kafka    the same, into a chroot of itself
   zk sync dir:conf /zk/nyc/conf                 from a directory, as in zk cp -r
+  zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
+
+A directory deletes only nodes that an earlier sync has had as files, unless --prune
+is given. Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
+The files in zknode.cells/CELL replace the common ones in that cell.
 
 The source is read as it was at one zxid, without stopping its writers. If it is too
 busy for that, or its servers are older than 3.6, nothing is changed.
@@ -51,9 +62,14 @@ If the command is interrupted, run it again.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
-    /// A node, zk://HOST:PORT/PATH, a backup or a data directory; with --server, write file:/PATH for a file
+    /// From a directory: also delete the nodes that it has never had
+    #[arg(long, conflicts_with = "keep")]
+    prune: bool,
+    #[command(flatten)]
+    json_check: JsonArgs,
+    /// A node, zk://HOST:PORT/PATH, dir:DIRECTORY, a backup or a data directory; with --server, write file:/PATH for a file
     pub(super) source: String,
-    /// The node or zk://HOST:PORT/PATH to change
+    /// The node or zk://HOST:PORT/PATH to change; wildcards are allowed
     pub(super) target: String,
     #[command(flatten)]
     sides: SideOptions,
@@ -67,6 +83,10 @@ Examples:
   zk restore app.zst /zk/nyc/app --yes    apply it
   zk restore all.zst --only /zk/nyc/app/config --yes
   zk restore all.zst --data-dir data      write a snapshot for new servers
+  zk restore /var/lib/zookeeper /zk/nyc/app --deleted
+
+--deleted finds the last deletion of PATH in a server's logs, and creates the nodes
+that are missing as they were before it began. Existing nodes stay as they are.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
@@ -92,6 +112,9 @@ pub(crate) struct RestoreArgs {
     /// Restore only this subtree of the backup
     #[arg(long, value_name = "SAVED_PATH")]
     only: Option<String>,
+    /// Undo the last deletion of PATH, from a data directory; --at chooses another time
+    #[arg(long, requires = "target", conflicts_with_all = ["data_dir", "only", "exclude", "no_acl", "no_counters"])]
+    deleted: bool,
     /// Write a snapshot into this empty directory, from which new servers start
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
@@ -106,9 +129,6 @@ pub(crate) struct RestoreArgs {
 /// The options that `zk sync` and `zk restore` have in common.
 #[derive(Debug, clap::Args)]
 struct SyncFlags {
-    /// Apply the changes instead of showing them
-    #[arg(short, long)]
-    yes: bool,
     /// Keep nodes that exist only in the target
     #[arg(long)]
     keep: bool,
@@ -128,12 +148,40 @@ struct SyncFlags {
     filter: FilterArgs,
     #[command(flatten)]
     guards: GuardArgs,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+impl SyncFlags {
+    fn options(&self, aspects: Aspects) -> SyncOptions {
+        let mut options = SyncOptions::default();
+        options.aspects = aspects;
+        options.keep_extra = self.keep;
+        options.dry_run = !self.plan.confirm.yes || self.plan.confirm.dry_run;
+        options.containers = self.container.clone();
+        options.versions_of = self.version_of.clone();
+        options.open_temporarily = self.open_temporarily;
+        options
+    }
 }
 
 pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Stop> {
     check_target(&args.target)?;
     let target = Side::open_tree(context, &args.target, &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
+    if let Some(matches) =
+        planned_targets(context, &source, &target, &args.target, &args.flags).await?
+    {
+        let options = args.flags.options(args.flags.filter.apply(&mut source)?);
+        let copy = TreeCopy {
+            source: &source,
+            options: &options,
+            guards: args.flags.guards,
+            json: args.json_check,
+            prune: args.prune,
+        };
+        return apply_by_plan(context, copy, (&target, &args.target), matches, &args.flags).await;
+    }
     source.exclude_target(&target).await?;
     let aspects = args.flags.filter.apply(&mut source)?;
     check_top(context, &source, &target, &args.flags).await?;
@@ -143,10 +191,64 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     apply(context, source, target, aspects, args.flags).await
 }
 
+/// Returns the targets of a copy that needs a plan. Other copies are streamed, in bounded memory.
+async fn planned_targets(
+    context: &Context,
+    source: &Location,
+    target: &Location,
+    text: &str,
+    flags: &SyncFlags,
+) -> Result<Option<Matches>, Stop> {
+    let conn = target.conn().ok_or_else(|| not_a_node(text))?;
+    let matches = targets::expand(context, conn, address::path(text), LastName::MayMatch).await?;
+    let needs_plan = source.as_directory().is_some() || flags.plan.is_rollout();
+    Ok(matches.or_else(|| needs_plan.then(|| Matches::of(target.scope().top()))))
+}
+
+async fn apply_by_plan(
+    context: &mut Context,
+    copy: TreeCopy<'_>,
+    (target, text): (&Location, &str),
+    matches: Matches,
+    flags: &SyncFlags,
+) -> Result<(), Stop> {
+    let conn = target.shared_conn().ok_or_else(|| not_a_node(text))?;
+    let mut planner = Planner::new(conn.clone(), &flags.plan, text);
+    // A job that deploys to many cells must notice that it lacks --yes.
+    planner.is_plan_by_default = !targets::has_cell_wildcard(address::path(text));
+    let paths = matches.into_paths(&mut planner);
+    if let Some(top) =
+        paths.iter().find(|path| is_top(path)).filter(|_| !flags.keep && !flags.force_top)
+    {
+        let from = display_name(copy.source.scope().top());
+        let why = format!(
+            "{from} would replace all of it; name a node below it, or use --keep or --force-top"
+        );
+        return Err(refusal(top, why));
+    }
+    let mut options = copy.options.clone();
+    // An inconsistent source is only allowed if nothing can follow the plan.
+    options.dry_run &= flags.plan.confirm.dry_run || !prompt::is_possible();
+    TreeCopy { options: &options, ..copy }.plan(context, &mut planner, &paths).await?;
+    if flags.plan.confirm.dry_run && planner.has_changes() {
+        context.count_difference();
+    }
+    planner.run(context).await.map(drop)
+}
+
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
+    if let Some(path) = args.target.as_deref().filter(|_| args.deleted) {
+        if address::is_address(path) || !file_name(&args.file).is_dir() {
+            let why = "it needs a server's data directory and a plain path; for other servers, use --server";
+            return Err(Stop::Usage(
+                Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
+            ));
+        }
+        return deleted::restore(context, file_name(&args.file), path, &args.flags.plan).await;
+    }
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
-    if (!args.flags.yes || args.data_dir.is_some())
+    if (!args.flags.plan.confirm.yes || args.data_dir.is_some())
         && let Some(text) = describe_backup(&source)
     {
         print_message(printable(&text));
@@ -172,6 +274,18 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
             Location::nodes(context, vec![source.scope().top()])
         }
     };
+    let text = args.target.clone().unwrap_or_else(|| display_name(target.scope().top()));
+    if let Some(matches) = planned_targets(context, &source, &target, &text, &args.flags).await? {
+        let options = args.flags.options(aspects);
+        let copy = TreeCopy {
+            source: &source,
+            options: &options,
+            guards: args.flags.guards,
+            json: JsonArgs::default(),
+            prune: false,
+        };
+        return apply_by_plan(context, copy, (&target, &text), matches, &args.flags).await;
+    }
     if !args.target.as_deref().is_some_and(address::is_address) {
         check_overlap(context, &source, &target)?;
         let lost = cells_with_lost_roots(context, &source, &target).await?;
@@ -448,15 +562,18 @@ async fn apply(
     aspects: Aspects,
     flags: SyncFlags,
 ) -> Result<(), Stop> {
-    let mut options = SyncOptions::default();
-    options.aspects = aspects;
-    options.keep_extra = flags.keep;
-    options.dry_run = !flags.yes;
-    options.containers = flags.container;
-    options.versions_of = flags.version_of;
-    options.open_temporarily = flags.open_temporarily;
-    if sync_report::run(context, &source, &target, &options, flags.guards).await? > 0 && !flags.yes
-    {
+    let mut options = flags.options(aspects);
+    let conn = target.shared_conn().ok_or_else(|| not_a_node(""))?;
+    let mut recorder =
+        Recorder::new(context, conn, &flags.plan, &display_name(target.scope().top()));
+    options.report_differences = recorder.is_on() && !options.dry_run;
+    let mut record = |context: &Context, edits| recorder.add(context, edits);
+    let changes =
+        sync_report::run(context, &source, &target, &options, flags.guards, &mut record).await?;
+    recorder.settle(context).await;
+    if changes > 0 && flags.plan.confirm.dry_run {
+        context.count_difference();
+    } else if changes > 0 && options.dry_run {
         print_message("nothing was changed; add --yes to apply the plan");
     }
     Ok(())

@@ -2,9 +2,15 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
+use zkcells::rollout::Edit;
+use zkcells::tree::Entry;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::journal::Recorder;
+use crate::change::targets::{self, LastName, Matches, Parents};
+use crate::change::{PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::target;
@@ -19,12 +25,23 @@ pub(crate) struct TouchArgs {
     /// Do not create nodes; a missing node is an error
     #[arg(short = 'c')]
     only_existing: bool,
-    /// Node paths, without wildcards
+    /// Node paths; wildcards are allowed
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), Stop> {
+    let conn = context.conn.clone();
+    let mut patterns = Vec::new();
+    for text in &args.paths {
+        patterns.push(targets::expand(context, &*conn, text, LastName::MayMatch).await?);
+    }
+    if args.plan.needs_plan() || patterns.iter().any(Option::is_some) {
+        return touch_by_plan(context, &args, patterns).await;
+    }
+    let mut recorder = Recorder::new(context, &conn, &args.plan, &args.paths.join(" "));
     // In order, because parents come before children. A dead cell costs one timeout, not one per path.
     let mut unavailable: HashMap<String, Error> = HashMap::new();
     for text in &args.paths {
@@ -47,10 +64,57 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
             unavailable.insert(cell, err.clone());
         }
         if let Some(stat) = context.check(Missing::Report, done) {
+            if stat.czxid == stat.mzxid {
+                recorder.add_confirmed(
+                    context,
+                    Edit::Create(Entry::new(path.clone(), Bytes::new(), stat)),
+                    &stat,
+                );
+            }
             context.out.item(|| Item::new(&path).with("stat", stat))?;
         }
     }
     Ok(())
+}
+
+/// Touches the nodes of `patterns`, which has `None` for each plain path in `args`.
+async fn touch_by_plan(
+    context: &mut Context,
+    args: &TouchArgs,
+    patterns: Vec<Option<Matches>>,
+) -> Result<(), Stop> {
+    let conn = context.conn.clone();
+    let mut planner = Planner::new(conn.clone(), &args.plan, &args.paths.join(" "));
+    let mut paths = Vec::new();
+    for (text, matches) in args.paths.iter().zip(patterns) {
+        match matches {
+            Some(matches) => paths.extend(matches.into_paths(&mut planner)),
+            None => paths.push(target::literal(text)?),
+        }
+    }
+    let reads = paths.iter().map(|path| (path.to_string(), plan(&*conn, path, args)));
+    planner.add_all(reads.collect()).await;
+    planner.run(context).await.map(drop)
+}
+
+async fn plan(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Vec<Edit>, Error> {
+    match conn.get(path).await {
+        Ok(node) => Ok(vec![Edit::Set {
+            data: node.data.clone(),
+            before: Entry::new(path.clone(), node.data, node.stat),
+        }]),
+        Err(err) if err.kind() == ErrorKind::NoNode && !args.only_existing => {
+            targets::plan_new(
+                conn,
+                path,
+                Bytes::new(),
+                &Mode::Persistent.into(),
+                Parents::created_if(args.parents),
+            )
+            .await
+        }
+        Err(err) => Err(err),
+    }
 }
 
 async fn touch(conn: &dyn Conn, path: &ZkPath, args: &TouchArgs) -> Result<Stat, Error> {
@@ -95,7 +159,7 @@ mod tests {
     use super::*;
 
     fn args(parents: bool) -> TouchArgs {
-        TouchArgs { parents, only_existing: false, paths: Vec::new() }
+        TouchArgs { parents, only_existing: false, paths: Vec::new(), plan: PlanArgs::default() }
     }
 
     /// Touches `/n`. Another client meddles right before the write. Returns version and data afterwards.

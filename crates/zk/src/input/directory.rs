@@ -2,8 +2,11 @@
 //!
 //! A node without children is a file. A node with children is a directory, and its own data is in the file
 //! `zknode.data`. Symbolic links below the top are never followed, and `.git` is never read or written.
+//!
+//! The top may have a file `zknode.acls` with ACLs, and a directory `zknode.cells` with a directory for each cell that
+//! has files of its own.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -13,26 +16,39 @@ use bytes::Bytes;
 use futures::stream;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
 use zkcells::unstable::tree::depth_first;
-use zkcells::{Error, ErrorKind, Stat, ZkPath};
+use zkcells::{Acl, Cells, Error, ErrorKind, Perms, Stat, ZkPath};
 
+use super::acl::split_entries;
 use super::new_file;
 use super::new_file::{Readers, file_error};
+use crate::context::Context;
 use crate::sys::directory::{
     IGNORES_CASE, OpenDirectory, folded, is_in_the_way, is_plain_name, open_plain,
 };
 
 /// The file with the data of the node that its directory stands for.
 const DATA_FILE: &str = "zknode.data";
+/// The file with lines of the form `PATH ENTRIES`. Each states the ACL of a subtree.
+const ACL_FILE: &str = "zknode.acls";
+/// The directory with a tree for each cell, whose files replace the common ones.
+const CELLS_DIRECTORY: &str = "zknode.cells";
 
-fn is_git(name: &str) -> bool {
+/// Each node and the file with its data, in the order of `walk`.
+type Listing = Vec<(ZkPath, Option<PathBuf>)>;
+
+pub(crate) fn is_git(name: &str) -> bool {
     name.eq_ignore_ascii_case(".git")
 }
 
 /// A directory or a single file as a [`Source`]. It is listed once, and files are read when they are needed.
+#[derive(Clone)]
 pub(crate) struct Directory {
     scope: Scope,
-    /// Each node and the file with its data, in the order of `walk`.
-    nodes: Vec<(ZkPath, Option<PathBuf>)>,
+    nodes: Listing,
+    /// The nodes of the cells that have their own directory.
+    cells: std::sync::Arc<BTreeMap<String, Listing>>,
+    /// The stated ACLs of subtrees, the deepest first.
+    acls: Vec<(ZkPath, Vec<Acl>)>,
     /// The nodes whose files cannot be used. They only matter if they are not excluded.
     problems: Vec<(ZkPath, Error)>,
     max_bytes: usize,
@@ -45,17 +61,127 @@ impl Directory {
         let name = real.file_name().and_then(|name| ZkPath::root().join(name.to_str()?).ok());
         let root = name.unwrap_or_else(|| ZkPath::root().child("dir"));
         let scope = Scope::new([root.clone()]);
-        let mut directory = Directory { scope, nodes: Vec::new(), problems: Vec::new(), max_bytes };
-        let mut unread = vec![(root, if top.is_symlink() { real } else { top.into() })];
-        while let Some((path, file)) = unread.pop() {
-            match directory.list(&path, file, &mut unread) {
-                Ok(data_file) => directory.nodes.push((path, data_file)),
-                Err(err) => directory.problems.push((path, err)),
+        let mut directory = Directory {
+            scope,
+            nodes: Vec::new(),
+            cells: Default::default(),
+            acls: Vec::new(),
+            problems: Vec::new(),
+            max_bytes,
+        };
+        directory.nodes =
+            directory.list_tree(&root, if top.is_symlink() { real } else { top.into() });
+        let mut cells = BTreeMap::new();
+        let folder = top.join(CELLS_DIRECTORY);
+        if let Ok(metadata) = folder.symlink_metadata() {
+            let why = "it must be a directory with a directory for each cell";
+            if !metadata.is_dir() {
+                return Err(unusable(&folder, why));
+            }
+            for cell in fs::read_dir(&folder).map_err(|err| file_error(&folder, err))? {
+                let cell = cell.map_err(|err| file_error(&folder, err))?;
+                if cell.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    let name = cell.file_name().to_string_lossy().into_owned();
+                    cells.insert(name, directory.list_tree(&root, cell.path()));
+                } else if !cell.file_name().to_string_lossy().starts_with('.') {
+                    return Err(unusable(&folder, why));
+                }
             }
         }
-        directory.nodes.sort_unstable_by(|one, other| depth_first(&one.0, &other.0));
+        directory.cells = cells.into();
         directory.problems.sort_by(|one, other| depth_first(&one.0, &other.0));
+        if top.join(ACL_FILE).symlink_metadata().is_ok() {
+            directory.acls = directory.read_acls(&root, &top.join(ACL_FILE))?;
+        }
         Ok(directory)
+    }
+
+    fn list_tree(&mut self, root: &ZkPath, top: PathBuf) -> Listing {
+        let mut nodes = Vec::new();
+        let mut unread = vec![(root.clone(), top)];
+        while let Some((path, file)) = unread.pop() {
+            match self.list(&path, file, &mut unread) {
+                Ok(data_file) => nodes.push((path, data_file)),
+                Err(err) => self.problems.push((path, err)),
+            }
+        }
+        nodes.sort_unstable_by(|one, other| depth_first(&one.0, &other.0));
+        nodes
+    }
+
+    fn read_acls(&self, root: &ZkPath, file: &Path) -> Result<Vec<(ZkPath, Vec<Acl>)>, Error> {
+        let text =
+            io::read_to_string(self.open_file(file)?).map_err(|err| file_error(file, err))?;
+        let mut acls = Vec::new();
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            if !line.is_empty() && !line.starts_with('#') {
+                let failed = |why: String| unusable(file, &format!("line {number}: {why}"));
+                acls.push(self.parse_acl_line(root, line).map_err(failed)?);
+            }
+        }
+        // Of two lines for one path, the later one counts.
+        acls.sort_by_key(|(path, _)| path.components().count());
+        acls.reverse();
+        Ok(acls)
+    }
+
+    fn parse_acl_line(&self, root: &ZkPath, line: &str) -> Result<(ZkPath, Vec<Acl>), String> {
+        let (below, entries) =
+            line.split_once(char::is_whitespace).ok_or("expected PATH ENTRIES")?;
+        let names = below.split('/').filter(|name| !matches!(*name, "" | "."));
+        let path = names.fold(root.clone(), |path, name| path.child(name));
+        if !self.nodes.iter().chain(self.cells.values().flatten()).any(|(node, _)| *node == path) {
+            return Err(format!("there is no file or directory {}", below.escape_debug()));
+        }
+        let acl: Result<Vec<Acl>, Error> =
+            split_entries(entries.trim()).iter().map(|entry| entry.parse()).collect();
+        let acl = acl.map_err(|err| err.detail().unwrap_or_default().to_owned())?;
+        if acl.iter().any(|entry| {
+            entry.scheme == "auth" || (entry.scheme == "digest" && !entry.id.contains(':'))
+        }) {
+            return Err("name each user with a hash, as zk acl get prints it".into());
+        }
+        if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
+            return Err(
+                "no entry has the admin permission, so no client could change the ACL again".into(),
+            );
+        }
+        Ok((path, acl))
+    }
+
+    /// Fails if a directory is named for a cell that the configuration lacks.
+    pub(crate) fn check_cells(&self, context: &Context) -> Result<(), Error> {
+        let known = context.cells.known();
+        let is_unknown = |name: &&String| !known.iter().any(|cell| cell.as_str() == *name);
+        let Some(name) = self.cells.keys().find(is_unknown) else { return Ok(()) };
+        let why = "the configuration has no such cell; rename or remove this directory";
+        Err(unusable(&Path::new(CELLS_DIRECTORY).join(name), why))
+    }
+
+    /// Returns the tree for the cell of `target`, limited to `scope`.
+    pub(crate) fn for_target(
+        &self,
+        context: &Context,
+        target: &ZkPath,
+        scope: &Scope,
+    ) -> Directory {
+        let mut directory = Directory { scope: scope.clone(), ..self.clone() };
+        let cell = Cells::cell_of(target).and_then(|cell| context.cells.resolve(&cell));
+        if let Some(own) = cell.ok().and_then(|cell| self.cells.get(cell.as_str())) {
+            let mut nodes: std::collections::HashMap<_, _> = directory.nodes.into_iter().collect();
+            for (path, file) in own {
+                let common = nodes.entry(path.clone()).or_default();
+                *common = file.clone().or(common.take());
+            }
+            directory.nodes = nodes.into_iter().collect();
+            directory.nodes.sort_unstable_by(|one, other| depth_first(&one.0, &other.0));
+        }
+        directory
+    }
+
+    /// Returns the paths of the nodes that are not excluded.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &ZkPath> {
+        self.nodes.iter().map(|(path, _)| path).filter(|path| self.scope.contains(path))
     }
 
     /// Adds the children of the node `path` to `unread`, and returns the file with its data.
@@ -69,11 +195,20 @@ impl Directory {
         if !file.symlink_metadata().map_err(failed)?.is_dir() {
             return self.open_file(&file).map(|_| Some(file));
         }
+        let is_of_cell = file.parent().is_some_and(|parent| parent.ends_with(CELLS_DIRECTORY));
+        let is_top = *path == self.scope.top() && !is_of_cell;
         let mut data_file = None;
         for child in fs::read_dir(&file).map_err(failed)? {
             let child = child.map_err(failed)?;
             match child.file_name().to_str() {
                 Some(name) if is_git(name) => {}
+                Some(ACL_FILE | CELLS_DIRECTORY) if is_top => {}
+                Some(ACL_FILE | CELLS_DIRECTORY) => {
+                    return Err(unusable(
+                        &child.path(),
+                        "this name is only allowed at the top; move it there",
+                    ));
+                }
                 Some(DATA_FILE) => {
                     self.open_file(&child.path())?;
                     data_file = Some(child.path());
@@ -129,6 +264,7 @@ impl Source for Directory {
     }
 
     fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        let reads_acls = options.acl;
         let is_wanted = move |path: &ZkPath| {
             roots.iter().any(|root| path.is_in(root)) && !options.excludes(path)
         };
@@ -137,7 +273,13 @@ impl Source for Directory {
             return Entries::new(stream::iter([Err(err.clone())]));
         }
         let nodes = self.nodes.iter().filter(move |(path, _)| is_wanted(path));
-        Entries::new(stream::iter(nodes.map(|(path, file)| self.read(path, file.as_deref()))))
+        let read = move |(path, file): &(ZkPath, Option<PathBuf>)| {
+            let stated = self.acls.iter().find(|(top, _)| reads_acls && path.is_in(top));
+            Ok(self
+                .read(path, file.as_deref())?
+                .with_acl(stated.map(|(_, acl)| acl.clone()).unwrap_or_default()))
+        };
+        Entries::new(stream::iter(nodes.map(read)))
     }
 
     fn has_stats(&self) -> bool {
@@ -145,7 +287,7 @@ impl Source for Directory {
     }
 
     fn has_acls(&self) -> bool {
-        false
+        !self.acls.is_empty()
     }
 
     fn has_only_data(&self) -> bool {
@@ -175,7 +317,7 @@ impl DirectoryWriter {
         // Names that came from a server were not validated.
         for name in ZkPath::new(path.as_str())?.components().skip(self.root.components().count()) {
             if is_git(name)
-                || name == DATA_FILE
+                || [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].contains(&name)
                 || IGNORES_CASE && name.eq_ignore_ascii_case(DATA_FILE)
                 || !is_plain_name(name)
             {

@@ -185,11 +185,29 @@ impl Location {
     /// Opens a directory in which each file is a node.
     pub(crate) fn directory(context: &Context, top: &Path) -> Result<Location, Error> {
         let directory = Directory::open(top, context.max_node_size())?;
+        directory.check_cells(context)?;
         Ok(Location {
             scope: directory.scope().clone(),
             store: Store::Directory(directory),
             places: Vec::new(),
         })
+    }
+
+    /// Returns the directory, if this is one.
+    pub(crate) fn as_directory(&self) -> Option<&Directory> {
+        if let Store::Directory(directory) = &self.store { Some(directory) } else { None }
+    }
+
+    /// If this is a directory, selects its files for the cell of `target`.
+    pub(crate) fn select_cell(&mut self, context: &Context, target: &ZkPath) {
+        if let Store::Directory(directory) = &mut self.store {
+            *directory = directory.for_target(context, target, &self.scope);
+        }
+    }
+
+    /// Returns the connection, if the nodes are live.
+    pub(crate) fn shared_conn(&self) -> Option<&Arc<dyn Conn>> {
+        if let Store::Nodes(conn) = &self.store { Some(conn) } else { None }
     }
 
     /// Excludes `target` if it is inside this whole ensemble or cell, as a new chroot is.

@@ -29,8 +29,8 @@ pub(crate) struct NewNode {
     /// Read the password for a digest entry from this file instead of the terminal
     #[arg(long, value_name = "FILE", requires = "acl")]
     password_file: Option<PathBuf>,
-    /// The new node, without wildcards
-    path: String,
+    /// The new node
+    pub(crate) path: String,
     #[command(flatten)]
     pub(crate) data: Data,
 }

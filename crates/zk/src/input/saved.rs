@@ -16,7 +16,7 @@ pub(crate) struct OfflineArgs {
     #[arg(long, global = true, value_name = "DIR|FILE", conflicts_with_all = ["server", "config"])]
     pub(crate) offline: Option<PathBuf>,
 
-    /// Read a data directory as it was after this zxid, or at this time
+    /// Read a data directory as it was after this zxid, at this time, or this long ago, such as 10m
     #[arg(long, global = true, value_name = "ZXID|TIME", value_parser = parse_point)]
     at: Option<Point>,
 
@@ -40,9 +40,13 @@ fn parse_point(text: &str) -> Result<Point, &'static str> {
         let local = || text.parse::<jiff::civil::DateTime>()?.to_zoned(TimeZone::system());
         text.parse().or_else(|_| local().map(|time| time.timestamp())).ok()
     };
+    let ago = || {
+        let span = humantime::parse_duration(text.trim_end_matches(" ago")).ok()?;
+        jiff::Timestamp::now().checked_sub(span).ok()
+    };
     (zxid.filter(|zxid| *zxid >= 0).map(Point::Zxid))
-        .or_else(|| time().map(|time| Point::Time(time.into())))
-        .ok_or("expected a zxid such as 0x10000002a, or a time such as '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z")
+        .or_else(|| time().or_else(ago).map(|time| Point::Time(time.into())))
+        .ok_or("expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z")
 }
 
 /// Reads the tree `name`, and prints the damage that did not affect it.
@@ -65,6 +69,9 @@ mod tests {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(60_500);
         assert_eq!(parse_point("1970-01-01T01:01:00.5+01:00"), Ok(Point::Time(time)));
         assert!(matches!(parse_point("2026-03-01 14:30:00.123"), Ok(Point::Time(_))));
+        assert!(
+            matches!(parse_point("10m"), Ok(Point::Time(time)) if time.elapsed().unwrap().as_secs() >= 600)
+        );
         assert!(parse_point("-1").is_err() && parse_point("yesterday").is_err());
     }
 }

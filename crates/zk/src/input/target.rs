@@ -109,6 +109,22 @@ pub(crate) async fn resolve_on(
     resolve_with(context, conn, nodes, report).await
 }
 
+/// Like [`resolve`], but returns the errors of the parts of the tree that could not be searched.
+pub(crate) async fn resolve_all(
+    context: &mut Context,
+    nodes: &PathArgs,
+) -> (Vec<NodeTarget>, Vec<Error>) {
+    let conn = context.conn.clone();
+    let mut failures: Vec<Error> = Vec::new();
+    let add = |_: &mut Context, _: &Pattern, failed: Failed| {
+        if !failures.iter().any(|known| known.path() == failed.prefix.as_str()) {
+            failures.push(failed.error.at(&failed.prefix));
+        }
+    };
+    let targets = resolve_with(context, &*conn, nodes, add).await;
+    (targets, failures)
+}
+
 /// Like [`resolve_on`], but `on_failed` gets the parts of the tree that could not be searched.
 pub(crate) async fn resolve_with(
     context: &mut Context,

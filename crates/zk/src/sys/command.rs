@@ -33,6 +33,16 @@ pub(crate) fn editor(editor: &str, file: &Path) -> Command {
     shell
 }
 
+/// Returns a command that runs `text` in the system's shell.
+pub(crate) fn shell(text: &str) -> Command {
+    let mut shell = Command::new(if cfg!(windows) { "cmd" } else { "/bin/sh" });
+    #[cfg(unix)]
+    shell.args(["-c", text]);
+    #[cfg(windows)]
+    std::os::windows::process::CommandExt::raw_arg(&mut shell, format!(r#"/d /s /c "{text}""#));
+    shell
+}
+
 /// Returns what to run for the user's `program`. Windows itself finds only `.exe` files, not scripts such as `mvn.cmd`.
 pub(crate) fn resolve(program: &OsStr) -> PathBuf {
     let program = Path::new(program);

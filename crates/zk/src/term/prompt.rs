@@ -9,7 +9,7 @@ use super::progress;
 use crate::sys::terminal;
 
 /// How many nodes may be deleted without confirmation.
-const MAX_UNCONFIRMED_DELETES: usize = 100;
+pub(crate) const MAX_UNCONFIRMED_DELETES: usize = 100;
 
 /// Whether a user can see a question and answer it.
 pub(crate) fn is_possible() -> bool {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use indicatif::DecimalBytes;
+use zkcells::rollout::Edit;
 use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
 use zkcells::{Error, ErrorKind, ZkPath, tree};
 use zkcells_data::archive::{Cut, CutOptions};
@@ -141,13 +142,14 @@ pub(crate) fn zxids_text(zxids: &[(ZkPath, i64)]) -> String {
     format!("zxid {}", texts.collect::<Vec<_>>().join(", "))
 }
 
-/// Syncs, and prints the plan or a summary. Returns the number of changes.
+/// Syncs, and prints the plan or a summary. Returns the number of changes. `record` gets each edit before it is written.
 pub(crate) async fn run(
     context: &mut Context,
     source: &Location,
     target: &Location,
     options: &SyncOptions,
     guards: GuardArgs,
+    record: &mut (dyn FnMut(&Context, Vec<Edit>) + Send),
 ) -> Result<usize, Stop> {
     let target = target.subtree().ok_or_else(|| not_a_node(""))?;
     let wants_versions =
@@ -173,6 +175,8 @@ pub(crate) async fn run(
     let synced = tree::sync(&cut, &target, options, |step| {
         let (count, action, path) = match &step {
             Step::Compared => return progress.add(1),
+            Step::Differs(pair) if pair.source.is_none() && options.keep_extra => return,
+            Step::Differs(pair) => return record(context, Edit::of_pair((**pair).clone())),
             Step::Created(path) => (&mut summary.counts.created, "create", path),
             Step::Set(path) => (&mut summary.counts.set, "set", path),
             Step::AclSet(path) => (&mut summary.counts.acls, "acl", path),

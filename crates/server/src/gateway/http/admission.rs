@@ -23,6 +23,27 @@ pub(super) struct HttpUser {
     pub(super) address: SocketAddr,
 }
 
+impl HttpUser {
+    pub(super) fn may_write(&self, core: &Core) -> bool {
+        let writers = &core.options.http_writers;
+        core.options.allows_http_writes
+            && (writers.is_empty() || self.name.as_ref().is_some_and(|name| writers.contains(name)))
+    }
+}
+
+/// Middleware for the routes that write, which refuses read-only logins. It runs after [`check`].
+pub(super) async fn require_writer(
+    State(core): State<Arc<Core>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.extensions().get::<HttpUser>().is_some_and(|user| user.may_write(&core)) {
+        return next.run(request).await;
+    }
+    let error = "this login is read-only; the gateway's --writers names those that may write";
+    (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response()
+}
+
 /// Whether a browser sent the request for a page of another site. It adds stored credentials to those, too.
 ///
 /// Browsers already ask before a cross-site `PUT` or `DELETE`, and the gateway never agrees. This check also
@@ -239,6 +260,21 @@ mod tests {
         site.core.login.reload().unwrap();
         assert!(site.user(CLIENT, &[TOKEN]).is_err());
         assert!(site.user(CLIENT, &[("authorization", "Bearer new")]).is_ok());
+    }
+
+    #[tokio::test]
+    async fn only_the_named_logins_write() {
+        let site = Site::new(|options, dir| {
+            options.with_http_token_file(dir.join("tokens")).with_http_writer("ci")
+        });
+        // The requests are invalid, so those that pass the check get another status, and need no cell.
+        for line in
+            ["PUT /v1/zk/nyc/a?version=x", "DELETE /v1/zk/nyc/a?version=x", "POST /v1/rollout"]
+        {
+            assert_ne!(site.status(line, &[("authorization", "Bearer t0ken")]).await, 403);
+            assert_eq!(site.status(line, &[("authorization", "Bearer nameless")]).await, 403);
+        }
+        assert_eq!(site.status("GET /v1/zk", &[("authorization", "Bearer nameless")]).await, 200);
     }
 
     #[tokio::test]

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::ErrorKind;
 
 use super::AppState;
+use super::admission::HttpUser;
 use super::extract::Params;
 use crate::gateway::cell::RootState;
 use crate::gateway::monitor::CellState;
@@ -57,9 +58,9 @@ fn summary(core: &Core, cell: &MonitoredCell) -> Value {
 }
 
 /// Returns the cells without their servers, and whether writes are allowed.
-pub(super) fn status(core: &Core) -> Value {
+pub(super) fn status(core: &Core, user: &HttpUser) -> Value {
     let cells: Vec<_> = core.monitored_cells().iter().map(|cell| summary(core, cell)).collect();
-    json!({ "cells": cells, "writable": core.options.allows_http_writes })
+    json!({ "cells": cells, "writable": user.may_write(core) })
 }
 
 /// The query parameters of `GET /v1/cells`.
@@ -123,6 +124,7 @@ fn failover(cell: &MonitoredCell) -> Option<Value> {
 
 pub(super) async fn overview(
     State(AppState { core, .. }): State<AppState>,
+    Extension(user): Extension<HttpUser>,
     Params(query): Params<OverviewQuery>,
 ) -> Json<Value> {
     let mut changed = core.cell_states.subscribe();
@@ -134,5 +136,5 @@ pub(super) async fn overview(
     let _ = tokio::time::timeout(FIRST_POLL, checked).await;
     let cells: Vec<_> =
         core.monitored_cells().iter().map(|cell| details(&core, cell, &query)).collect();
-    Json(json!({ "cells": cells, "writable": core.options.allows_http_writes }))
+    Json(json!({ "cells": cells, "writable": user.may_write(&core) }))
 }

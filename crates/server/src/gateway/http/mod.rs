@@ -11,6 +11,7 @@ mod listener;
 pub(super) mod monitoring;
 mod nodes;
 mod reads;
+mod rollouts;
 mod searches;
 mod slots;
 mod streams;
@@ -104,7 +105,10 @@ pub(super) async fn serve(listener: TcpListener, core: Arc<Core>, routes: Router
 /// Returns the routes of the HTTP port.
 pub(super) fn routes(core: Arc<Core>, metrics: Metrics) -> Router {
     let writes = if core.options.allows_http_writes {
-        Router::new().route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
+        Router::new()
+            .route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
+            .route("/v1/rollout", post(rollouts::plan_or_apply))
+            .route_layer(middleware::from_fn_with_state(core.clone(), admission::require_writer))
     } else {
         Router::new()
     };

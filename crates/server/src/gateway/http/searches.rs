@@ -190,6 +190,12 @@ async fn send_matching(search: &mut CellSearch) {
                 let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
                 let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": hash });
                 if search.is_literal {
+                    if let Some(fields) = Some(&data)
+                        .filter(|it| it.len() <= MAX_FIELD_BYTES)
+                        .and_then(|it| plain_fields(it))
+                    {
+                        node["fields"] = json!(fields);
+                    }
                     node["decoded"] = nodes::decoded(path, data).await.into();
                 }
                 search.send("node", node).await;
@@ -198,6 +204,14 @@ async fn send_matching(search: &mut CellSearch) {
             }
         }
     }
+}
+
+/// The largest node whose fields are sent.
+const MAX_FIELD_BYTES: usize = 1 << 16;
+
+/// Returns the fields of `data`, unless it is compressed. Unpacking it could hold up the gateway.
+fn plain_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
+    str::from_utf8(data).ok().and_then(|_| zkcells_data::fields::fields_of(data))
 }
 
 /// Sends the items of `zk who --json` for the subtrees of the matching nodes.

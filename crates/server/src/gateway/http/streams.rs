@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -22,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use zkcells::view::{Change, ViewOptions};
 use zkcells::{CellName, Cells, Conn, ErrorKind, ZkPath, view, wildcard};
 
+use super::admission::HttpUser;
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
 use super::slots::Slot;
@@ -186,6 +188,7 @@ pub(super) async fn changes(
     State(app): State<AppState>,
     client: HttpClient,
     Source(source): Source,
+    Extension(user): Extension<HttpUser>,
     Params(query): Params<ChangesQuery>,
 ) -> Reply<Response> {
     let slot = app.streams.reserve(client)?;
@@ -207,7 +210,7 @@ pub(super) async fn changes(
         Err(_) => known.iter().filter(|cell| cell.is_in(top)).cloned().collect(),
     });
     let parts: Vec<ZkPath> = parts.collect();
-    let status = query.status.then(|| status_events(app, source.clone(), parts.clone()));
+    let status = query.status.then(|| status_events(app, user, source.clone(), parts.clone()));
     let changes = ChangedPaths { receiver: source.changes.subscribe(), source, tops, _slot: slot };
     let first = changes.first(parts).into_stream();
     let later = stream::unfold(changes, async |mut changes| Some((changes.next().await?, changes)));
@@ -221,6 +224,7 @@ pub(super) async fn changes(
 /// Sends the state of all cells, and which of `parts` are watched: at once, after each change, and each second.
 fn status_events(
     app: AppState,
+    user: HttpUser,
     source: Arc<HttpSource>,
     parts: Vec<ZkPath>,
 ) -> impl Stream<Item = Event> {
@@ -231,7 +235,7 @@ fn status_events(
     });
     stream::once(ready(())).chain(changes).map(move |()| {
         let watched = parts.iter().filter(|part| source.conn.is_watched(part));
-        let mut status = cells::status(&app.core);
+        let mut status = cells::status(&app.core, &user);
         status["watched"] = watched.filter_map(|part| part.components().nth(1)).collect();
         Event::default().event("status").data(status.to_string())
     })

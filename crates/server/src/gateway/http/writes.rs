@@ -71,15 +71,15 @@ impl Drop for AuditGuard {
 }
 
 /// The author of a write.
-struct Writer<'a> {
-    app: &'a AppState,
-    user: &'a HttpUser,
-    source: &'a HttpSource,
+pub(super) struct Writer<'a> {
+    pub(super) app: &'a AppState,
+    pub(super) user: &'a HttpUser,
+    pub(super) source: &'a HttpSource,
 }
 
 impl Writer<'_> {
     /// Runs `write`, which does `op` to `paths` of one cell, and adds it to the audit log.
-    async fn audited<T>(
+    pub(super) async fn audited<T>(
         &self,
         (op, paths): (OpCode, &[ZkPath]),
         write: impl Future<Output = Result<T, Error>>,

@@ -2,7 +2,7 @@
 
 import { isTransient } from "./api.js";
 import { diff, diffElement } from "./diff.js";
-import { age, badge, counted, faint, input, link, make, size, table, update, warning } from "./dom.js";
+import { age, badge, counted, faint, input, link, make, size, table, update, visible, warning } from "./dom.js";
 import { RECHECK, Refresher, follow, isDown, loadCells } from "./fleet.js";
 import { TOP, address, addressOfNode, belowCell, cellOf, escape, literal, setParameters } from "./paths.js";
 
@@ -10,6 +10,8 @@ import { TOP, address, addressOfNode, belowCell, cellOf, escape, literal, setPar
 const MAX_COLUMNS = 8;
 /** The size of the matrix, in rows times cells. */
 const MAX_FIELDS = 4000;
+/** How many values are shown for a field on which most cells do not agree. */
+const MAX_VALUES = 3;
 /** How many lines of a node are compared. */
 const MAX_LINES = 20_000;
 /** Nodes above this size in bytes are read again only after an event. */
@@ -29,6 +31,29 @@ const absence = (cell, result) => {
 
 /** The nodes of the cells that are up. What a cell had before it went down is no longer a fact. */
 const nodesOf = (results) => [...results].flatMap(([cell, result]) => (isDown(cell) ? [] : result?.items ?? []));
+
+/** The fields that differ between cells, as in `zk diff PATTERN`. Where most cells agree, the others are outliers. */
+const byField = (nodes) => {
+  if (nodes.length < 2 || !nodes.every(({ fields }) => fields)) return null;
+  const copies = nodes.map(({ path, fields }) => ({ path, fields: new Map(fields) }));
+  const names = [...new Set(nodes.flatMap(({ fields }) => fields.map(([name]) => name)))].slice(0, MAX_FIELDS);
+  const compared = names.map((name) => {
+    const values = [...Map.groupBy(copies, ({ fields }) => fields.get(name))].sort((one, other) => other[1].length - one[1].length);
+    return { name, values, hasMajority: values[0][1].length * 2 > copies.length };
+  }).filter(({ values }) => values.length > 1).sort((one, other) => other.hasMajority - one.hasMajority);
+  const cellLinks = (cells) => cells.flatMap(({ path }) => [link(addressOfNode(path), cellOf(path)), " "]);
+  const rows = compared.flatMap(({ name, values, hasMajority }) => {
+    const shown = hasMajority ? values : values.slice(0, MAX_VALUES);
+    const rows = shown.map(([value, cells], index) => {
+      const isOutlier = hasMajority && index > 0;
+      return { cells: [index === 0 ? visible(name, 100) : "", make("code", {}, visible(value ?? "(none)", 100)),
+        make("span", {}, isOutlier && [badge("outlier", "degraded"), " "],
+          isOutlier || cells.length <= MAX_COLUMNS ? cellLinks(cells) : counted(cells.length, "cell"))] };
+    });
+    return shown.length < values.length ? [...rows, { cells: ["", "…", counted(values.length - shown.length, "more value")] }] : rows;
+  });
+  return rows.length > 0 && table("Fields that differ", ["Field", "Value", "Cells"], rows);
+};
 
 const sideBySide = (results, below, isGrouped) => {
   const nodes = nodesOf(results);
@@ -60,7 +85,7 @@ const sideBySide = (results, below, isGrouped) => {
   });
   const verdict = ["", nodes.length > 1 ? ", with equal data" : ""][groups.length] ?? `, with ${groups.length} different values`;
   return [make("p", { className: "summary" }, `Found in ${nodes.length} of ${counted(results.size, "cell")}${verdict}.`),
-    make("div", { className: "columns" }, columns)];
+    byField(nodes), make("div", { className: "columns" }, columns)];
 };
 
 const matrix = (results) => {

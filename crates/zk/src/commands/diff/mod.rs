@@ -1,13 +1,16 @@
 //! `zk diff`: compares subtrees and backups.
 
+mod by_field;
+
 use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
 use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
-use zkcells::{Acl, ErrorKind, null};
+use zkcells::{Acl, Error, ErrorKind, null};
 use zkcells_data::decode;
 
+use crate::change::targets::has_cell_wildcard;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::{FilterArgs, no_versions};
@@ -22,6 +25,7 @@ use crate::term::progress::Progress;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
+  zk diff '/zk/*/app/config'            the fields of one node in all cells
   zk diff /zk/nyc/app /zk/sjc/app
   zk diff app.zst /zk/nyc/app           what has changed since the backup
   zk diff dir:conf /zk/nyc/conf         a directory of files, as zk cp -r writes it
@@ -30,6 +34,10 @@ Examples:
   - PATH    only in A
   + PATH    only in B
   ~ PATH    different data or ACL, or a lower counter in B
+
+With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
+cells. If most cells agree on a field, the others are outliers, marked with !. The
+exit code is then 3 only for outliers and missing nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
 counters. --versions compares all versions. Ephemeral nodes, zxids and times are not
@@ -46,14 +54,24 @@ pub(crate) struct DiffArgs {
     pub(super) source: String,
     /// A node, zk://HOST:PORT/PATH, a backup or a data directory
     #[arg(value_name = "B")]
-    pub(super) target: String,
+    pub(super) target: Option<String>,
     #[command(flatten)]
     sides: SideOptions,
 }
 
 pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Stop> {
+    let Some(target) = &args.target else {
+        return by_field::run(context, &args.source, args.brief).await;
+    };
+    if [&args.source, target].iter().any(|text| text.starts_with("/zk/") && has_cell_wildcard(text))
+    {
+        let why = "to compare a tree with many cells, use zk sync SOURCE PATTERN --dry-run";
+        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+    }
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
-    let target = Side::open_tree(context, &args.target, &args.sides.target())?;
+    let mut target = Side::open_tree(context, target, &args.sides.target())?;
+    source.select_cell(context, &target.scope().top());
+    target.select_cell(context, &source.scope().top());
     let aspects = args.filter.apply(&mut source)?;
     if aspects.versions == Versions::All && !(source.has_stats() && target.has_stats()) {
         return Err(no_versions());

@@ -1,0 +1,240 @@
+//! Describes the plan of a rollout for people. Equal changes in different cells are one group.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::time::Duration;
+
+use serde::Serialize;
+use similar::{ChangeTag, TextDiff};
+use zkcells::rollout::{CellPlan, Edit};
+use zkcells::{Acl, ZkPath};
+
+use crate::decode::{self, Decoded};
+use crate::fields::{compare, fields_of};
+
+/// The most lines that describe one change.
+const MAX_LINES: usize = 20;
+/// The most characters of one value.
+const MAX_VALUE_CHARS: usize = 100;
+/// Values are not shown if they, their field or their node have one of these words.
+const SECRET_WORDS: [&str; 5] = ["password", "passwd", "secret", "token", "credential"];
+
+/// The same change to the same node in one or more cells.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Group {
+    /// The [name](Edit::name) of the edits.
+    pub action: &'static str,
+    /// The path below the cell, or the whole path outside of cells.
+    pub path: String,
+    /// The cells, in the order of the plan.
+    pub cells: Vec<String>,
+    /// What changes, such as `pool: 10 -> 20`. The lines have no control characters.
+    pub details: Vec<String>,
+}
+
+/// Returns the part of `path` after the name of `cell`.
+pub fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
+    let below = path.as_str().strip_prefix("/zk/").and_then(|rest| rest.strip_prefix(cell));
+    below.filter(|_| !cell.is_empty()).unwrap_or(path.as_str())
+}
+
+/// Returns the groups of the edits of `cells`. Those of one node are next to each other.
+pub fn groups(cells: &[CellPlan]) -> Vec<Group> {
+    let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
+    let mut positions = HashMap::new();
+    for CellPlan { cell, edits, .. } in cells {
+        for edit in edits {
+            let path = below_cell(edit.path(), cell);
+            let position = *positions.entry((edit.name(), path)).or_insert(nodes.len());
+            if position == nodes.len() {
+                nodes.push(Vec::new());
+            }
+            let Some(groups) = nodes.get_mut(position) else { continue };
+            let lines = lines(edit);
+            match groups.iter_mut().find(|(known, _)| *known == lines) {
+                Some((_, group)) => group.cells.push(cell.clone()),
+                None => {
+                    let cells = vec![cell.clone()];
+                    let group = Group {
+                        action: edit.name(),
+                        path: path.into(),
+                        cells,
+                        details: shown(&lines),
+                    };
+                    groups.push((lines, group));
+                }
+            }
+        }
+    }
+    nodes.into_iter().flatten().map(|(_, group)| group).collect()
+}
+
+/// A line of the description of an edit.
+#[derive(PartialEq)]
+struct Line {
+    text: String,
+    /// A hash of the values, which tells lines apart that are cut or masked.
+    values: u64,
+}
+
+impl Line {
+    fn new(text: String, values: impl Hash) -> Self {
+        let mut hasher = DefaultHasher::new();
+        values.hash(&mut hasher);
+        Line { text, values: hasher.finish() }
+    }
+}
+
+/// Returns the lines that say what `edit` changes in its node.
+pub fn details(edit: &Edit) -> Vec<String> {
+    shown(&lines(edit))
+}
+
+fn shown(lines: &[Line]) -> Vec<String> {
+    let more = lines.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
+    let texts = lines.iter().take(MAX_LINES).map(|line| line.text.clone());
+    texts.chain(more.map(|more| format!("and {more} more lines"))).collect()
+}
+
+fn lines(edit: &Edit) -> Vec<Line> {
+    match edit {
+        Edit::Set { before, data } => data_changes(&before.path, &before.data, data),
+        Edit::SetAcl { before, acl } => {
+            vec![Line::new(
+                format!("{} -> {}", acl_text(&before.acl), acl_text(acl)),
+                (&before.acl, acl),
+            )]
+        }
+        Edit::Create(node) => {
+            let mut lines = Vec::new();
+            if !node.data.is_empty() {
+                let decoded = Decoded::new(&node.path, &node.data);
+                let text =
+                    decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
+                lines.push(Line::new(value_text(node.path.name(), text.trim_end()), &node.data));
+            }
+            if !node.acl.is_empty() && node.acl != Acl::open() {
+                lines.push(Line::new(format!("ACL {}", acl_text(&node.acl)), &node.acl));
+            }
+            lines
+        }
+        Edit::RaiseCounter { to, .. } => vec![Line::new(format!("next sequence number {to}"), ())],
+        Edit::RaiseVersion(node) => vec![Line::new(format!("version {}", node.stat.version), ())],
+        Edit::Delete(node) if node.stat.is_ephemeral() => {
+            vec![Line::new("ephemeral: its owner is still running".into(), ())]
+        }
+        Edit::Delete(_) => Vec::new(),
+    }
+}
+
+fn data_changes(path: &ZkPath, old: &[u8], new: &[u8]) -> Vec<Line> {
+    let mut lines = Vec::new();
+    if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
+        for field in compare(&[("old".into(), old), ("new".into(), new)]) {
+            let name = format!("{} {}", path.name(), field.name);
+            let text = |value: &Option<String>| {
+                value.as_ref().map_or("(none)".into(), |value| value_text(&name, value))
+            };
+            if let [(old, _), (new, _)] = &field.values[..] {
+                let line = format!("{}: {} -> {}", one_line(&field.name), text(old), text(new));
+                lines.push(Line::new(line, (&field.name, old, new)));
+            }
+        }
+    } else {
+        let [old, new] = [old, new].map(|data| Decoded::new(path, data).text());
+        let text = |value: &str| value_text(path.name(), value);
+        if old.lines().count() <= 1 && new.lines().count() <= 1 && old != new {
+            return vec![Line::new(format!("{} -> {}", text(&old), text(&new)), (&old, &new))];
+        }
+        let diff = TextDiff::configure().timeout(Duration::from_millis(200)).diff_lines(&old, &new);
+        for change in diff.iter_all_changes().filter(|change| change.tag() != ChangeTag::Equal) {
+            lines.push(Line::new(
+                format!("{} {}", change.tag(), text(change.value().trim_end())),
+                change.value(),
+            ));
+        }
+    }
+    if lines.is_empty() {
+        lines.push(Line::new(
+            if old == new { "the same data" } else { "only the layout changes" }.into(),
+            (),
+        ));
+    }
+    lines
+}
+
+/// Whether `value` may be a secret, going by its words and by the `name` of its node or field.
+pub fn is_secret(name: &str, value: &str) -> bool {
+    [name, value]
+        .map(str::to_lowercase)
+        .iter()
+        .any(|text| SECRET_WORDS.iter().any(|word| text.contains(word)))
+}
+
+/// Returns the start of `value` in one line, or `***` if it may be a secret.
+fn value_text(name: &str, value: &str) -> String {
+    if is_secret(name, value) && !value.is_empty() { "***".into() } else { one_line(value) }
+}
+
+/// Returns the start of `text` without control characters.
+pub fn one_line(text: &str) -> String {
+    let start: String = text.chars().take(MAX_VALUE_CHARS).collect();
+    let end = if start.len() < text.len() { "…" } else { "" };
+    if text.is_empty() {
+        "(empty)".into()
+    } else {
+        decode::escaped(&start).replace('\n', "\\n") + end
+    }
+}
+
+/// Returns the entries of `acl` without their password hashes.
+pub fn acl_text(acl: &[Acl]) -> String {
+    let entry = |entry: &Acl| match entry.id.split_once(':') {
+        Some((user, _)) if entry.scheme == "digest" => {
+            format!("digest:{user}:***:{}", entry.perms.to_string().replace('-', ""))
+        }
+        _ => entry.notation(),
+    };
+    decode::escaped(&acl.iter().map(entry).collect::<Vec<_>>().join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use zkcells::Stat;
+    use zkcells::rollout::Plan;
+    use zkcells::tree::Entry;
+
+    use super::*;
+
+    fn set(path: &str, old: &'static str, new: &'static str) -> Edit {
+        let before = Entry::new(ZkPath::new(path).unwrap(), old.into(), Stat::default());
+        Edit::Set { before, data: new.into() }
+    }
+
+    #[test]
+    fn plans_show_no_secrets() {
+        for edit in [
+            set("/a", r#"{"db": {"Password": "canary"}}"#, "{}"),
+            set("/a", r#"{"users": [{"password": "canary"}]}"#, r#"{"users": []}"#),
+            set("/a", "host: db\npassword: canary\n", ""),
+            set("/db_password", "canary", "other"),
+        ] {
+            let text = details(&edit).join("\n");
+            assert!(text.contains("***") && !text.contains("canary"), "{text}");
+        }
+    }
+
+    #[test]
+    fn changes_that_only_look_equal_are_not_grouped() {
+        let edits = [
+            set("/zk/a/token", "1", "3"),
+            set("/zk/b/token", "2", "3"),
+            set("/zk/c/token", "1", "3"),
+        ];
+        let groups = groups(Plan::from_iter(edits).cells());
+        assert_eq!(
+            groups.iter().map(|group| group.cells.join(",")).collect::<Vec<_>>(),
+            ["a,c", "b"]
+        );
+    }
+}

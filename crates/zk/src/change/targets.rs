@@ -1,0 +1,146 @@
+//! Expands the PATH of a write, whose nodes need not exist yet.
+
+use bytes::Bytes;
+use zkcells::rollout::{Edit, plan_create};
+use zkcells::{Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath, wildcard};
+
+use super::Planner;
+use crate::context::Context;
+use crate::input::target::{self, NodeTarget};
+use crate::term::names::cell_depth;
+
+/// Returns the name of the cell of `path`, as plans have it.
+pub(crate) fn cell_of(path: &str) -> &str {
+    path.strip_prefix("/zk/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
+}
+
+fn has_wildcard(name: &str) -> bool {
+    !name.is_empty()
+        && target::pattern(&format!("/{name}")).is_ok_and(|pattern| !pattern.is_literal())
+}
+
+/// Whether `text` names its cell by a wildcard. With `--server`, that may be a cell behind a gateway.
+pub(crate) fn has_cell_wildcard(text: &str) -> bool {
+    (cell_depth() > 0 || text.starts_with("/zk/")) && text.split('/').take(3).any(has_wildcard)
+}
+
+/// Whether `texts`, which have matched `targets`, may change more than one cell.
+pub(crate) fn spans_cells(texts: &[String], targets: &[NodeTarget]) -> bool {
+    let mut cells = targets.iter().map(|target| cell_of(target.path.as_str()));
+    let first = cells.next();
+    (cell_depth() > 0 && cells.any(|cell| Some(cell) != first))
+        || texts.iter().any(|text| has_cell_wildcard(text))
+}
+
+/// Whether the last name of a path may be a wildcard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastName {
+    MayMatch,
+    /// It is the name of a new node.
+    IsNew,
+}
+
+/// The nodes that a pattern stands for, and the cells that could not be searched.
+pub(crate) struct Matches {
+    paths: Vec<ZkPath>,
+    failures: Vec<Error>,
+}
+
+impl Matches {
+    /// Returns the one node `path`.
+    pub(crate) fn of(path: ZkPath) -> Self {
+        Matches { paths: vec![path], failures: Vec::new() }
+    }
+
+    pub(crate) fn paths(&self) -> &[ZkPath] {
+        &self.paths
+    }
+
+    /// Passes the failures to `planner`, and returns the paths.
+    pub(crate) fn into_paths(self, planner: &mut Planner<'_>) -> Vec<ZkPath> {
+        self.failures.into_iter().for_each(|err| planner.fail(err));
+        self.paths
+    }
+}
+
+/// Expands `text` up to its last wildcard, and appends the rest to each match. Returns `None` for a plain path.
+///
+/// Names such as `[::1]:2181` look like patterns. So below the cell, as in a shell, a pattern without a match is a
+/// plain path. So is one that spells an existing node.
+pub(crate) async fn expand(
+    context: &Context,
+    conn: &dyn Conn,
+    text: &str,
+    last: LastName,
+) -> Result<Option<Matches>, Error> {
+    let names: Vec<&str> = target::trimmed(text).split('/').collect();
+    let candidates =
+        names.len() - usize::from(last == LastName::IsNew && names.len() > cell_depth() + 1);
+    let Some(end) = names.iter().take(candidates).rposition(|name| has_wildcard(name)) else {
+        return Ok(None);
+    };
+    let (head, rest) = names.split_at(end + 1);
+    let head = head.join("/");
+    let spans_cells = has_cell_wildcard(text);
+    if !spans_cells && conn.exists(target::literal(&head)?).await?.is_some() {
+        return Ok(None);
+    }
+    let mut matches = Matches { paths: Vec::new(), failures: Vec::new() };
+    if spans_cells && head == "/zk/*" && !context.is_single_ensemble {
+        // This saves a round trip, and includes the cells that have never been written.
+        matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
+    } else {
+        let found = wildcard::resolve(conn, [target::pattern(&head)?]).await?;
+        matches.paths = found.paths;
+        matches.failures = found.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
+    }
+    if matches.paths.is_empty() && matches.failures.is_empty() {
+        return if spans_cells { Err(nothing_matches(text)) } else { Ok(None) };
+    }
+    let rest = target::literal(&format!("/{}", rest.join("/")))?;
+    for path in &mut matches.paths {
+        *path = rest.components().fold(path.clone(), |path, name| path.child(name));
+    }
+    Ok(Some(matches))
+}
+
+/// What becomes of the missing parents of a new node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parents {
+    Created,
+    Required,
+}
+
+impl Parents {
+    pub(crate) fn created_if(flag: bool) -> Self {
+        if flag { Parents::Created } else { Parents::Required }
+    }
+}
+
+/// Returns the edits that create `path`, which must not exist.
+pub(crate) async fn plan_new(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    data: Bytes,
+    options: &CreateOptions,
+    parents: Parents,
+) -> Result<Vec<Edit>, Error> {
+    let (existing, edits) =
+        tokio::try_join!(conn.exists(path), plan_create(conn, path, data, options))?;
+    if existing.is_some() {
+        return Err(Error::new("", path, ErrorKind::NodeExists)
+            .with_detail("zk set -c changes or creates it"));
+    }
+    if edits.len() > 1 && parents == Parents::Required {
+        return Err(
+            Error::new("", path, ErrorKind::NoNode).with_detail("its parent is missing; add -p")
+        );
+    }
+    Ok(edits)
+}
+
+/// Returns the error for a pattern without a node.
+pub(crate) fn nothing_matches(text: &str) -> Error {
+    Error::new("", "", ErrorKind::NoNode)
+        .with_detail(format!("nothing matches {}", text.escape_debug()))
+}

@@ -1,0 +1,166 @@
+//! Copies one tree to the targets of a pattern by a plan, for `zk sync` and `zk cp -r`.
+//!
+//! A sync from a directory records the nodes that it manages in `/zkcells/synced` of each cell. It deletes only nodes
+//! in that record. The record has hashes of the paths, so it shows no names of protected nodes.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use sha1::{Digest as _, Sha1};
+use zkcells::conn::plumbing::Rebase;
+use zkcells::rollout::{Edit, plan_create, plan_sync};
+use zkcells::tree::{Entry, Scope, Source, Subtree, SyncOptions};
+use zkcells::unstable::if_exists;
+use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
+
+use super::{JsonArgs, Planner, is_record};
+use crate::context::Context;
+use crate::exit::Stop;
+use crate::input::directory::{Directory, is_git};
+use crate::input::location::Location;
+use crate::term::describe::counted;
+use crate::term::names::cell_depth;
+use crate::term::output::print_message;
+use crate::term::sync_report::GuardArgs;
+
+/// The most nodes whose hashes fit into a record.
+const MAX_MANAGED_NODES: usize = 50_000;
+
+/// How a tree is copied.
+pub(crate) struct TreeCopy<'a> {
+    pub(crate) source: &'a Location,
+    pub(crate) options: &'a SyncOptions,
+    pub(crate) guards: GuardArgs,
+    pub(crate) json: JsonArgs,
+    /// Whether a directory also deletes the nodes that it has never had.
+    pub(crate) prune: bool,
+}
+
+impl TreeCopy<'_> {
+    /// Adds the edits for each of `targets` to `planner`.
+    pub(crate) async fn plan(
+        &self,
+        context: &Context,
+        planner: &mut Planner<'_>,
+        targets: &[ZkPath],
+    ) -> Result<(), Stop> {
+        let conn = planner.conn.clone();
+        let conn = &*conn;
+        let Some(directory) = self.source.as_directory() else {
+            let cut = self.guards.cut(self.source, self.options).await?;
+            let is_source = |path: &&ZkPath| {
+                self.source.conn().is_some() && **path == self.source.scope().top()
+            };
+            let targets = targets.iter().filter(|path| targets.len() == 1 || !is_source(path));
+            let reads = targets.map(|path| (path.to_string(), self.plan_tree(conn, &cut, path)));
+            planner.add_all(reads.collect()).await;
+            return Ok(());
+        };
+        let kept = AtomicUsize::new(0);
+        let mut reads = Vec::new();
+        for path in targets {
+            let directory = directory.for_target(context, path, self.source.scope());
+            reads.push((path.to_string(), self.plan_directory(conn, directory, path, &kept)));
+        }
+        planner.add_all(reads).await;
+        let kept = kept.into_inner();
+        if kept > 0 && !self.options.keep_extra {
+            let advice = if self.prune { "" } else { "; --prune deletes such nodes" };
+            print_message(format!(
+                "kept {} that the directory does not manage{advice}",
+                counted(kept, "node")
+            ));
+        }
+        Ok(())
+    }
+
+    async fn plan_tree(
+        &self,
+        conn: &dyn Conn,
+        source: &dyn Source,
+        path: &ZkPath,
+    ) -> Result<Vec<Edit>, Error> {
+        let target = Subtree { conn, scope: Scope::new([path.clone()]) };
+        Ok(plan_sync(source, &target, self.options, &|_| true).await?.edits)
+    }
+
+    async fn plan_directory(
+        &self,
+        conn: &dyn Conn,
+        directory: Directory,
+        top: &ZkPath,
+        kept: &AtomicUsize,
+    ) -> Result<Vec<Edit>, Error> {
+        let record_path = record_of(top);
+        let keeps_record = !self.options.keep_extra;
+        let without_record = |err: Error| match err.is_unavailable() {
+            true => err.at(top),
+            false => err.with_detail(
+                "this is the record of managed nodes; --keep needs none, and deletes nothing",
+            ),
+        };
+        let record = if keeps_record {
+            if_exists(conn.get(&record_path).await).map_err(without_record)?
+        } else {
+            None
+        };
+        let text =
+            record.as_ref().map(|node| String::from_utf8_lossy(&node.data)).unwrap_or_default();
+        let managed: HashSet<&str> = text.lines().collect();
+        let may_delete = |path: &ZkPath| {
+            let is_in_git = path.components().skip(top.components().count()).any(is_git);
+            !is_in_git
+                && !is_record(path)
+                && (self.prune || managed.contains(hash(top, path).as_str()))
+        };
+        let target = Subtree { conn, scope: Scope::new([top.clone()]) };
+        let mut planned = plan_sync(&directory, &target, self.options, &may_delete).await?;
+        kept.fetch_add(planned.kept, Ordering::Relaxed);
+        self.json.check(&planned.edits)?;
+        if keeps_record {
+            let data = record_data(&directory, top, &managed).map_err(without_record)?;
+            planned.edits.extend(match record {
+                Some(node) if node.data == data => Vec::new(),
+                Some(node) => {
+                    vec![Edit::Set { before: Entry::new(record_path, node.data, node.stat), data }]
+                }
+                None => plan_create(conn, &record_path, data, &CreateOptions::default()).await?,
+            });
+        }
+        Ok(planned.edits)
+    }
+}
+
+/// Returns the node with the record for the target `top`.
+fn record_of(top: &ZkPath) -> ZkPath {
+    let cell =
+        top.components().take(cell_depth()).fold(ZkPath::root(), |path, name| path.child(name));
+    let names: Vec<_> =
+        top.components().skip(cell_depth()).map(|name| name.replace('%', "%25")).collect();
+    cell.child("zkcells").child("synced").child(&format!("%2F{}", names.join("%2F")))
+}
+
+/// Returns 64 bits of a hash of the part of `path` below `top`, in hexadecimal.
+fn hash(top: &ZkPath, path: &ZkPath) -> String {
+    let below = path.as_str().strip_prefix(top.as_str()).unwrap_or_default();
+    Sha1::digest(below).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the new record. Nodes that are excluded this time stay managed.
+fn record_data(
+    directory: &Directory,
+    top: &ZkPath,
+    managed: &HashSet<&str>,
+) -> Result<Bytes, Error> {
+    let to_target = Rebase::new(directory.scope().top(), top.clone());
+    let paths = directory.paths().filter_map(|path| to_target.apply(path));
+    let mut lines: BTreeSet<String> = paths.map(|path| hash(top, &path) + "\n").collect();
+    if !directory.scope().excluded.is_empty() {
+        lines.extend(managed.iter().map(|hash| format!("{hash}\n")));
+    }
+    if lines.len() > MAX_MANAGED_NODES {
+        return Err(Error::new("", record_of(top), ErrorKind::TooLarge));
+    }
+    Ok(lines.into_iter().collect::<String>().into())
+}

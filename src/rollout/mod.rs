@@ -1,0 +1,390 @@
+//! Changes many cells by a plan, and takes a change back.
+//!
+//! A [`Plan`] lists writes together with the nodes that they replace. A [`Rollout`] applies it in waves of cells,
+//! and takes it back after the first failure. The models are `terraform plan` and `kubectl rollout`.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+//! use zkcells::rollout::{self, Plan, Rollout, RolloutOptions, Unsupervised};
+//! use zkcells::{ConnExt, MemoryEnsemble, wildcard};
+//! let conn = MemoryEnsemble::from_json(r#"{"/zk/nyc/pool": "10", "/zk/sjc/pool": "12"}"#)?.connect();
+//!
+//! let mut plan = Plan::default();
+//! for path in wildcard::resolve(&conn, ["/zk/*/pool"]).await?.complete()? {
+//!     plan.extend(rollout::plan_change(&conn, &path, |_| Ok(Some("20"))).await?);
+//! }
+//! let mut rollout = Rollout::new(plan);
+//! let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
+//! assert!(report.failure.is_none());
+//! assert_eq!(conn.get("/zk/sjc/pool").await?.data, "20");
+//!
+//! rollout.take_back(&conn, &Unsupervised).await;
+//! assert_eq!(conn.get("/zk/sjc/pool").await?.data, "12");
+//! # Ok(()) }
+//! ```
+//!
+//! # Who wins a race
+//!
+//! Other clients always win. Before each transaction, its nodes are read again, and must have the `czxid` and the
+//! version that the plan saw. Each write is then conditional on that version. A write is taken back only if this
+//! rollout was the last to write the node.
+//!
+//! ZooKeeper cannot tell two cases apart from these:
+//!
+//! - In the round trip between that read and the write, a client deletes the node and creates it again, with the same
+//!   version.
+//! - A reply is lost or the process is killed, and another client makes exactly the planned write.
+//!
+//! # Atomicity
+//!
+//! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB. A small change is therefore atomic
+//! in each cell, unless it changes ACLs. Nothing is atomic across cells.
+
+mod apply;
+mod plan;
+mod planning;
+mod progress;
+mod reverse;
+mod stored;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+
+use futures::future::{self, BoxFuture, FutureExt as _};
+use futures::stream::{self, StreamExt as _};
+
+pub use self::plan::{CellPlan, Edit, MAX_COUNTER_STEPS, Plan};
+pub use self::planning::{PlannedSync, plan_change, plan_create, plan_removal, plan_sync};
+use self::progress::CellProgress;
+pub use self::progress::{EditState, Receipt, RolloutEvent};
+pub use self::reverse::Reversal;
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, Result};
+
+const OPERATION: &str = "rollout";
+
+/// How many cells are read or written at the same time.
+const MAX_CONCURRENT_CELLS: usize = 512;
+
+/// The options of [`Rollout::run`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RolloutOptions {
+    /// The number of cells in each wave. The last number repeats. Default: all cells are one wave.
+    pub waves: Vec<usize>,
+}
+
+impl RolloutOptions {
+    /// Returns the positions of the cells of each wave, for a plan with this many `cells`.
+    pub fn divide(&self, cells: usize) -> Vec<Range<usize>> {
+        waves(&self.waves, cells, 0)
+    }
+}
+
+/// Keeps the journal of a rollout, and decides whether it goes on.
+pub trait Supervisor: Send + Sync {
+    /// Stores `event`, so that [`Rollout::replay`] can restore the state after a crash.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the rollout before its next write. It does not stop the writes that take it back.
+    fn record(&self, event: &RolloutEvent) -> Result<()>;
+
+    /// Is called after each wave has been written, including the last. `left` is the number of cells after it.
+    ///
+    /// # Errors
+    ///
+    /// An error makes the rollout take back all its writes.
+    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>>;
+}
+
+/// A [`Supervisor`] without a journal and without checks.
+#[derive(Clone, Copy, Debug)]
+pub struct Unsupervised;
+
+impl Supervisor for Unsupervised {
+    fn record(&self, _: &RolloutEvent) -> Result<()> {
+        Ok(())
+    }
+
+    fn check<'a>(&'a self, _: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
+        future::ok(()).boxed()
+    }
+}
+
+/// The state in which a rollout has left a cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum CellOutcome {
+    /// Writes were applied. If they were to be taken back, [`CellReport::problems`] names those that were not.
+    Changed,
+    /// Nothing was written.
+    Unchanged,
+    /// Writes were applied, and all were taken back.
+    TakenBack,
+    /// The cell did not respond, or another client has overwritten a write whose reply was lost.
+    Unknown,
+}
+
+impl CellOutcome {
+    /// Returns `changed`, `unchanged`, `taken back` or `unknown`.
+    pub fn name(self) -> &'static str {
+        match self {
+            CellOutcome::Changed => "changed",
+            CellOutcome::Unchanged => "unchanged",
+            CellOutcome::TakenBack => "taken back",
+            CellOutcome::Unknown => "unknown",
+        }
+    }
+}
+
+/// The result of a rollout in one cell.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CellReport {
+    /// The name of the cell, as in [`CellPlan::cell`].
+    pub cell: String,
+    /// The state of the cell.
+    pub outcome: CellOutcome,
+    /// The nodes that were not taken back and why, or the reason why the outcome is unknown.
+    pub problems: Vec<Error>,
+}
+
+/// The result of a rollout.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "a rollout reports its failure here"]
+pub struct RolloutReport {
+    /// The first failure, which made the rollout take back its writes.
+    pub failure: Option<Error>,
+    /// The cells, in the order of the plan.
+    pub cells: Vec<CellReport>,
+}
+
+/// A plan, and how far it has been applied. See the [module](self) for an example.
+#[derive(Debug)]
+pub struct Rollout {
+    plan: Plan,
+    /// One entry for each cell of `plan`.
+    progress: Vec<CellProgress>,
+    /// The number of cells that were written and have passed their check.
+    checked: usize,
+    is_taking_back: bool,
+}
+
+impl Rollout {
+    /// Returns a rollout that has not begun.
+    pub fn new(plan: Plan) -> Self {
+        let progress = plan.cells().iter().enumerate().map(CellProgress::new).collect();
+        Rollout { plan, progress, checked: 0, is_taking_back: false }
+    }
+
+    /// Returns the plan.
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Returns the cells that have not been written and checked yet.
+    pub fn remaining(&self) -> &[CellPlan] {
+        self.plan.cells().get(self.checked..).unwrap_or_default()
+    }
+
+    /// Returns the edits that are not known to be applied.
+    pub fn pending(&self) -> Plan {
+        let cells = self.plan.cells().iter().zip(&self.progress);
+        let edits = cells.flat_map(|(plan, progress)| plan.edits.iter().zip(&progress.states));
+        edits
+            .filter(|(_, state)| **state != EditState::Applied)
+            .map(|(edit, _)| edit.clone())
+            .collect()
+    }
+
+    /// Finds out what became of the writes in flight, and compares the rest of the plan with its nodes.
+    ///
+    /// # Errors
+    ///
+    /// The error that would make [`run`](Self::run) take the rollout back: a cell is down, or a node has changed.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn compare(&mut self, conn: &dyn Conn, supervisor: &dyn Supervisor) -> Result<()> {
+        self.each_cell(conn, self.checked..self.progress.len(), Stage::Compare, supervisor).await
+    }
+
+    /// Restores the state after `event`, which a [`Supervisor`] has recorded for the same plan.
+    pub fn replay(&mut self, event: &RolloutEvent) {
+        match event {
+            RolloutEvent::Edits { cell, edits, state } => {
+                if let Some(progress) = self.progress.get_mut(*cell) {
+                    progress.set_states(edits, *state);
+                }
+            }
+            RolloutEvent::Wrote(receipts) => self.accept(receipts),
+            RolloutEvent::Checked(cells) => self.checked = *cells,
+            RolloutEvent::TakingBack => self.is_taking_back = true,
+        }
+    }
+
+    /// Treats the writes with these receipts as its own.
+    ///
+    /// If a later rollout has changed a node and taken that back, this one can then still be taken back.
+    pub fn accept(&mut self, receipts: &[Receipt]) {
+        for receipt in receipts {
+            let position = self.plan.position(receipt.cell());
+            if let Some(progress) = position.and_then(|index| self.progress.get_mut(index)) {
+                progress.receipts.insert(receipt.clone());
+            }
+        }
+    }
+
+    /// Applies the rest of the plan, wave by wave. After the first failure, takes back all that was applied.
+    ///
+    /// All cells are compared with the plan before the first write. So a cell that is down, or a node that has
+    /// changed, stops the rollout before it starts.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the cells stay as they are. Another call goes on, and
+    /// [`take_back`](Self::take_back) goes back. Both find out what became of the writes in flight.
+    pub async fn run(
+        &mut self,
+        conn: &dyn Conn,
+        options: &RolloutOptions,
+        supervisor: &dyn Supervisor,
+    ) -> RolloutReport {
+        match self.apply(conn, options, supervisor).await {
+            Ok(()) => {
+                let changed = |plan: &CellPlan| CellReport {
+                    cell: plan.cell.clone(),
+                    outcome: CellOutcome::Changed,
+                    problems: Vec::new(),
+                };
+                RolloutReport {
+                    failure: None,
+                    cells: self.plan.cells().iter().map(changed).collect(),
+                }
+            }
+            Err(err) => {
+                let cells = self.take_back(conn, supervisor).await;
+                RolloutReport { failure: Some(err), cells }
+            }
+        }
+    }
+
+    async fn apply(
+        &mut self,
+        conn: &dyn Conn,
+        options: &RolloutOptions,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        if self.is_taking_back {
+            let err = Error::new(OPERATION, "", ErrorKind::BadArguments);
+            return Err(err.with_detail("it was being taken back, so it cannot go on"));
+        }
+        let total = self.progress.len();
+        let waves = waves(&options.waves, total, self.checked);
+        // With a single cell, nothing is written before the comparison that precedes each write.
+        if self.remaining().len() > 1 {
+            self.compare(conn, supervisor).await?;
+        }
+        for wave in waves {
+            self.each_cell(conn, wave.clone(), Stage::Write, supervisor).await?;
+            let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
+            supervisor.check(cells, total - wave.end).await?;
+            supervisor.record(&RolloutEvent::Checked(wave.end))?;
+            self.checked = wave.end;
+        }
+        Ok(())
+    }
+
+    /// Runs `stage` in all `cells` to its end, and returns the first error.
+    async fn each_cell(
+        &mut self,
+        conn: &dyn Conn,
+        cells: Range<usize>,
+        stage: Stage,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        let all = self.plan.cells().iter().zip(&mut self.progress);
+        let mut tasks = Vec::new();
+        for (plan, progress) in all.take(cells.end).skip(cells.start) {
+            tasks.push(match stage {
+                Stage::Compare => apply::compare(conn, &plan.edits, progress, supervisor).boxed(),
+                Stage::Write => apply::write(conn, &plan.edits, progress, supervisor).boxed(),
+            });
+        }
+        let results: Vec<_> = stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS).collect().await;
+        results.into_iter().collect()
+    }
+
+    /// Returns the writes that [`take_back`](Self::take_back) would make now, and the nodes that it would leave.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn reversal(&self, conn: &dyn Conn) -> Reversal {
+        let cells = self.plan.cells().iter().zip(&self.progress);
+        let tasks: Vec<_> =
+            cells.map(|(plan, progress)| reverse::plan(conn, &plan.edits, progress)).collect();
+        let mut cells = stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS);
+        let mut all = Reversal::default();
+        while let Some(cell) = cells.next().await {
+            match cell {
+                Ok(cell) => {
+                    all.plan.extend(cell.edits);
+                    all.left.extend(cell.left);
+                }
+                Err(err) => all.unreachable.push(err),
+            }
+        }
+        all
+    }
+
+    /// Takes back what was applied, in all cells at once. Nodes that other clients have written since are left.
+    ///
+    /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
+    /// their versions, except for [known counters](crate::tree::Versions::Counters). Ephemeral nodes do not return.
+    /// Containers and TTL nodes return as persistent nodes, because servers do not show these modes.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, another call does the rest.
+    pub async fn take_back(
+        &mut self,
+        conn: &dyn Conn,
+        supervisor: &dyn Supervisor,
+    ) -> Vec<CellReport> {
+        self.is_taking_back = true;
+        // A journal that fails must not keep a failed change in place.
+        let _ = supervisor.record(&RolloutEvent::TakingBack);
+        let cells = self.plan.cells().iter().zip(&mut self.progress);
+        let tasks: Vec<_> = cells
+            .map(|(plan, progress)| reverse::take_back(conn, plan, progress, supervisor))
+            .collect();
+        stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS).collect().await
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Stage {
+    Compare,
+    Write,
+}
+
+/// Divides `total` cells into waves of `sizes`, and returns the parts from the cell `start` on.
+fn waves(sizes: &[usize], total: usize, start: usize) -> Vec<Range<usize>> {
+    let mut waves = Vec::new();
+    let mut sizes = sizes.iter().copied();
+    let mut size = total;
+    let mut first = 0;
+    while first < total {
+        size = sizes.next().unwrap_or(size).max(1);
+        let end = first.saturating_add(size).min(total);
+        if end > start {
+            waves.push(first.max(start)..end);
+        }
+        first = end;
+    }
+    waves
+}

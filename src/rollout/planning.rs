@@ -1,0 +1,318 @@
+//! Reads nodes, and returns the edits for a change, a delete or a sync. Nothing here writes.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+
+use super::apply::{MAX_CONCURRENT_ACLS, read_acl};
+use super::{Edit, MAX_COUNTER_STEPS, OPERATION};
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{CreateOptions, Error, ErrorKind, Mode, Node, Result, Stat, ZkPath, if_exists};
+use crate::tree::openness::is_same_acl_version;
+use crate::tree::{self, Entry, Pair, ScanOptions, Source, Step, Subtree, SyncOptions, get_all};
+
+/// The most bytes that the edits of one delete or sync may hold. They stay in memory.
+const MAX_PLAN_BYTES: usize = 128 << 20;
+
+/// Returns the edits for what [`retry_change`](crate::change::retry_change) would do now.
+///
+/// `compute` gets the node, or `None` if it does not exist. It returns the new data, or `None` to write nothing.
+/// Data that has not changed gives no edit. A missing node is created with its missing ancestors.
+/// See the [module](super) for an example.
+///
+/// # Errors
+///
+/// The errors of `compute`, and of reads.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn plan_change<D: Into<Bytes>>(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    compute: impl FnOnce(Option<&Node>) -> Result<Option<D>>,
+) -> Result<Vec<Edit>> {
+    let node = if_exists(conn.get(path).await)?;
+    let Some(data) = compute(node.as_ref())?.map(Into::into) else { return Ok(Vec::new()) };
+    match node {
+        Some(node) if node.data == data => Ok(Vec::new()),
+        Some(node) => Ok(vec![Edit::Set { before: Entry::without_acl(path.clone(), node), data }]),
+        None => plan_create(conn, path, data, &CreateOptions::default()).await,
+    }
+}
+
+/// Returns the edits that create the missing ancestors of `path`, and then `path` itself.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{MemoryConn, Mode, ZkPath, rollout};
+/// let path = ZkPath::new("/app/config")?;
+/// let edits = rollout::plan_create(&MemoryConn::new(), &path, "on".into(), &Mode::Persistent.into()).await?;
+/// assert_eq!(edits[0].path(), "/app");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `BadArguments` for an ephemeral or sequential mode, and the errors of reads. An existing node fails the rollout.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn plan_create(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    data: Bytes,
+    options: &CreateOptions,
+) -> Result<Vec<Edit>> {
+    if options.mode.is_sequential() || options.mode.is_ephemeral() {
+        let err = Error::new(OPERATION, path, ErrorKind::BadArguments);
+        return Err(
+            err.with_detail("a plan cannot create sequential or ephemeral nodes; name one node")
+        );
+    }
+    let mut edits = missing_ancestors(conn, path).await?;
+    let mode = Some(options.mode).filter(|mode| *mode != Mode::Persistent);
+    let node = Entry::new(path.clone(), data, Stat::default());
+    edits.push(Edit::Create(node.with_acl(options.acl.clone()).with_mode(mode)));
+    Ok(edits)
+}
+
+/// Returns the creates for the missing ancestors of `path` below its cell.
+async fn missing_ancestors(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Edit>> {
+    let is_below_cell = |path: &ZkPath| {
+        !matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
+    };
+    let mut ancestors: Vec<_> =
+        std::iter::successors(path.parent(), ZkPath::parent).filter(is_below_cell).collect();
+    ancestors.reverse();
+    let mut edits = Vec::new();
+    for (path, found) in ancestors.iter().zip(get_all(conn, &ancestors).await) {
+        match found {
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                edits.push(Edit::Create(Entry::new(path.clone(), Bytes::new(), Stat::default())));
+            }
+            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+            _ => {}
+        }
+    }
+    Ok(edits)
+}
+
+/// Returns the deletes for the nodes of the subtree `path` that `options` selects, with their data and ACLs.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{MemoryEnsemble, ZkPath, rollout};
+/// let conn = MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
+/// let edits = rollout::plan_removal(&conn, &ZkPath::new("/app")?, Default::default()).await?;
+/// assert_eq!(edits[0].path(), "/app/config");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `NoNode` if `path` is missing, `NoAuth` if a node cannot be read, and `TooLarge` for more than 128 MiB.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn plan_removal(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    options: ScanOptions,
+) -> Result<Vec<Edit>> {
+    let mut entries = tree::scan(conn, path, options.including_acls());
+    let mut edits = Vec::new();
+    let mut bytes = 0;
+    while let Some(entry) = entries.next().await {
+        let edit = Edit::Delete(entry?);
+        bytes += edit.size();
+        if bytes > MAX_PLAN_BYTES {
+            return Err(too_large(path));
+        }
+        edits.push(edit);
+    }
+    edits.reverse();
+    Ok(edits)
+}
+
+fn too_large(path: &ZkPath) -> Error {
+    let why = format!("a plan holds at most {} MiB", MAX_PLAN_BYTES >> 20);
+    Error::new(OPERATION, path, ErrorKind::TooLarge).with_detail(why)
+}
+
+/// The result of [`plan_sync`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PlannedSync {
+    /// The edits.
+    pub edits: Vec<Edit>,
+    /// The number of persistent nodes that only the target has, and that stay.
+    pub kept: usize,
+}
+
+/// Returns the edits for what [`tree::sync`] would do now. Extra nodes are deleted only if `may_delete` allows it.
+///
+/// Unlike `tree::sync`, a rollout never changes an ACL temporarily. So the ACL of a new node must allow this client to
+/// create its children.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::tree::Subtree;
+/// use zkcells::{MemoryEnsemble, rollout};
+/// let conn = MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
+/// let source = Subtree::at(&conn, "/a")?;
+/// let target = Subtree::at(&conn, "/b")?;
+/// let planned = rollout::plan_sync(&source, &target, &Default::default(), &|_| true).await?;
+/// assert_eq!(planned.edits[0].name(), "set");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// The errors of `tree::sync`, and the first reason for which it would skip a subtree. `TooLarge` for more than
+/// 128 MiB, or for a counter that is more than [`MAX_COUNTER_STEPS`] behind.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn plan_sync(
+    source: &dyn Source,
+    target: &Subtree<'_>,
+    options: &SyncOptions,
+    may_delete: &(dyn Fn(&ZkPath) -> bool + Sync),
+) -> Result<PlannedSync> {
+    let options = SyncOptions { dry_run: true, report_differences: true, ..options.clone() };
+    let mut collector = Collector { options: &options, may_delete, state: Collected::default() };
+    tree::sync(source, target, &options, |step| collector.add(step)).await?;
+    let Collected { mut edits, mut counters, mut deletes, failure, bytes, mut kept, .. } =
+        collector.state;
+    failure.map_or(Ok(()), Err)?;
+    if bytes > MAX_PLAN_BYTES {
+        return Err(too_large(&target.scope.top()));
+    }
+    if let Some(Edit::Create(first)) = edits.first() {
+        edits.splice(0..0, missing_ancestors(target.conn, &first.path).await?);
+    }
+    deletes.reverse();
+    let extra = deletes.len();
+    let deletes = with_acls(target.conn, without_parents_of_kept_nodes(deletes)).await?;
+    kept += extra - deletes.len();
+    edits.append(&mut counters);
+    edits.extend(deletes.into_iter().map(Edit::Delete));
+    Ok(PlannedSync { edits, kept })
+}
+
+/// Turns the steps of a dry run into edits.
+struct Collector<'a> {
+    options: &'a SyncOptions,
+    may_delete: &'a (dyn Fn(&ZkPath) -> bool + Sync),
+    state: Collected,
+}
+
+#[derive(Default)]
+struct Collected {
+    edits: Vec<Edit>,
+    counters: Vec<Edit>,
+    /// The extra nodes that may be deleted, parents first.
+    deletes: Vec<Entry>,
+    /// The source of the last difference, with its path in the target.
+    last_source: Option<Entry>,
+    /// The sequence counters of the source that the target lags behind.
+    sequences: HashMap<ZkPath, u32>,
+    kept: usize,
+    bytes: usize,
+    failure: Option<Error>,
+}
+
+impl Collector<'_> {
+    fn add(&mut self, step: Step) {
+        let state = &mut self.state;
+        match step {
+            _ if state.bytes > MAX_PLAN_BYTES => {}
+            Step::Differs(pair) => self.add_pair(*pair),
+            Step::CounterRaised(path, by) | Step::VersionRaised(path, by)
+                if by > MAX_COUNTER_STEPS =>
+            {
+                let why = format!(
+                    "a counter is {by} behind, and each step is a write; leave out counters"
+                );
+                let err = Error::new(OPERATION, path, ErrorKind::TooLarge).with_detail(why);
+                state.failure.get_or_insert(err);
+            }
+            Step::CounterRaised(path, _) => {
+                let to = state.sequences.remove(&path);
+                state.counters.extend(to.map(|to| Edit::RaiseCounter { path, to }));
+            }
+            Step::VersionRaised(path, _) => {
+                let source = state.last_source.take_if(|source| source.path == path);
+                state.counters.extend(source.map(Edit::RaiseVersion));
+            }
+            // The parent of an ephemeral node stays, and is counted as kept.
+            Step::Skipped(err) if err.kind() != ErrorKind::NotEmpty => {
+                state.failure.get_or_insert(err);
+            }
+            _ => {}
+        }
+    }
+
+    fn add_pair(&mut self, mut pair: Pair) {
+        let state = &mut self.state;
+        if let Some(source) = &mut pair.source {
+            if self.options.containers.iter().any(|filter| filter.matches(&pair.path)) {
+                source.mode = Some(Mode::Container);
+            }
+            if source.acl.is_empty() && pair.target.is_none() {
+                source.acl = self.options.acl.clone();
+            }
+            state.last_source = Some(Entry { path: pair.path.clone(), ..source.clone() });
+        }
+        if let Some(source) = pair.source.as_ref().filter(|_| pair.counter_lag() > 0) {
+            state.sequences.insert(pair.path.clone(), source.stat.next_sequence());
+        }
+        for edit in Edit::of_pair(pair) {
+            let size = edit.size();
+            match edit {
+                Edit::Delete(node) if self.options.keep_extra || !(self.may_delete)(&node.path) => {
+                    state.kept += 1;
+                    continue;
+                }
+                Edit::Delete(node) => state.deletes.push(node),
+                edit => state.edits.push(edit),
+            }
+            state.bytes += size;
+        }
+    }
+}
+
+/// Removes the nodes that would still have children from `deletes`, which has children before their parents.
+fn without_parents_of_kept_nodes(mut deletes: Vec<Entry>) -> Vec<Entry> {
+    let mut deleted_children: HashMap<ZkPath, i32> = HashMap::new();
+    deletes.retain(|node| {
+        let is_emptied =
+            node.stat.num_children <= deleted_children.get(&node.path).copied().unwrap_or(0);
+        if let Some(parent) = node.path.parent().filter(|_| is_emptied) {
+            *deleted_children.entry(parent).or_default() += 1;
+        }
+        is_emptied
+    });
+    deletes
+}
+
+/// Reads the ACLs that `nodes` lack. Without them, a delete could not be taken back.
+async fn with_acls(conn: &dyn Conn, mut nodes: Vec<Entry>) -> Result<Vec<Entry>> {
+    let mut lacking: Vec<_> = nodes.iter_mut().filter(|node| node.acl.is_empty()).collect();
+    let reads: Vec<_> = lacking.iter().map(|node| read_acl(conn, node.path.clone())).collect();
+    let found: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await;
+    for (node, found) in lacking.iter_mut().zip(found) {
+        let found = found?;
+        if !is_same_acl_version(&node.stat, &found.stat) {
+            let err = Error::new(OPERATION, &node.path, ErrorKind::Contended);
+            return Err(err.with_detail("its ACL changed while it was read; try again"));
+        }
+        node.acl = found.acl;
+    }
+    Ok(nodes)
+}

@@ -1,0 +1,233 @@
+//! What a rollout knows about its own writes, and how it recognizes them in a node.
+
+use std::collections::HashSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::cell_name;
+use super::{CellPlan, Edit, Supervisor};
+use crate::model::{Acl, MAX_REQUEST, Result, Stat, ZkPath};
+use crate::tree::Entry;
+
+/// How far one edit has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EditState {
+    /// It was not sent, or the server has refused it.
+    Pending,
+    /// It may have been sent, and there is no reply.
+    InDoubt,
+    /// It was applied.
+    Applied,
+    /// It was applied and taken back. Later attempts leave its node alone.
+    TakenBack,
+}
+
+/// An entry in the journal of a rollout. It can be stored with serde.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RolloutEvent {
+    /// Some edits have a new state. `InDoubt` is recorded before they are sent.
+    Edits {
+        /// The position of the cell in the plan.
+        cell: usize,
+        /// The positions of the edits in that cell.
+        edits: Vec<usize>,
+        /// Their state.
+        state: EditState,
+    },
+    /// These writes were confirmed, whether they applied an edit or took one back.
+    Wrote(Vec<Receipt>),
+    /// This many cells from the start of the plan were written, and have passed their check.
+    Checked(usize),
+    /// The rollout has begun to take back its writes.
+    TakingBack,
+}
+
+/// Identifies a write by the version that it gave to a node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Receipt {
+    path: String,
+    /// 0 if the reply to a create had no `Stat`.
+    czxid: i64,
+    version: WrittenVersion,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum WrittenVersion {
+    Data(i32),
+    Acl(i32),
+}
+
+impl Receipt {
+    /// Returns the receipt for the write that gave the node with this `czxid` its data `version`.
+    pub fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
+        Receipt { path: path.to_string(), czxid, version: WrittenVersion::Data(version) }
+    }
+
+    fn of_acl(path: &ZkPath, czxid: i64, aversion: i32) -> Self {
+        Receipt { path: path.to_string(), czxid, version: WrittenVersion::Acl(aversion) }
+    }
+
+    /// Returns the receipt that `edit` has if it is applied as planned. Deletes and counters have none.
+    pub fn of_edit(edit: &Edit) -> Option<Self> {
+        match edit {
+            Edit::Create(node) => Some(Receipt::of_data(&node.path, 0, 0)),
+            Edit::Set { before: Entry { path, stat, .. }, .. } => {
+                Some(Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1)))
+            }
+            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => {
+                Some(Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(1)))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn cell(&self) -> &str {
+        cell_name(&self.path)
+    }
+}
+
+/// The progress of a rollout in one cell.
+#[derive(Debug)]
+pub(super) struct CellProgress {
+    /// The position of the cell in the plan.
+    cell: usize,
+    /// One entry for each edit.
+    pub(super) states: Vec<EditState>,
+    pub(super) receipts: HashSet<Receipt>,
+}
+
+impl CellProgress {
+    pub(super) fn new((cell, plan): (usize, &CellPlan)) -> Self {
+        let states = vec![EditState::Pending; plan.edits.len()];
+        CellProgress { cell, states, receipts: HashSet::new() }
+    }
+
+    pub(super) fn set_states(&mut self, edits: &[usize], state: EditState) {
+        for index in edits {
+            if let Some(slot) = self.states.get_mut(*index) {
+                *slot = state;
+            }
+        }
+    }
+
+    /// Sets the state of `edits`, and records that.
+    pub(super) fn advance(
+        &mut self,
+        edits: Vec<usize>,
+        state: EditState,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        if edits.is_empty() {
+            return Ok(());
+        }
+        self.set_states(&edits, state);
+        supervisor.record(&RolloutEvent::Edits { cell: self.cell, edits, state })
+    }
+
+    /// Keeps `receipts`, and records them.
+    pub(super) fn keep(
+        &mut self,
+        receipts: Vec<Receipt>,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        if receipts.is_empty() {
+            return Ok(());
+        }
+        self.receipts.extend(receipts.iter().cloned());
+        supervisor.record(&RolloutEvent::Wrote(receipts))
+    }
+
+    /// Whether the last write to the data of `node` has a receipt.
+    pub(super) fn has_written_data(&self, node: &Entry) -> bool {
+        let has =
+            |czxid| self.receipts.contains(&Receipt::of_data(&node.path, czxid, node.stat.version));
+        has(node.stat.czxid) || has(0)
+    }
+
+    /// Whether the last write to the ACL of `node` has a receipt. A create writes the first ACL.
+    pub(super) fn has_written_acl(&self, node: &Entry) -> bool {
+        let has = |receipt| self.receipts.contains(&receipt);
+        has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
+            || (node.stat.aversion == 0
+                && [node.stat.czxid, 0]
+                    .into_iter()
+                    .any(|czxid| has(Receipt::of_data(&node.path, czxid, 0))))
+    }
+}
+
+/// Whether the node of an ACL edit did not exist yet when the edit was planned.
+fn is_created_by_plan(before: &Entry) -> bool {
+    before.stat == Stat::default()
+}
+
+/// Whether `node` is what remains if the create of the large node `new` stops after the first of its two writes.
+pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
+    new.data.len() > MAX_REQUEST / 2
+        && node.data.is_empty()
+        && node.stat.version == 0
+        && !node.stat.is_ephemeral()
+}
+
+/// Whether `node` is still the one that the plan saw for `edit`. `None` is a missing node.
+pub(super) fn is_as_planned(edit: &Edit, node: Option<&Entry>) -> bool {
+    let Some(Entry { stat, .. }) = node else {
+        return match edit {
+            Edit::SetAcl { before, .. } => is_created_by_plan(before),
+            edit => !matches!(edit, Edit::Set { .. } | Edit::Delete(_)),
+        };
+    };
+    match edit {
+        Edit::Create(_) => false,
+        Edit::SetAcl { before, .. } if is_created_by_plan(before) => stat.aversion == 0,
+        Edit::Set { before, .. } => {
+            stat.czxid == before.stat.czxid && stat.version == before.stat.version
+        }
+        Edit::SetAcl { before, .. } => {
+            stat.czxid == before.stat.czxid && stat.aversion == before.stat.aversion
+        }
+        Edit::Delete(before) => {
+            stat.czxid == before.stat.czxid
+                && stat.version == before.stat.version
+                && stat.aversion == before.stat.aversion
+        }
+        Edit::RaiseCounter { .. } | Edit::RaiseVersion(_) => true,
+    }
+}
+
+/// Whether `node` is exactly what `edit` makes of the node that the plan saw.
+pub(super) fn is_result_of(edit: &Edit, node: Option<&Entry>) -> bool {
+    let Some(node) = node else { return matches!(edit, Edit::Delete(_)) };
+    let stat = &node.stat;
+    match edit {
+        Edit::Create(new) => {
+            let writes = if new.data.len() > MAX_REQUEST / 2 { 0..=1 } else { 0..=0 };
+            writes.contains(&stat.version) && !stat.is_ephemeral() && node.data == new.data
+        }
+        Edit::Set { before, data } => {
+            stat.czxid == before.stat.czxid
+                && stat.version == before.stat.version.wrapping_add(1)
+                && node.data == *data
+        }
+        Edit::SetAcl { before, acl } => {
+            (stat.czxid == before.stat.czxid || is_created_by_plan(before))
+                && stat.aversion == before.stat.aversion.wrapping_add(1)
+                && is_stored_acl(acl, &node.acl)
+        }
+        Edit::Delete(_) | Edit::RaiseCounter { .. } | Edit::RaiseVersion(_) => false,
+    }
+}
+
+/// Whether a server that is sent `sent` may show `shown`. It replaces `auth` by the users of the session.
+pub(super) fn is_stored_acl(sent: &[Acl], shown: &[Acl]) -> bool {
+    let is_same = |one: &Acl, other: &Acl| one.is_same_identity(other) && one.perms == other.perms;
+    let stands_for = |sent: &Acl, shown: &Acl| {
+        is_same(sent, shown)
+            || (sent.scheme == "auth" && shown.scheme != "world" && sent.perms == shown.perms)
+    };
+    sent.iter().all(|sent| shown.iter().any(|shown| stands_for(sent, shown)))
+        && shown.iter().all(|shown| sent.iter().any(|sent| stands_for(sent, shown)))
+}

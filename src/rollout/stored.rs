@@ -1,0 +1,132 @@
+//! The form in which serde stores an `Edit`.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Edit, OPERATION};
+use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath, null};
+use crate::tree::Entry;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum StoredEdit {
+    Create(StoredNode),
+    Set { before: StoredNode, data: StoredData },
+    SetAcl { before: StoredNode, acl: StoredAcl },
+    Delete(StoredNode),
+    RaiseCounter { path: String, to: u32 },
+    RaiseVersion(StoredNode),
+}
+
+/// Base64, or `None` for null data.
+type StoredData = Option<String>;
+/// The scheme, the id and the permission bits of each entry.
+type StoredAcl = Vec<(String, String, u32)>;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredNode {
+    path: String,
+    data: StoredData,
+    acl: StoredAcl,
+    czxid: i64,
+    version: i32,
+    cversion: i32,
+    aversion: i32,
+    children: i32,
+    owner: i64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    container: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ttl: Option<Duration>,
+}
+
+fn store_data(data: Bytes) -> StoredData {
+    null::to_option(data).map(|data| STANDARD.encode(data))
+}
+
+fn load_data(data: StoredData) -> Result<Bytes> {
+    let Some(text) = data else { return Ok(null::data()) };
+    let damaged = |err| Error::new(OPERATION, "", ErrorKind::BadData).with_cause(err);
+    STANDARD.decode(text).map(Bytes::from).map_err(damaged)
+}
+
+fn store_acl(acl: Vec<Acl>) -> StoredAcl {
+    acl.into_iter().map(|entry| (entry.scheme, entry.id, entry.perms.bits())).collect()
+}
+
+fn load_acl(acl: StoredAcl) -> Vec<Acl> {
+    acl.into_iter().map(|(scheme, id, bits)| Acl::new(Perms::from_bits(bits), scheme, id)).collect()
+}
+
+fn store_node(node: Entry) -> StoredNode {
+    StoredNode {
+        path: node.path.to_string(),
+        data: store_data(node.data),
+        acl: store_acl(node.acl),
+        czxid: node.stat.czxid,
+        version: node.stat.version,
+        cversion: node.stat.cversion,
+        aversion: node.stat.aversion,
+        children: node.stat.num_children,
+        owner: node.stat.ephemeral_owner,
+        container: node.mode == Some(Mode::Container),
+        ttl: node.mode.and_then(Mode::ttl),
+    }
+}
+
+fn load_node(node: StoredNode) -> Result<Entry> {
+    let stat = Stat {
+        czxid: node.czxid,
+        version: node.version,
+        cversion: node.cversion,
+        aversion: node.aversion,
+        num_children: node.children,
+        ephemeral_owner: node.owner,
+        ..Stat::default()
+    };
+    let mode = node.ttl.map(Mode::Ttl).or(node.container.then_some(Mode::Container));
+    let entry = Entry::new(ZkPath::new(node.path)?, load_data(node.data)?, stat);
+    Ok(entry.with_acl(load_acl(node.acl)).with_mode(mode))
+}
+
+impl From<Edit> for StoredEdit {
+    fn from(edit: Edit) -> Self {
+        match edit {
+            Edit::Create(node) => Self::Create(store_node(node)),
+            Edit::Set { before, data } => {
+                Self::Set { before: store_node(before), data: store_data(data) }
+            }
+            Edit::SetAcl { before, acl } => {
+                Self::SetAcl { before: store_node(before), acl: store_acl(acl) }
+            }
+            Edit::Delete(node) => Self::Delete(store_node(node)),
+            Edit::RaiseCounter { path, to } => Self::RaiseCounter { path: path.to_string(), to },
+            Edit::RaiseVersion(node) => Self::RaiseVersion(store_node(node)),
+        }
+    }
+}
+
+impl TryFrom<StoredEdit> for Edit {
+    type Error = Error;
+
+    fn try_from(edit: StoredEdit) -> Result<Self> {
+        Ok(match edit {
+            StoredEdit::Create(node) => Self::Create(load_node(node)?),
+            StoredEdit::Set { before, data } => {
+                Self::Set { before: load_node(before)?, data: load_data(data)? }
+            }
+            StoredEdit::SetAcl { before, acl } => {
+                Self::SetAcl { before: load_node(before)?, acl: load_acl(acl) }
+            }
+            StoredEdit::Delete(node) => Self::Delete(load_node(node)?),
+            StoredEdit::RaiseCounter { path, to } => {
+                Self::RaiseCounter { path: ZkPath::new(path)?, to }
+            }
+            StoredEdit::RaiseVersion(node) => Self::RaiseVersion(load_node(node)?),
+        })
+    }
+}

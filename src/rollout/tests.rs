@@ -1,0 +1,401 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::conn::{ConnExt as _, Intercept, MemoryConn, Pending};
+use crate::model::{Acl, CreateOptions, Mode, Perms, Version, ZkPath};
+use crate::tree::{self, ScanOptions};
+
+const CELLS: [&str; 3] = ["a", "b", "c"];
+
+fn path(cell: &str, below: &str) -> ZkPath {
+    ZkPath::new(format!("/zk/{cell}/{below}")).unwrap()
+}
+
+/// Each cell has `config`, and `jobs` with a raised counter and a protected child.
+async fn fleet() -> MemoryConn {
+    let conn = MemoryConn::new();
+    for cell in CELLS {
+        tree::create_all(&conn, path(cell, "config"), cell, Mode::Persistent).await.unwrap();
+        for _ in 0..3 {
+            let job =
+                tree::create_all(&conn, path(cell, "jobs/job-"), "", Mode::PersistentSequential);
+            conn.delete(job.await.unwrap().0, Version::Any).await.unwrap();
+        }
+        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        conn.create(path(cell, "jobs/kept"), "data", options).await.unwrap();
+    }
+    conn
+}
+
+/// A plan with each kind of edit in each cell.
+async fn plan(conn: &dyn Conn) -> Plan {
+    let mut plan = Plan::default();
+    for cell in CELLS {
+        plan.extend(plan_change(conn, &path(cell, "config"), |_| Ok(Some("new"))).await.unwrap());
+        plan.extend(plan_change(conn, &path(cell, "added/leaf"), |_| Ok(Some("x"))).await.unwrap());
+        let before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
+        plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(Perms::FILE)] }]);
+        plan.extend(plan_removal(conn, &path(cell, "jobs"), ScanOptions::default()).await.unwrap());
+    }
+    plan
+}
+
+type CellState = BTreeMap<String, (Vec<u8>, Vec<Acl>, u32)>;
+
+async fn state(conn: &dyn Conn, cell: &str) -> CellState {
+    let options = ScanOptions::default().including_acls();
+    let entries: Vec<_> =
+        tree::scan(conn, format!("/zk/{cell}"), options).try_collect().await.unwrap();
+    let below = entries.into_iter().skip(1);
+    below
+        .map(|it| (it.path.to_string(), (it.data.to_vec(), it.acl, it.stat.next_sequence())))
+        .collect()
+}
+
+async fn states(conn: &dyn Conn) -> Vec<CellState> {
+    futures::future::join_all(CELLS.map(|cell| state(conn, cell))).await
+}
+
+/// The states before and after the plan.
+async fn expected() -> (Vec<CellState>, Vec<CellState>) {
+    let conn = fleet().await;
+    let before = states(&conn).await;
+    let report = Rollout::new(plan(&conn).await).run(&conn, &one_by_one(), &Unsupervised).await;
+    assert!(report.failure.is_none(), "{report:?}");
+    (before, states(&conn).await)
+}
+
+fn one_by_one() -> RolloutOptions {
+    RolloutOptions { waves: vec![1] }
+}
+
+fn outcomes(cells: &[CellReport]) -> Vec<&'static str> {
+    cells.iter().map(|cell| cell.outcome.name()).collect()
+}
+
+/// Keeps the events as JSON, and fails the check of one cell.
+#[derive(Default)]
+struct Journal {
+    lines: Mutex<Vec<String>>,
+    failing: Option<&'static str>,
+}
+
+impl Journal {
+    /// Returns the rollout as a new process would load it.
+    fn load(&self, plan: &Plan) -> Rollout {
+        let stored = plan.edits().map(|edit| serde_json::to_string(edit).unwrap());
+        let mut rollout =
+            Rollout::new(stored.map(|text| serde_json::from_str(&text).unwrap()).collect());
+        self.lines
+            .lock()
+            .iter()
+            .for_each(|line| rollout.replay(&serde_json::from_str(line).unwrap()));
+        rollout
+    }
+}
+
+impl Supervisor for Journal {
+    fn record(&self, event: &RolloutEvent) -> Result<()> {
+        self.lines.lock().push(serde_json::to_string(event).unwrap());
+        Ok(())
+    }
+
+    fn check<'a>(&'a self, wave: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
+        let fails = wave.iter().any(|plan| Some(plan.cell.as_str()) == self.failing);
+        future::ready(if fails { Err(ErrorKind::Cancelled.into()) } else { Ok(()) }).boxed()
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    LostRequest,
+    LostReply,
+    KilledBefore,
+    KilledAfter,
+}
+
+/// Returns a connection whose write with this `number` meets `fault`, and a future for the moment of a kill.
+fn faulty(
+    conn: &MemoryConn,
+    number: usize,
+    fault: Fault,
+) -> (Arc<Intercept<MemoryConn>>, Arc<tokio::sync::Notify>) {
+    let other = conn.ensemble().connect();
+    let killed = Arc::new(tokio::sync::Notify::new());
+    let notify = killed.clone();
+    let mut writes = 0;
+    let faulty = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
+        let is_dead = writes > number && matches!(fault, Fault::KilledBefore | Fault::KilledAfter);
+        if is_dead {
+            return Some(Pending::new(future::pending()));
+        }
+        writes += usize::from(request.op.is_write());
+        if !request.op.is_write() || writes != number + 1 {
+            return None;
+        }
+        if matches!(fault, Fault::LostReply | Fault::KilledAfter) {
+            drop(other.call(request.clone()));
+        }
+        if matches!(fault, Fault::LostRequest | Fault::LostReply) {
+            return Some(Pending::ready(Err(request.error(ErrorKind::OutcomeUnknown))));
+        }
+        notify.notify_one();
+        Some(Pending::new(future::pending()))
+    });
+    (faulty, killed)
+}
+
+/// More than the writes of the plan and of its reversal.
+const WRITES: usize = 24;
+
+#[tokio::test]
+async fn a_failed_check_takes_back_data_acls_and_counters() {
+    let conn = fleet().await;
+    let before = states(&conn).await;
+    let journal = Journal { failing: Some("b"), ..Journal::default() };
+    let report = Rollout::new(plan(&conn).await).run(&conn, &one_by_one(), &journal).await;
+    assert_eq!(outcomes(&report.cells), ["taken back", "taken back", "unchanged"]);
+    assert_eq!(states(&conn).await, before);
+}
+
+#[tokio::test]
+async fn lost_requests_and_replies_change_no_result() {
+    let (before, after) = expected().await;
+    for (failing, wanted) in [(None, &after), (Some("c"), &before)] {
+        for fault in [Fault::LostRequest, Fault::LostReply] {
+            for number in 0..WRITES {
+                let conn = fleet().await;
+                let journal = Journal { failing, ..Journal::default() };
+                let mut rollout = Rollout::new(plan(&conn).await);
+                let report =
+                    rollout.run(&faulty(&conn, number, fault).0, &one_by_one(), &journal).await;
+                let outcome = if failing.is_some() { "taken back" } else { "changed" };
+                assert_eq!(outcomes(&report.cells), [outcome; 3], "{fault:?} {number}: {report:?}");
+                assert_eq!(states(&conn).await, *wanted, "{fault:?} {number}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rollout_that_is_killed_at_any_write_can_go_on_or_back() {
+    let (before, after) = expected().await;
+    let mut kills = 0;
+    for (failing, goes_on) in [(None, true), (None, false), (Some("c"), false)] {
+        for fault in [Fault::KilledBefore, Fault::KilledAfter] {
+            for number in 0..WRITES {
+                let conn = fleet().await;
+                let plan = plan(&conn).await;
+                let journal = Journal { failing, ..Journal::default() };
+                let (faulty, killed) = faulty(&conn, number, fault);
+                let mut rollout = Rollout::new(plan.clone());
+                let options = one_by_one();
+                tokio::select! {
+                    _ = rollout.run(&faulty, &options, &journal) => continue,
+                    () = killed.notified() => kills += 1,
+                }
+                let mut rollout = journal.load(&plan);
+                if goes_on {
+                    assert!(rollout.run(&conn, &options, &journal).await.failure.is_none());
+                } else {
+                    let cells = rollout.take_back(&conn, &journal).await;
+                    assert!(cells.iter().all(|cell| cell.problems.is_empty()), "{cells:?}");
+                }
+                let wanted = if goes_on { &after } else { &before };
+                assert_eq!(states(&conn).await, *wanted, "{fault:?} {number}");
+            }
+        }
+    }
+    assert!(kills > 60, "{kills}");
+}
+
+#[tokio::test]
+async fn no_write_of_a_rival_is_lost_at_any_moment() {
+    for (node, is_create) in [
+        ("config", false),
+        ("added/leaf", false),
+        ("jobs/kept", false),
+        ("jobs/new", true),
+        ("added/new", true),
+    ] {
+        let mut wins = 0;
+        for moment in 0..60 {
+            let conn = fleet().await;
+            let rival = conn.ensemble().connect();
+            let has_won = Arc::new(Mutex::new(false));
+            let noted = has_won.clone();
+            let mut requests = 0;
+            let meddled = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |_| {
+                requests += 1;
+                if requests == moment {
+                    *noted.lock() = if is_create {
+                        rival
+                            .create(path("b", node), "rival", Mode::Persistent)
+                            .now_or_never()
+                            .unwrap()
+                            .is_ok()
+                    } else {
+                        rival
+                            .set(path("b", node), "rival", Version::Any)
+                            .now_or_never()
+                            .unwrap()
+                            .is_ok()
+                    };
+                }
+                None
+            });
+            let journal = Journal { failing: Some("c"), ..Journal::default() };
+            let report =
+                Rollout::new(plan(&conn).await).run(&meddled, &one_by_one(), &journal).await;
+            if *has_won.lock() {
+                wins += 1;
+                assert_eq!(
+                    conn.get(path("b", node)).await.unwrap().data,
+                    "rival",
+                    "{node} {moment}: {report:?}"
+                );
+            }
+        }
+        assert!(wins > 3, "{node}: {wins}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_was_created_again_with_the_same_version_stops_the_rollout_before_it_starts() {
+    let conn = fleet().await;
+    let mut rollout = Rollout::new(plan(&conn).await);
+    conn.delete(path("c", "config"), Version::Any).await.unwrap();
+    conn.create(path("c", "config"), "rival", Mode::Persistent).await.unwrap();
+    let report = rollout.run(&conn, &one_by_one(), &Unsupervised).await;
+    assert_eq!(report.failure.unwrap().kind(), ErrorKind::BadVersion);
+    assert_eq!(outcomes(&report.cells), ["unchanged"; 3]);
+}
+
+#[tokio::test]
+async fn a_cell_that_fails_midway_is_unknown_until_it_recovers() {
+    let conn = fleet().await;
+    let before = states(&conn).await;
+    let mut writes = 0;
+    let failing = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
+        let is_in_b = request.path.as_str().starts_with("/zk/b");
+        writes += usize::from(is_in_b && request.op.is_write());
+        (is_in_b && writes > 1).then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+    });
+    let mut rollout = Rollout::new(plan(&conn).await);
+    let report = rollout.run(&failing, &one_by_one(), &Unsupervised).await;
+    assert_eq!(outcomes(&report.cells), ["taken back", "unknown", "unchanged"]);
+    let cells = rollout.take_back(&conn, &Unsupervised).await;
+    assert_eq!(outcomes(&cells), ["taken back", "taken back", "unchanged"]);
+    assert_eq!(states(&conn).await, before);
+}
+
+#[tokio::test]
+async fn a_rival_that_writes_the_same_data_again_is_not_overwritten() {
+    let conn = fleet().await;
+    let mut rollout = Rollout::new(plan(&conn).await);
+    assert!(rollout.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_none());
+    conn.set(path("a", "config"), "new", Version::Any).await.unwrap();
+    let cells = rollout.take_back(&conn, &Unsupervised).await;
+    assert_eq!(outcomes(&cells), ["changed", "taken back", "taken back"]);
+    assert_eq!(conn.get(path("a", "config")).await.unwrap().data, "new");
+}
+
+async fn applied(conn: &dyn Conn, edits: Vec<Edit>) -> Rollout {
+    let mut rollout = Rollout::new(edits.into_iter().collect());
+    let report = rollout.run(conn, &one_by_one(), &Unsupervised).await;
+    assert!(report.failure.is_none(), "{report:?}");
+    rollout
+}
+
+async fn removed(conn: &dyn Conn, top: &str) -> Rollout {
+    applied(conn, plan_removal(conn, &path("a", top), ScanOptions::default()).await.unwrap()).await
+}
+
+fn create_again(conn: &MemoryConn, path: &ZkPath, data: &str) {
+    drop(conn.delete(path, Version::Any));
+    drop(conn.create(path, data, Mode::Persistent));
+}
+
+#[tokio::test]
+async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritten() {
+    let conn = fleet().await;
+    let mut plan = Plan::default();
+    for node in ["config", "jobs/kept"] {
+        plan.extend(
+            plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 50_000]))).await.unwrap(),
+        );
+    }
+    let rival = conn.ensemble().connect();
+    let meddled = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
+        if request.op.is_write() && request.path == path("a", "config") {
+            create_again(&rival, &path("a", "jobs/kept"), "rival");
+        }
+        None
+    });
+    let report = Rollout::new(plan).run(&meddled, &one_by_one(), &Unsupervised).await;
+    assert_eq!(outcomes(&report.cells), ["taken back"]);
+    assert_eq!(conn.get(path("a", "jobs/kept")).await.unwrap().data, "rival");
+}
+
+#[tokio::test]
+async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
+    let conn = fleet().await;
+    let leaf = path("a", "added/leaf");
+    let mut rollout =
+        applied(&conn, plan_change(&conn, &leaf, |_| Ok(Some(""))).await.unwrap()).await;
+    create_again(&conn, &leaf, "");
+    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+    assert!(conn.exists(leaf).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn old_data_does_not_return_without_its_old_acl() {
+    let conn = fleet().await;
+    let secret = path("a", "jobs/kept");
+    let mut edits = plan_change(&conn, &secret, |_| Ok(Some("public"))).await.unwrap();
+    edits.push(Edit::SetAcl {
+        before: apply::read_acl(&conn, secret.clone()).await.unwrap(),
+        acl: Acl::open(),
+    });
+    let mut rollout = applied(&conn, edits).await;
+    conn.set_acl(&secret, Acl::open(), Version::Any).await.unwrap();
+    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+    assert_eq!(conn.get(secret).await.unwrap().data, "public");
+}
+
+#[tokio::test]
+async fn a_deleted_node_that_is_back_with_another_acl_is_reported() {
+    let conn = fleet().await;
+    let mut rollout = removed(&conn, "jobs/kept").await;
+    conn.create(path("a", "jobs/kept"), "data", Mode::Persistent).await.unwrap();
+    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+}
+
+#[tokio::test]
+async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_any_lost_reply() {
+    for number in 0..8 {
+        let conn = fleet().await;
+        let large = vec![7; crate::model::MAX_REQUEST - 50];
+        conn.set(path("a", "jobs/kept"), large, Version::Any).await.unwrap();
+        let acl = vec![Acl::world(Perms::READ | Perms::DELETE | Perms::ADMIN)];
+        conn.set_acl(path("a", "jobs"), acl, Version::Any).await.unwrap();
+        let before = state(&conn, "a").await;
+        let mut rollout = removed(&conn, "jobs").await;
+        let cells =
+            rollout.take_back(&faulty(&conn, number, Fault::LostReply).0, &Unsupervised).await;
+        assert!(state(&conn, "a").await == before, "{number}: {cells:?}");
+        conn.delete(path("a", "jobs/kept"), Version::Any).await.unwrap();
+        assert!(rollout.reversal(&conn).await.plan.is_empty());
+    }
+}
+
+#[test]
+fn the_last_size_of_a_wave_repeats() {
+    assert_eq!(waves(&[1, 3], 8, 0), [0..1, 1..4, 4..7, 7..8]);
+    assert_eq!(waves(&[1, 3], 8, 4), [4..7, 7..8]);
+    assert_eq!(waves(&[], 8, 0).len(), 1);
+}

@@ -1,0 +1,219 @@
+//! Rollouts and `zk undo` with the `zk` binary on real, aged cells: kills, rivals, cells that are down, and the journal.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use serde_json::{Value, json};
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::servers::Ensemble;
+
+use crate::support::command::{Outcome, Workdir, outcome};
+
+/// The cells `a`, `b` and `c`, each with `/app/config`. `down.json` also has the unreachable cell `d`.
+struct Fleet(Workdir);
+
+impl Fleet {
+    fn new() -> Fleet {
+        let local = LocalCells::up().unwrap();
+        let cell = |name| json!({ "addrs": local.addrs(name).unwrap(), "root": format!("/{}", fresh_root()) });
+        let mut config = json!({ "a": cell("nyc"), "b": cell("sjc"), "c": cell("nyc") });
+        let fleet = Fleet(Workdir::new(&config.to_string()));
+        config["d"] = "127.0.0.1:1".into();
+        fs::write(fleet.0.dir.join("down.json"), config.to_string()).unwrap();
+        fleet.ok(r#"zk touch /zk/a /zk/b /zk/c --no-undo; zk set -c '/zk/*/app/config' '{"pool": 1}' --yes --no-undo"#);
+        fleet
+    }
+
+    fn sh(&self, script: &str) -> Outcome {
+        let mut shell = std::process::Command::new("sh");
+        crate::cli::prepare(&mut shell);
+        shell.args(["-ec", script]).current_dir(&self.0.dir).stdin(std::process::Stdio::null());
+        shell.env("ZK_CLIENT_CONFIG", "cells.json").env("ZK_CLIENT_LOCAL_CELL", "a");
+        outcome(shell.env("ZK_JOURNAL", "journal").output().unwrap())
+    }
+
+    fn ok(&self, script: &str) -> String {
+        let (code, stdout, stderr) = self.sh(script);
+        assert_eq!(code, Some(0), "{script}: {stdout}{stderr}");
+        stdout
+    }
+
+    /// Returns the digits of `pool` in all cells.
+    fn pools(&self) -> String {
+        self.ok("zk cat '/zk/*/app/config'").replace(|c: char| !c.is_ascii_digit(), "")
+    }
+
+    /// Runs a command with `--json`, and returns its exit code and the outcome of each cell.
+    fn outcomes(&self, script: &str) -> (i32, Vec<String>) {
+        let (code, stdout, stderr) = self.sh(&format!("{script} --yes --json"));
+        let cells: Vec<Value> = serde_json::from_str(&stdout).expect(&stderr);
+        (code.unwrap(), cells.iter().map(|cell| cell["outcome"].as_str().unwrap().into()).collect())
+    }
+}
+
+const PATCH: &str = "zk patch '/zk/*/app/config' pool=2";
+
+#[test]
+fn no_write_spans_cells_without_yes() {
+    let fleet = Fleet::new();
+    let before = fleet.ok("echo 5 > file; mkdir dir; zk stat '/zk/*/app' '/zk/*/app/*'");
+    for command in [
+        "rm -r '/zk/*/app/config'",
+        "rm --no-undo /zk/a/app/config /zk/b/app/config",
+        "set '/zk/*/app/config' {}",
+        "patch '/zk/*/app/config' pool=2",
+        "create '/zk/*/app/new'",
+        "touch '/zk/*/app/config'",
+        "cp file '/zk/*/app/new'",
+        "cp -r dir '/zk/*/app/new'",
+        "acl set world:anyone:ra '/zk/*/app/config'",
+        "chmod n-w '/zk/*/app/config'",
+        "edit '/zk/*/app/config'",
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("TMPDIR=. VISUAL='sed -i s/1/2/' zk {command}"));
+        assert!(code == Some(1) && stderr.contains("add --yes"), "{command}: {stderr}");
+    }
+    assert_eq!(fleet.ok("zk stat '/zk/*/app' '/zk/*/app/*'"), before);
+}
+
+#[test]
+fn a_cell_that_is_down_stops_a_change_unless_it_may_be_partial() {
+    let fleet = Fleet::new();
+    for command in [PATCH, "zk rm '/zk/*/app/config'"] {
+        let (code, _, stderr) = fleet.sh(&format!("{command} --yes --config down.json"));
+        assert!(code == Some(1) && stderr.contains("--partial"), "{stderr}");
+    }
+    assert_eq!(fleet.pools(), "111");
+    assert_eq!(fleet.outcomes(&format!("{PATCH} --config down.json --partial")).0, 3);
+    assert_eq!(fleet.pools(), "222");
+}
+
+#[test]
+fn a_rival_stops_a_rollout_and_keeps_its_writes() {
+    let fleet = Fleet::new();
+    let rival = "[ $ZK_CELLS = a ] || zk patch /zk/a/app/config pool=7; [ $ZK_CELLS = a ] || zk patch /zk/c/app/config pool=8";
+    let (code, cells) = fleet.outcomes(&format!("{PATCH} --check '{rival}'"));
+    assert_eq!((code, cells.join(",").as_str()), (1, "changed,taken back,unchanged"));
+    assert_eq!(fleet.pools(), "718");
+}
+
+#[test]
+fn a_killed_rollout_goes_on_with_its_check_or_goes_back() {
+    let fleet = Fleet::new();
+    let check =
+        "echo $ZK_CELLS >> checked; if [ $ZK_CELLS = b ] && mkdir killed; then kill -9 $PPID; fi";
+    let killed = format!("rm -rf killed checked; {PATCH} --yes --check '{check}' || true");
+    fleet.ok(&killed);
+    assert_eq!(fleet.pools(), "221");
+    assert_eq!(fleet.outcomes("zk undo").1, ["taken back", "taken back", "unchanged"]);
+    assert_eq!(fleet.pools(), "111");
+    fleet.ok(&killed);
+    assert_eq!(fleet.outcomes("zk resume"), (0, vec!["changed".to_owned(); 3]));
+    assert_eq!(fleet.ok("cat checked"), "a\nb\nb\nc\n");
+    assert_eq!(fleet.pools(), "222");
+}
+
+#[test]
+fn undo_restores_data_acls_and_counters_of_each_subcommand_in_reverse_order() {
+    let fleet = Fleet::new();
+    fleet.ok("zk create -p --no-undo --acl world:anyone:rwa /zk/a/app/jobs/keep secret
+        for i in 1 2 3; do zk rm --no-undo $(zk create -s --no-undo /zk/a/app/jobs/job-); done
+        echo {} > file; mkdir dir; echo 1 > dir/x");
+    let commands = [
+        "set /zk/a/app/config {}",
+        "patch /zk/a/app/config pool=3",
+        "patch '/zk/*/app/config' pool=4 --yes",
+        "chmod n-w /zk/a/app/jobs/keep",
+        "rm -r /zk/a/app/jobs",
+        "create /zk/a/app/new x",
+        "cp file /zk/a/app/new",
+        "sync /zk/b/app /zk/a/app --yes",
+        "sync dir:dir '/zk/*/app' --prune --yes",
+        "rm -r --force-top '/zk/*/app' --yes",
+    ];
+    for (number, command) in commands.iter().enumerate() {
+        fleet.ok(&format!("zk backup /zk/a/app -o {number}.zst; zk {command}"));
+    }
+    for number in (0..commands.len()).rev() {
+        fleet.ok(&format!("zk undo --yes; zk diff {number}.zst /zk/a/app"));
+    }
+    assert_eq!(fleet.pools(), "111");
+}
+
+#[test]
+fn writes_and_undos_that_are_refused_do_not_shift_the_journal() {
+    let fleet = Fleet::new();
+    fleet.ok("echo ann:word > ann; zk set /zk/b/app/config [2]
+        zk acl set auth::cdrwa,world:anyone:r /zk/a/app /zk/a/app/config --auth digest:ann --no-undo
+        zk set /zk/a/app/config [3] --auth digest:ann");
+    assert_eq!(fleet.sh("zk rm /zk/a/app/config").0, Some(1));
+    assert_eq!(fleet.sh("zk undo --yes").0, Some(3));
+    fleet.ok("zk undo --yes --auth digest:ann");
+    assert_eq!(fleet.pools(), "121");
+}
+
+#[test]
+fn the_journal_is_private_bounded_and_for_the_same_servers_only() {
+    let fleet = Fleet::new();
+    let journal = fleet.0.dir.join("journal");
+    fleet.ok("ZK_JOURNAL=off zk set /zk/a/app/config []");
+    assert!(!journal.exists());
+    fleet.ok("zk rm /zk/a/app/config; for i in $(seq 2 1005); do cp -p journal/1.jsonl journal/$i.jsonl; done");
+    fleet.ok("zk rm /zk/b/app/config");
+    assert_eq!(fs::read_dir(&journal).unwrap().count(), 1000);
+    for path in [journal.join("1006.jsonl"), journal] {
+        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o077, 0);
+    }
+    let (code, _, stderr) = fleet.sh(r#"sed 's/"root":"\//&other/g' cells.json > other.json; zk undo 1006 --yes --config other.json"#);
+    assert!(code == Some(1) && stderr.contains("use the same configuration"), "{stderr}");
+}
+
+#[test]
+fn json_stays_json_unless_the_user_says_otherwise() {
+    let fleet = Fleet::new();
+    fleet.ok("mkdir dir; echo '{' > dir/config; echo 'set /zk/a/app/config {' > ops");
+    for command in [
+        "set /zk/a/app/config {",
+        "set '/zk/*/app/config' { --yes",
+        "cp dir/config /zk/a/app/config",
+        "cp -r dir /zk/a/app",
+        "sync dir:dir /zk/a/app --yes",
+        "multi ops",
+        "edit /zk/a/app/config",
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("TMPDIR=. VISUAL='sed -i s/}}//' zk {command}"));
+        assert!(code == Some(1) && stderr.contains("--allow-invalid-json"), "{command}: {stderr}");
+    }
+    assert_eq!(fleet.pools(), "111");
+    fleet.ok("zk set /zk/a/app/config { --allow-invalid-json");
+}
+
+#[test]
+fn a_directory_deletes_only_what_it_manages() {
+    let fleet = Fleet::new();
+    fleet.ok(
+        "mkdir -p dir/old dir/gone; touch dir/old/x dir/gone/x; zk sync dir:dir '/zk/*/app' --yes
+        zk touch /zk/a/app/old/theirs /zk/a/app/.git; rm -r dir/old dir/gone",
+    );
+    assert_eq!(fleet.sh("zk sync dir:dir '/zk/*/app' -n").0, Some(3));
+    let left = fleet.ok("zk sync dir:dir '/zk/*/app' -y >/dev/null; zk sync dir:dir '/zk/*/app' -n; zk ls -R /zk/a/app");
+    assert_eq!(left.replace("/zk/a/app/", ""), ".git\nconfig\nold\nold/theirs\n");
+    assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_subtree_is_restored_from_the_files_of_its_server_without_touching_newer_nodes() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    let data = server.data_dir(1);
+    fleet.ok(
+        "zk touch -p $(seq -f /zk/a/app/big/%g/leaf 700) --no-undo; zk set /zk/a/app/big/1 old
+        zk rm /zk/a/app/big/2/leaf; zk backup /zk/a/app/big -o before.zst
+        zk rm -r /zk/a/app/big --yes --no-undo; zk set -c /zk/a/app/big/1 newer",
+    );
+    let (code, _, stderr) =
+        fleet.sh(&format!("zk restore {} /zk/a/app/big --deleted --yes", data.display()));
+    assert!(code == Some(3) && stderr.contains("deleted 1400 nodes of /zk/a/app/big"), "{stderr}");
+    assert_eq!(fleet.sh("zk diff -q before.zst /zk/a/app/big").1, "~ /zk/a/app/big/1: data\n");
+}
