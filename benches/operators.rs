@@ -256,7 +256,7 @@ fn zk(args: &[&str]) -> Result<Run, Failure> {
 }
 
 fn remove(path: &str) -> Result<(), Failure> {
-    zk(&["rm", "-rf", "--yes", path]).map(drop)
+    zk(&["rm", "-rf", "--yes", "--no-undo", path]).map(drop)
 }
 
 /// Returns the run with the median time, and with the median time of the first line.

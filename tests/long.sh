@@ -7,6 +7,7 @@ export RUST_BACKTRACE=0 CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}
 
 mkdir -p target
 export ZKCELLS_RUN=$PWD/target/cells-run-$$
+export ZK_JOURNAL=$ZKCELLS_RUN/journal
 trap 'cells/down; rm -rf "$ZKCELLS_RUN"' EXIT
 trap 'exit 130' INT TERM HUP
 cells/up >/dev/null </dev/null

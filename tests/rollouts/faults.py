@@ -1,0 +1,160 @@
+"""The rounds of tests/long.d/rollouts. Each changes or deletes a subtree in two cells, and takes that back.
+
+A cell takes several transactions. In the end, a node must have its rival's data if the rival wrote it, and otherwise
+its first data. In between, each cell must be as the report says.
+"""
+
+import collections
+import json
+import os
+import random
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoNodeError
+
+RUN, ROUNDS, SEED = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+CELLS = ["nyc", "sjc"]
+NODES = 30
+LOSS = 0.03
+counts = collections.Counter()
+
+
+def forward(source, target, loses):
+    """Copies frames. A lost frame ends both connections."""
+    try:
+        frames = source.makefile("rb")
+        while len(head := frames.read(4)) == 4:
+            # A four-letter word and its reply are no frames.
+            if head[:1].isalpha():
+                target.sendall(head + (frames.read() if loses else b""))
+                if loses:
+                    break
+                continue
+            frame = frames.read(struct.unpack(">i", head)[0])
+            if loses and random.random() < LOSS:
+                counts["lost replies"] += 1
+                break
+            target.sendall(head + frame)
+    except OSError:
+        pass
+    for end in source, target:
+        try:
+            end.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            pass
+
+
+def lossy(address):
+    """Returns the address of a proxy that loses replies."""
+    listener = socket.create_server(("127.0.0.1", 0))
+
+    def accept():
+        while True:
+            client, _ = listener.accept()
+            server = socket.create_connection(address.split(":"))
+            for ends in (client, server, False), (server, client, True):
+                threading.Thread(target=forward, args=ends, daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def zk(*words, kill_after=None):
+    """Returns the outcome of each cell; nothing if zk was killed, or has stopped before its first write."""
+    process = subprocess.Popen(["zk", *words, "--yes", "--json"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    try:
+        output, _ = process.communicate(timeout=kill_after or 120)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+        assert kill_after, f"{words} hangs"
+        counts["kills"] += 1
+        return {}
+    return {row["cell"]: row["outcome"] for row in json.loads(output or "[]")}
+
+
+def journal():
+    return json.loads(subprocess.check_output(["zk", "undo", "--list", "--json"]))
+
+
+def read(client, top):
+    names = client.get_children(top) if client.exists(top) else []
+    return {name: client.get(f"{top}/{name}")[0] for name in names}
+
+
+def one_round(clients, number, seconds):
+    """Returns how long the change took, or `seconds`, which is how long the last one took."""
+    top = f"/rollouts-{SEED}/r{number}"
+    os.environ["ZK_JOURNAL"] = str(RUN / f"journal-{number}")
+    first = {f"n{n}{'x' * 5000}": json.dumps({"n": n, "pool": 1}).encode() for n in range(NODES)}
+    for client in clients.values():
+        client.ensure_path(top)
+        for name, data in first.items():
+            client.create(f"{top}/{name}", data)
+    rivals = {cell: {} for cell in CELLS}
+
+    def rival():
+        cell, name = random.choice(CELLS), random.choice(list(first))
+        try:
+            clients[cell].set(f"{top}/{name}", b'{"rival": true}')
+            rivals[cell][name] = b'{"rival": true}'
+        except NoNodeError:
+            pass
+
+    is_delete = random.random() < 0.5
+    words = ["rm", "-r", f"/zk/*{top}"] if is_delete else ["patch", f"/zk/*{top}/*", "pool=2"]
+    started = time.monotonic()
+    timer = threading.Timer(random.uniform(0, 2 * seconds), rival)
+    timer.start()
+    report = zk(*words, "--waves", "1", kill_after=random.choice([None, random.uniform(0.01, seconds)]))
+    if report:
+        seconds = time.monotonic() - started
+    timer.join()
+    for cell, outcome in report.items():
+        counts[outcome] += 1
+        own = {name: data for name, data in read(clients[cell], top).items() if name not in rivals[cell]}
+        old = [name for name, data in own.items() if data == first[name]]
+        if outcome in ("unchanged", "taken back"):
+            assert len(old) == NODES - len(rivals[cell]), (number, cell, outcome)
+        elif outcome == "changed" and not rivals[cell]:
+            assert not old, (number, cell, outcome)
+    if random.random() < 0.5:
+        zk("resume")
+    zk("undo", kill_after=random.uniform(0.01, seconds))
+    for _ in range(10):
+        if all(change["state"].endswith("taken back") for change in journal()):
+            break
+        zk("undo")
+    for cell, client in clients.items():
+        counts["rival writes"] += len(rivals[cell])
+        found = read(client, top)
+        # A rival that was faster than the plan has its node patched, and then restored.
+        assert found == first | rivals[cell], (number, cell, journal())
+    return seconds
+
+
+def main():
+    print(f"seed {SEED}")
+    random.seed(SEED)
+    addresses = json.loads((RUN / "zk_client.json").read_text())
+    config = {cell: {"addrs": lossy(addresses[cell].split(",")[0]), "root": "/"} for cell in CELLS}
+    (RUN / "lossy.json").write_text(json.dumps(config))
+    os.environ["ZK_CLIENT_CONFIG"] = str(RUN / "lossy.json")
+    clients = {cell: KazooClient(addresses[cell]) for cell in CELLS}
+    for client in clients.values():
+        client.start()
+    seconds = 0.5
+    for number in range(ROUNDS):
+        seconds = one_round(clients, number, seconds)
+    print(dict(counts))
+    assert all(counts[fault] for fault in ("lost replies", "kills", "rival writes")), "too few rounds for all faults"
+
+
+main()
