@@ -101,7 +101,7 @@ class Server:
         text = lambda value: struct.pack(">i", len(value)) + value.encode()
         zxid = 5 << 32 | 7
         # No sessions, and one ACL: everyone may read.
-        data = b"ZKSN" + struct.pack(">iqiiqii", 2, -1, 0, 1, 1, 1, 1) + text("world") + text("anyone")
+        data = bytearray(b"ZKSN") + struct.pack(">iqiiqii", 2, -1, 0, 1, 1, 1, 1) + text("world") + text("anyone")
         built_in = {path: {} for path in ("", "/zookeeper", "/zookeeper/config", "/zookeeper/quota")}
         for path, node in {**built_in, **nodes}.items():
             acl = 1 if path == "/zookeeper/config" else -1
