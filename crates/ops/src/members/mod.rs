@@ -15,7 +15,7 @@ pub use self::observed::Survey;
 use crate::model::{Check, CheckOptions, MemberState, MemberStatus, Report, Role, Target, Verdict};
 
 /// How many ensembles are surveyed at once. Each takes about two file descriptors for each member.
-pub(crate) const MAX_CONCURRENT_SURVEYS: usize = 64;
+pub(crate) const MAX_CONCURRENT_SURVEYS: usize = 128;
 
 /// The checks that explain the list of members, although they do not decide the verdict.
 const ALSO_IN_STATUS: [Check; 3] =
