@@ -268,10 +268,14 @@ impl CellsBuilder {
             files.push(file);
         }
         if files.is_empty() && self.global_addrs.is_none() {
+            let system_file = system_file.display();
+            let missing = match self.environment.user_file() {
+                Some(own) => format!("neither {system_file} nor {} exists", own.display()),
+                None => format!("{system_file} does not exist"),
+            };
             let why = format!(
-                "{FILE_VARIABLE} is not set, and {} does not exist; either add a cell with \
-                 `zk cells add NAME HOST:PORT`, or name one ensemble with `zk --server HOST:PORT`",
-                system_file.display()
+                "{FILE_VARIABLE} is not set, and {missing}; either add a cell with \
+                 `zk cells add NAME HOST:PORT`, or name one ensemble with `zk --server HOST:PORT`"
             );
             return Err(config_error("", why));
         }

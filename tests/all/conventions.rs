@@ -43,6 +43,17 @@ const CHANGES: [&str; 13] = [
     "mv /zk/nyc/app/copy /zk/sjc/app/touched /zk/nyc/app/config/",
 ];
 
+/// The subcommands of recipes that take one path and exit, each of which works after the previous ones.
+const RECIPES: [&str; 7] = [
+    "barrier set",
+    "barrier unset",
+    "barrier wait",
+    "queue put",
+    "queue put --lines",
+    "queue ls",
+    "queue requeue --all",
+];
+
 /// Two cells with the node `/app/config`. In the file `dead.json`, a third cell fails at once, for lack of its root.
 struct Fleet {
     workdir: Workdir,
@@ -116,6 +127,19 @@ async fn reads_have_the_same_exit_codes_and_print_an_array_with_each() {
     for subcommand in READS.iter().chain(&REPORTS).chain(&CHANGES) {
         let (code, stdout, _) = fleet.run(&format!("{subcommand} --no-such-flag"));
         assert_eq!((code, &*stdout), (Some(2), ""), "{subcommand}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recipes_print_an_array_and_explain_that_they_take_no_wildcards() {
+    let fleet = Fleet::start().await;
+    for subcommand in RECIPES {
+        let (code, stdout, stderr) = fleet.run(&format!("--json {subcommand} /zk/nyc/app/recipe"));
+        assert!(code == Some(0) && is_json_array(&stdout), "{subcommand}: {stdout}{stderr}");
+    }
+    for subcommand in ["barrier set", "barrier wait", "queue put", "queue ls", "elock", "wait"] {
+        let (code, _, stderr) = fleet.run(&format!("{subcommand} /zk/*/app/recipe"));
+        assert!(code == Some(1) && stderr.contains("wildcards"), "{subcommand}: {stderr}");
     }
 }
 

@@ -159,8 +159,13 @@ fn without_short_verbose(subcommand: Command) -> Command {
     subcommand.arg(verbose.help(help))
 }
 
-/// Adds a tip to `err` if the unknown subcommand is in `FOREIGN_COMMANDS`, and removes tips for hidden subcommands.
+/// Adds a tip to `err` if the unknown subcommand is in `FOREIGN_COMMANDS`, and removes tips for what is hidden.
 fn suggest(mut err: clap::Error) -> clap::Error {
+    if let Some(ContextValue::String(flag)) = err.get(ContextKind::SuggestedArg)
+        && !shows_flag(&Args::command(), flag.trim_start_matches('-'))
+    {
+        err.remove(ContextKind::SuggestedArg);
+    }
     if let Some(ContextValue::Strings(mut names)) = err.remove(ContextKind::SuggestedSubcommand) {
         let command = Args::command();
         names.retain(|name| !command.find_subcommand(name).is_some_and(Command::is_hide_set));
@@ -183,6 +188,12 @@ fn suggest(mut err: clap::Error) -> clap::Error {
         err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     err
+}
+
+/// Whether the help of `command`, or of one of its subcommands, has the flag `long`.
+fn shows_flag(command: &Command, long: &str) -> bool {
+    command.get_arguments().any(|arg| arg.get_long() == Some(long) && !arg.is_hide_set())
+        || command.get_subcommands().any(|subcommand| shows_flag(subcommand, long))
 }
 
 #[cfg(test)]
@@ -216,6 +227,21 @@ mod tests {
             let line = line.replace("$(NAMESPACE)", "default");
             assert!(line.trim().starts_with("gateway ") && !line.contains("--insecure"), "{line}");
             assert_eq!(check(line.split_whitespace()), Ok(()), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_misspelled_flag_suggests_no_hidden_one() {
+        assert!(!check(["completion", "--lin"]).unwrap_err().contains("--line"));
+        assert!(check(["queue", "put", "--lin"]).unwrap_err().contains("--lines"));
+    }
+
+    #[test]
+    fn a_list_of_writers_needs_a_login() {
+        for server in ["gateway --http 127.0.0.1:80", "ui"] {
+            let line = format!("{server} --write --writers ann");
+            assert!(check(line.split(' ')).unwrap_err().contains("needs a login"), "{line}");
+            assert_eq!(check(format!("{line} --http-password-file a").split(' ')), Ok(()));
         }
     }
 

@@ -279,6 +279,11 @@ fn without_a_file_the_error_names_the_variable_and_the_default() {
          does not exist; either add a cell with \
                  `zk cells add NAME HOST:PORT`, or name one ensemble with `zk --server HOST:PORT`"
     );
+    let with_home = build(&[("HOME", "/nonexistent")]).build().unwrap_err().to_string();
+    assert!(
+        with_home.contains(" nor /nonexistent/.config/zookeeper/zk_client.json"),
+        "{with_home}"
+    );
     assert_eq!(
         build(&[("ZK_CLIENT_CONFIG", "/nonexistent/x.json")]).build().unwrap_err().to_string(),
         "config /nonexistent/x.json: bad configuration: cannot be read: No such file or directory \

@@ -18,8 +18,8 @@ use zkcells::rollout::{CellReport, Edit, EditState, Plan, Receipt, Rollout, Roll
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use zkcells_os::files;
 
-use super::supervisor::CheckSettings;
 use super::targets::cell_of;
+use super::waves::CheckSettings;
 use crate::context::Context;
 use crate::input::location::place_of;
 use crate::input::new_file::file_error;

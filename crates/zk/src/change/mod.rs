@@ -9,6 +9,7 @@ mod report;
 pub(crate) mod supervisor;
 pub(crate) mod targets;
 pub(crate) mod trees;
+pub(crate) mod waves;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use zkcells_data::inspect::item::Item;
 
 use self::journal::{Ending, Journal, JournalFile, Listed};
 pub(crate) use self::report::{is_record, print_cells, print_plan, summary, warning};
-use self::supervisor::{CheckSettings, CommandSupervisor};
+use self::supervisor::CommandSupervisor;
+use self::waves::CheckSettings;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::term::describe::{counted, printable};

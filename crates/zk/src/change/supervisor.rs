@@ -1,57 +1,18 @@
 //! What `zk` does during a rollout: it writes the journal, shows progress, pauses, and runs the user's check.
 
-use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use zkcells::rollout::{CellPlan, EditState, RolloutEvent, RolloutOptions, Supervisor};
+use zkcells::rollout::{CellPlan, EditState, RolloutEvent, Supervisor};
 use zkcells::{Error, ErrorKind};
 
 use super::journal::{Ending, JournalFile};
+use super::waves::CheckSettings;
 use crate::sys::command;
-use crate::term::describe::{counted, printable};
+use crate::term::describe::counted;
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
-
-/// The waves of a rollout, and what happens between them. The journal keeps this for `zk resume`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct CheckSettings {
-    pub(crate) waves: Vec<usize>,
-    pub(crate) pause: Option<Duration>,
-    pub(crate) command: Option<String>,
-    pub(crate) timeout: Duration,
-    /// The working directory of `command`.
-    pub(crate) directory: Option<PathBuf>,
-}
-
-/// The most waves that a plan lists.
-const MAX_WAVES: usize = 12;
-
-impl CheckSettings {
-    /// Returns lines about the waves of `cells`, and about what follows each.
-    pub(crate) fn describe(&self, cells: &[CellPlan]) -> Vec<String> {
-        let mut options = RolloutOptions::default();
-        options.waves = self.waves.clone();
-        let waves = options.divide(cells.len());
-        let mut lines = Vec::new();
-        for (number, wave) in (1..).zip(&waves).take(MAX_WAVES).filter(|_| waves.len() > 1) {
-            let names: Vec<_> =
-                cells.iter().take(wave.end).skip(wave.start).map(|it| it.cell.as_str()).collect();
-            lines.push(format!("wave {number}: {}", names.join(" ")));
-        }
-        if waves.len() > MAX_WAVES {
-            lines.push(format!("and {}", counted(waves.len() - MAX_WAVES, "more wave")));
-        }
-        lines.extend(
-            self.pause.map(|pause| format!("pause: {}", humantime::format_duration(pause))),
-        );
-        lines.extend(self.command.as_ref().map(|command| format!("check: {}", printable(command))));
-        lines
-    }
-}
 
 /// The supervisor of a rollout. If it is dropped before `finish`, as after a signal, it says how to go on.
 pub(crate) struct CommandSupervisor {

@@ -105,7 +105,7 @@ pub(crate) async fn run_and_report(
 /// A command to run under a grant.
 pub(crate) struct Job<'a> {
     pub(crate) args: &'a RunArgs,
-    /// Additional variables, besides those of the fencing token.
+    /// Variables to set in addition to the fencing token.
     pub(crate) environment: Vec<(&'static str, String)>,
     /// The command's standard input; `None` to inherit it.
     pub(crate) input: Option<File>,

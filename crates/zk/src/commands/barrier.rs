@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use zkcells::{ErrorKind, recipes};
+use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
@@ -78,7 +79,8 @@ pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), 
     let (BarrierCommand::Set(node)
     | BarrierCommand::Unset(node)
     | BarrierCommand::Wait { node, .. }) = &args.action;
-    let barrier = recipes::Barrier::new(context.conn.clone(), target::literal(&node.path)?);
+    let path = target::literal(&node.path)?;
+    let barrier = recipes::Barrier::new(context.conn.clone(), &path);
     let done = match &args.action {
         BarrierCommand::Set(_) => barrier.set().await,
         BarrierCommand::Unset(_) => barrier.unset().await,
@@ -89,5 +91,5 @@ pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), 
         (BarrierCommand::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
         _ => err,
     })?;
-    Ok(())
+    context.out.item(|| Item::new(&path))
 }

@@ -199,13 +199,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
     let max_bytes = context.max_node_size();
     let mut ahead = ReadAhead::new(source.conn.clone(), paths);
-    let acls_from = (!args.no_acl).then_some(&*source.conn);
-    let writer = CopyWriter {
-        conn: &*destination.conn,
-        acls_from,
-        is_offline: context.offline.is_some(),
-        json: args.json_check,
-    };
+    let writer = CopyWriter::new(context, &source, &destination, &args);
     let mut batch = Vec::new();
     let mut bytes = 0;
     for (from, missing, to) in copies {
@@ -275,13 +269,7 @@ async fn plan_copies(
         _ => (from.read(context.max_node_size()).await?, None),
     };
     let Some(first) = paths.first() else { return Ok(()) };
-    let acls_from = (!args.no_acl).then_some(&*source.conn);
-    let writer = CopyWriter {
-        conn: &*destination.conn,
-        acls_from,
-        is_offline: context.offline.is_some(),
-        json: args.json_check,
-    };
+    let writer = CopyWriter::new(context, source, destination, args);
     let mut copy = PendingCopy {
         from,
         missing: Missing::Report,
@@ -458,7 +446,16 @@ struct CopyWriter<'a> {
     json: JsonArgs,
 }
 
-impl CopyWriter<'_> {
+impl<'a> CopyWriter<'a> {
+    fn new(context: &Context, source: &'a Side, destination: &'a Side, args: &CpArgs) -> Self {
+        CopyWriter {
+            conn: &*destination.conn,
+            acls_from: (!args.no_acl).then_some(&*source.conn),
+            is_offline: context.offline.is_some(),
+            json: args.json_check,
+        }
+    }
+
     /// Returns the edits that copy `data` to `path`. `acl` is the protection of the source.
     async fn plan(
         &self,

@@ -292,8 +292,9 @@ impl Subcommand {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
             Self::Top(_) | Self::Member(_) | Self::Split(_) => OutputFormat::Objects,
-            Self::Barrier(_) => OutputFormat::Text,
-            Self::Queue(args) if !args.only_reads() => OutputFormat::Text,
+            // Standard output belongs to the worker's command.
+            Self::Queue(args) if args.is_worker() => OutputFormat::Text,
+            Self::Barrier(_) | Self::Queue(_) => OutputFormat::Array,
             subcommand if subcommand.waits() => OutputFormat::Text,
             _ => OutputFormat::Array,
         }

@@ -257,13 +257,14 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
         put_lines(&queue, &args, max_bytes, &mut stored).await?;
         stored.lines = 0;
         stored.sent = 0;
-        return Ok(());
+        return context.out.item(|| Item::new(&path));
     }
     let mut items: Vec<_> = args.items.drain(..).map(OsString::into_encoded_bytes).collect();
     if items.is_empty() {
         items.push(Endpoint::Stream.read(max_bytes).await?.into());
     }
-    Ok(args.store(&queue, items).await?)
+    args.store(&queue, items).await?;
+    context.out.item(|| Item::new(&path))
 }
 
 /// Reports how far `--lines` has come, when an error or a signal stops it.

@@ -5,7 +5,8 @@ use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::{Ending, Journal, Listed, Loaded};
-use crate::change::supervisor::{CheckSettings, CommandSupervisor};
+use crate::change::supervisor::CommandSupervisor;
+use crate::change::waves::CheckSettings;
 use crate::change::{self, ConfirmArgs};
 use crate::context::Context;
 use crate::exit::Stop;

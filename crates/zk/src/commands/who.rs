@@ -27,7 +27,7 @@ const MAX_CONCURRENT_READS: usize = 128;
 /// The arguments of `zk who`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-PATH may be a lock, semaphore, election or barrier, including those of other libraries:
+PATH may be a lock, semaphore, election or barrier, also from another library:
   locks        Vitess, Curator, Kazoo, zksync, Hive
   elections    the first four, Spark, Flink, Zuul and Tooz
   groups       this library's and Kazoo's Party; Curator's show as ephemeral nodes

@@ -56,7 +56,7 @@ impl Side {
         security: &SideSecurity,
     ) -> Result<Location, Error> {
         if let Some(directory) = text.strip_prefix("dir:") {
-            // As a tree, a file has no children, so a sync would delete those of the target.
+            // As a tree, a file has no children, so a sync would delete the target's children.
             if Path::new(directory).is_file() {
                 let err = Error::new("", text, ErrorKind::BadArguments);
                 return Err(err.with_detail("it is not a directory; use zk cp to copy one file"));

@@ -56,7 +56,7 @@ pub(crate) struct SuperviseArgs {
     command: Vec<OsString>,
 }
 
-/// Runs the command of `args`, and returns its exit code, or that of `report_spawn_error`.
+/// Runs the command of `args`, and returns its exit code, or the code from `report_spawn_error`.
 pub(crate) async fn supervise(
     args: SuperviseArgs,
     report_spawn_error: fn(&OsStr, io::Error) -> u8,

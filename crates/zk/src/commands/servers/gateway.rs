@@ -23,6 +23,12 @@ use crate::sys::systemd::{self, ServiceState};
 const CACHE_HEADING: &str = "Cache";
 const PORTS_HEADING: &str = "Further ports";
 
+// A test server has other defaults.
+const MAX_FRAME_HELP: &str = "The maximum size of a request, like jute.maxbuffer [default: 1024 more \
+    than the highest limit of the cells]";
+const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one IP address, like \
+    maxClientCnxns; 0 is no limit [default: 20000]";
+
 /// The arguments of `zk gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -41,6 +47,8 @@ gets it in $ZK_SERVER, and the gateway stops when the command exits.
 Examples:
   zk gateway --port 2181 --port nyc=2182    all cells, and nyc alone with / as its root
   zk gateway --http 127.0.0.1:8080          with the web UI, health checks and /metrics")]
+#[command(mut_arg("max_frame", |arg| arg.help(MAX_FRAME_HELP)))]
+#[command(mut_arg("max_per_address", |arg| arg.help(MAX_PER_ADDRESS_HELP)))]
 pub(crate) struct GatewayArgs {
     /// The port for all cells; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]

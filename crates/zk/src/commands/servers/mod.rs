@@ -59,16 +59,14 @@ struct ProtocolArgs {
     /// The ZooKeeper version to report; a test server also imitates it
     #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
     version_as: [u32; 3],
-    /// The maximum size of a request, like jute.maxbuffer [default: 1048575; for a gateway, 1024 more
-    /// than the highest limit of its cells]
+    /// The maximum size of a request, like jute.maxbuffer [default: 1048575]
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES")]
     max_frame: Option<usize>,
     /// The maximum number of client connections
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
     #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     max_connections: usize,
-    /// The maximum number of connections from one IP address, like maxClientCnxns; 0 is no limit
-    /// [default: 20000 for a gateway; otherwise 0]
+    /// The maximum number of connections from one IP address, like maxClientCnxns; 0 is no limit [default: 0]
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N")]
     max_per_address: Option<usize>,
     /// The maximum size of unread replies per client; above it, the client's requests wait
