@@ -79,7 +79,7 @@ enum Port {
 /// `zk gateway` for one ensemble. Dropping it is `kill -9`.
 struct Gateway {
     child: Child,
-    /// The address of each [`Port`], and then that of `--http`.
+    /// The address of each [`Port`], and then the HTTP address.
     addresses: Vec<String>,
 }
 

@@ -246,7 +246,7 @@ impl CellReversal {
         }
     }
 
-    /// Adds the edits that raise the counters of `now` to those of the deleted node `before`.
+    /// Adds the edits that raise the counters of `now` to match the deleted node `before`.
     fn raise_counters(&mut self, before: &Entry, now: Option<&Entry>) {
         let to = before.stat.next_sequence();
         let lags = to > now.map_or(0, |node| node.stat.next_sequence());

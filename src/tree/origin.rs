@@ -63,7 +63,7 @@ fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Whether `stat` has children and nothing else. Apart from those of a new server, real children leave a trace.
+/// Whether `stat` has children and nothing else. Except on a new server, real children leave a trace.
 pub fn looks_virtual(stat: &Stat) -> bool {
     stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
 }

@@ -22,7 +22,7 @@ pub(crate) struct SeenZxids {
 }
 
 impl SeenZxids {
-    /// Returns a zxid below that of any write to `path` that is sent from now on.
+    /// Returns a zxid that precedes any write to `path` that is sent from now on.
     pub(crate) fn bound(&self, path: &ZkPath) -> i64 {
         self.by_cell.get(cell_of(path)).copied().unwrap_or(0)
     }

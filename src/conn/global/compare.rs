@@ -107,7 +107,7 @@ impl ReplicatedCell {
         }
     }
 
-    /// Returns the first few counters of the ensemble `index` that are over `min_steps` below those of `primary`.
+    /// Returns the first few counters of the ensemble `index` that are over `min_steps` behind `primary`.
     pub(super) async fn find_low_counters(
         &self,
         primary: usize,

@@ -421,7 +421,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Forgets those of `items` that no longer exist, and returns the names of all claims.
+    /// Forgets the `items` that no longer exist, and returns the names of all claims.
     async fn probe(
         &mut self,
         conn: &dyn Conn,

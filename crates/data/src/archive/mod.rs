@@ -230,7 +230,7 @@ impl Archive {
     }
 }
 
-/// Returns those of `nodes` that a scan of `roots` would read.
+/// Returns the `nodes` that a scan of `roots` would read.
 fn select(
     nodes: impl Iterator<Item = Result<Saved, Error>> + Send,
     roots: Vec<ZkPath>,

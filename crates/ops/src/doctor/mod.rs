@@ -210,7 +210,7 @@ impl<'a> Exam<'a> {
         self.report.add(finding, self.options);
     }
 
-    /// Compares the limits in the configuration of `target` with those of the servers.
+    /// Compares the limits in the configuration of `target` with the servers' limits.
     fn check_limits(&mut self, target: &Target) {
         let roster = Roster::of(&self.surveyed.survey);
         let mut findings = Vec::new();

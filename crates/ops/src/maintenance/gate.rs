@@ -344,7 +344,7 @@ pub async fn release(
     member: &str,
     options: &GateOptions,
 ) -> Result<(u64, bool), MemberError> {
-    // An id needs no sound ensemble, and may be that of a former member.
+    // An id needs no sound ensemble, and may belong to a former member.
     let id = match member.parse() {
         Ok(id) => id,
         Err(_) => Proof::start(target, None, options).await?.find(member)?.0,

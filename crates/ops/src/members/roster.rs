@@ -11,7 +11,7 @@ use crate::model::{MemberState, MemberStatus, Role};
 pub(crate) struct Roster<'a> {
     pub(crate) membership: Option<Membership>,
     pub(crate) rows: Vec<Row<'a>>,
-    /// Addresses that lead to several servers, such as those of load balancers.
+    /// Addresses that lead to several servers, such as load balancers.
     pub(crate) balancers: Vec<&'a Observed>,
 }
 

@@ -114,7 +114,7 @@ pub struct MemberStatus {
     pub lag: Option<Lag>,
     /// The number of nodes.
     pub nodes: Option<u64>,
-    /// The number of client connections, without those of this check.
+    /// The number of client connections, excluding this check's own.
     pub connections: Option<u64>,
     /// The number of watches. It needs `mntr` or the admin server.
     pub watches: Option<u64>,

@@ -72,7 +72,7 @@ impl Paths {
     }
 
     fn get(&self, range: &Range<usize>) -> &str {
-        // Invariant: only paths before that of the oldest pending request are removed.
+        // Invariant: only paths before the oldest pending request's path are removed.
         &self.text[range.start - self.removed..range.end - self.removed]
     }
 

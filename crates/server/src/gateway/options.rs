@@ -182,7 +182,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Limits [writes through HTTP](Self::with_http_writes) to the login `name`, and to those of further calls.
+    /// Limits [writes through HTTP](Self::with_http_writes) to the login `name`. Each call adds a login.
     ///
     /// All other logins are read-only, and so are tokens without a name.
     pub fn with_http_writer(mut self, name: impl Into<String>) -> Self {

@@ -220,7 +220,7 @@ impl<'a> Copier<'a> {
             && let Some(ops) = batches.as_one_multi(self.options.max_multi())
         {
             match self.send(ops.clone(), end).await {
-                // The limit of this connection is lower than that of the cell.
+                // This connection has a lower limit than the cell.
                 Err(err) if err.kind() == ErrorKind::TooLarge && batches.0.len() > 1 => {}
                 sent => return sent.map(|()| self.known.replay(&ops)),
             }

@@ -30,7 +30,7 @@ pub(super) fn with_ancestors<'a>(paths: impl IntoIterator<Item = &'a ZkPath>) ->
 }
 
 impl ReplicaNodes {
-    /// Reads those of `paths` and their ancestors that are replicated, and not known yet.
+    /// Reads the `paths` and ancestors that are replicated, and not known yet.
     pub(super) async fn load(
         &mut self,
         options: &GlobalOptions,

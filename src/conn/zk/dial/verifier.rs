@@ -69,7 +69,7 @@ pub struct TrustStore {
 }
 
 impl TrustStore {
-    /// Trusts those of `certificates` that can be parsed. Returns `None` if there are none.
+    /// Trusts the `certificates` that can be parsed. Returns `None` if there are none.
     pub(crate) fn new(
         certificates: Vec<CertificateDer<'static>>,
         provider: &CryptoProvider,
