@@ -234,8 +234,8 @@ def a_frozen_mover_cannot_commit_after_a_gateway_has_ended_its_pause():
     writer.check(move.old.address)
 
 
-@test
-def a_gateway_that_was_frozen_through_the_commit_confirms_nothing():
+def move_with_a_frozen_gateway():
+    """Checks one such move. Returns whether the gateway relayed a write to the old servers when it woke up."""
     move = started(old=1, new=1)
     frozen = move.gateways[0]
     writer = Writer(f"127.0.0.1:{frozen.port}")
@@ -244,10 +244,21 @@ def a_gateway_that_was_frozen_through_the_commit_confirms_nothing():
         assert mover.poll() is None
     frozen.process.send_signal(signal.SIGSTOP)
     assert mover.wait(200) == 0, mover.stdout.read()
+    old = client(move.old.address)
+    cleanups.append(old.stop)
+    before = old.exists(f"{ROOT}/writes").numChildren
     frozen.process.send_signal(signal.SIGCONT)
     writer.check(move.new.address)
-    # The control: the gateway did relay the write that was waiting.
-    assert "written after the move" in move.zk("split", "nyc", "--delete-old", "--yes", code=1)
+    is_relayed = old.exists(f"{ROOT}/writes").numChildren > before
+    output = move.zk("split", "nyc", "--delete-old", "--yes", code=1 if is_relayed else 0)
+    assert ("written after the move" in output) == is_relayed, output
+    return is_relayed
+
+
+@test
+def a_gateway_that_was_frozen_through_the_commit_confirms_nothing():
+    # The control. No write is waiting if the signal arrives between a request and its reply.
+    assert any(move_with_a_frozen_gateway() for _ in range(5)), "the gateway never relayed a late write"
 
 
 @test
