@@ -27,7 +27,7 @@ const READS: [&str; 12] = [
 const REPORTS: [&str; 4] = ["cells", "doctor", "status", "whoami"];
 
 /// Changes to two cells, each of which works after the previous ones.
-const CHANGES: [&str; 13] = [
+const CHANGES: [&str; 14] = [
     "patch /zk/*/app/config x=2",
     "set /zk/*/app/config {}",
     "create /zk/*/app/created data",
@@ -38,6 +38,7 @@ const CHANGES: [&str; 13] = [
     "quota set --nodes 50 /zk/*/app",
     "quota remove /zk/*/app",
     "rm /zk/*/app/created",
+    "dns rm /zk/*/app/name",
     "sync /zk/nyc/app/config /zk/*/app/synced",
     "undo",
     "mv /zk/nyc/app/copy /zk/sjc/app/touched /zk/nyc/app/config/",
@@ -74,6 +75,7 @@ impl Fleet {
                 fleet.run(&format!(r#"create -p /zk/{cell}/app/config {{"x":1}}"#)).0,
                 Some(0)
             );
+            assert_eq!(fleet.run(&format!("dns set /zk/{cell}/app/name 10.0.0.1")).0, Some(0));
         }
         fleet
     }
@@ -164,6 +166,47 @@ async fn a_change_to_several_cells_shows_a_plan_and_needs_a_yes() {
         assert!(code == Some(0) && is_json_array(&stdout), "{change}: {stdout}{stderr}");
         assert_ne!(fleet.state(), before, "{change}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_fails_as_the_change_does() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("quota set --nodes 50 /zk/nyc/app").0, Some(0));
+    let before = fleet.state();
+    for (change, expected) in [
+        ("quota set --nodes 5 /zk/nyc/none", 1),
+        ("quota set --nodes 5 /zk/nyc/app/config", 1),
+        ("quota remove /zk/sjc/app", 1),
+        ("quota remove -f /zk/*/none", 0),
+        ("dns rm /zk/nyc/app/config", 1),
+        ("dns rm /zk/nyc/app", 1),
+        ("dns rm /zk/nyc/none", 1),
+        ("dns rm -f /zk/nyc/none", 0),
+        ("rm /zk/nyc/app/config --waves 1 --first none", 2),
+    ] {
+        for flags in [" --dry-run", ""] {
+            let (code, _, stderr) = fleet.run(&format!("{change}{flags}"));
+            assert_eq!(code, Some(expected), "{change}{flags}: {stderr}");
+        }
+    }
+    assert_eq!(fleet.state(), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_of_rm_lists_plain_paths_for_xargs() {
+    let fleet = Fleet::start().await;
+    let (_, stdout, _) = fleet.run("-0 rm -n /zk/*/app/config");
+    assert_eq!(stdout, "/zk/nyc/app/config\0/zk/sjc/app/config\0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_brings_a_deleted_name_back() {
+    let fleet = Fleet::start().await;
+    let before = fleet.run("dns get /zk/nyc/app/name");
+    assert_eq!(fleet.run("dns rm /zk/nyc/app/name").0, Some(0));
+    assert_eq!(fleet.run("dns get /zk/nyc/app/name").0, Some(1));
+    assert_eq!(fleet.run("undo --yes").0, Some(0));
+    assert_eq!(fleet.run("dns get /zk/nyc/app/name"), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

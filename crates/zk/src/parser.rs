@@ -124,7 +124,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     let matches = match command.try_get_matches_from(&words) {
         // Only now, because laying the help out takes longer than some subcommands.
         Err(err) if help::is_requested(&err) => help::described().try_get_matches_from(words)?,
-        matches => matches.map_err(suggest)?,
+        matches => matches.map_err(|err| suggest(err, &words))?,
     };
     let path_servers = address::servers_of_paths(&matches).map_err(|err| {
         clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{err}\n"))
@@ -160,9 +160,9 @@ fn without_short_verbose(subcommand: Command) -> Command {
 }
 
 /// Adds a tip to `err` if the unknown subcommand is in `FOREIGN_COMMANDS`, and removes tips for what is hidden.
-fn suggest(mut err: clap::Error) -> clap::Error {
+fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
     if let Some(ContextValue::String(flag)) = err.get(ContextKind::SuggestedArg)
-        && !shows_flag(&Args::command(), flag.trim_start_matches('-'))
+        && is_hidden_flag(words, flag.trim_start_matches('-'))
     {
         err.remove(ContextKind::SuggestedArg);
     }
@@ -190,10 +190,12 @@ fn suggest(mut err: clap::Error) -> clap::Error {
     err
 }
 
-/// Whether the help of `command`, or of one of its subcommands, has the flag `long`.
-fn shows_flag(command: &Command, long: &str) -> bool {
-    command.get_arguments().any(|arg| arg.get_long() == Some(long) && !arg.is_hide_set())
-        || command.get_subcommands().any(|subcommand| shows_flag(subcommand, long))
+/// Whether the subcommand in `words` hides its flag `long`.
+fn is_hidden_flag(words: &[OsString], long: &str) -> bool {
+    let top = Args::command();
+    let typed =
+        words.iter().fold(&top, |command, word| command.find_subcommand(word).unwrap_or(command));
+    typed.get_arguments().any(|arg| arg.get_long() == Some(long) && arg.is_hide_set())
 }
 
 #[cfg(test)]
@@ -233,6 +235,7 @@ mod tests {
     #[test]
     fn a_misspelled_flag_suggests_no_hidden_one() {
         assert!(!check(["completion", "--lin"]).unwrap_err().contains("--line"));
+        assert!(!check(["mv", "--recursiv"]).unwrap_err().contains("'--recursive'"));
         assert!(check(["queue", "put", "--lin"]).unwrap_err().contains("--lines"));
     }
 

@@ -349,6 +349,10 @@ pub(crate) async fn confirm_list(
     if args.yes && !args.dry_run {
         return Ok(true);
     }
+    if paths.len() == 0 {
+        print_message("plan: no changes");
+        return Ok(false);
+    }
     let count = counted(paths.len(), "node");
     for path in paths {
         context.out.item(|| Item::new(path).with("action", action))?;

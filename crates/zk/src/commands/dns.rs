@@ -4,18 +4,23 @@ use std::ffi::OsString;
 
 use tokio::process::Command;
 use zkcells::naming::{Service, ServiceEntry};
-use zkcells::{ConnExt as _, Error, ErrorKind, Version, ZkPath, naming};
+use zkcells::rollout::{Edit, plan_removal};
+use zkcells::tree::ScanOptions;
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath, naming};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::targets::spans_cells;
+use crate::change::{PlanArgs, Planner};
 use crate::child::signals::{SignalHandler, Signals};
 use crate::child::supervisor::report_spawn_error;
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
-use crate::input::target;
+use crate::input::target::{self, NodeTarget};
 use crate::sys::command;
 use crate::term::names::display_name;
 use crate::term::output::{table, table_with_header};
+use crate::term::prompt::MAX_UNCONFIRMED_DELETES;
 
 /// The subcommands of `zk dns`.
 #[derive(Debug, clap::Subcommand)]
@@ -56,9 +61,17 @@ Example:
     },
     /// Delete names
     #[command(after_help = "\
+Nodes with other data than a name's, or with children, are refused. zk undo brings
+deleted names back.
+
 Example:
   zk dns rm /zk/nyc/zkns/api")]
-    Rm(PathArgs),
+    Rm {
+        #[command(flatten)]
+        nodes: PathArgs,
+        #[command(flatten)]
+        plan: PlanArgs,
+    },
     /// Print the addresses of a service, in the order in which a client tries them
     #[command(after_help = "\
 Example:
@@ -134,15 +147,10 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
         }
         DnsCommand::Set { path, entries } => {
             let path = target::literal(&path)?;
-            Ok(naming::write(&*context.conn, &path, &entries.into(), Version::Any).await?)
+            naming::write(&*context.conn, &path, &entries.into(), Version::Any).await?;
+            context.out.item(|| Item::new(&path))
         }
-        DnsCommand::Rm(nodes) => {
-            for target in target::resolve(context, &nodes).await {
-                let deleted = context.conn.delete(&target.path, Version::Any).await;
-                context.check(target.missing, deleted);
-            }
-            Ok(())
-        }
+        DnsCommand::Rm { nodes, plan } => remove(context, &nodes, plan).await,
         DnsCommand::Lookup { path } => {
             let targets = naming::lookup(&*context.conn, &path).await?;
             let mut rows = Vec::new();
@@ -163,6 +171,41 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
         }
         DnsCommand::Register(args) => register(context, args).await,
     }
+}
+
+/// Deletes names. As with `zk rm`, a small change in one cell needs no confirmation.
+async fn remove(context: &mut Context, nodes: &PathArgs, mut plan: PlanArgs) -> Result<(), Stop> {
+    let (targets, failures) = target::resolve_all(context, nodes).await;
+    let is_small = targets.len() <= MAX_UNCONFIRMED_DELETES && !spans_cells(&nodes.paths, &targets);
+    plan.confirm.yes |= is_small && !plan.is_rollout();
+    let conn = context.conn.clone();
+    let mut planner = Planner::new(conn.clone(), &plan, &nodes.paths.join(" "));
+    failures.into_iter().for_each(|err| planner.fail(err));
+    let reads = targets.iter().map(|name| (name.path.to_string(), plan_name_removal(&*conn, name)));
+    planner.add_all(reads.collect()).await;
+    planner.run(context).await.map(drop)
+}
+
+/// Returns the edit that deletes `name`. Fails if its node holds something else, which a wildcard easily matches.
+async fn plan_name_removal(conn: &dyn Conn, name: &NodeTarget) -> Result<Vec<Edit>, Error> {
+    let edits = match plan_removal(conn, &name.path, ScanOptions::default().with_max_depth(0)).await
+    {
+        Err(err) if err.kind() == ErrorKind::NoNode && name.missing == Missing::Ignore => {
+            Vec::new()
+        }
+        edits => edits?,
+    };
+    if let [Edit::Delete(node)] = &edits[..] {
+        let refusal = |kind, why| Err(Error::new("", &node.path, kind).with_detail(why));
+        let (service, bad) = Service::parse(&node.data);
+        if service.entries.is_empty() && !bad.is_empty() {
+            return refusal(ErrorKind::BadData, "it is not a name; zk rm deletes any node");
+        }
+        if node.stat.num_children > 0 {
+            return refusal(ErrorKind::NotEmpty, "it has names or registered entries below it");
+        }
+    }
+    Ok(edits)
 }
 
 /// Prints the entries of a name. With `shows_path`, each row starts with `path`.

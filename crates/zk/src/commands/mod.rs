@@ -281,6 +281,7 @@ impl Subcommand {
             | Self::Touch(_) => true,
             // The journal keeps the old data exactly.
             Self::Set(_) | Self::Edit(_) | Self::Rm(_) | Self::Undo(_) | Self::Resume(_) => true,
+            Self::Dns(dns::DnsCommand::Rm { .. }) => true,
             Self::Cat(_) | Self::Watch(_) | Self::Who(_) => options.json,
             _ => false,
         }

@@ -11,7 +11,7 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, WithTimeout,
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Node, Version, WithTimeout,
     ZkPath, tree,
 };
 use zkcells_data::inspect::item::Item;
@@ -125,14 +125,24 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
         QuotaCommand::Set { nodes, confirm, .. } => (nodes, Some(("quota set", *confirm))),
         QuotaCommand::Remove { nodes, confirm } => (nodes, Some(("quota remove", *confirm))),
     };
-    let targets = target::resolve(context, nodes).await;
+    let mut targets = target::resolve(context, nodes).await;
+    let mut trees = HashMap::new();
+    let mut confirmed = Ok(true);
     if let Some((name, args)) = change
         && (args.dry_run || spans_cells(&nodes.paths, &targets))
-        && !confirm_list(context, name, targets.iter().map(|it| &it.path), args).await?
     {
-        return Ok(());
+        for target in std::mem::take(&mut targets) {
+            let checked = check(context, &mut trees, &action, &target.path).await;
+            if context.check(target.missing, checked.map_err(|err| err.at(&target.path))).is_some()
+            {
+                targets.push(target);
+            }
+        }
+        confirmed = confirm_list(context, name, targets.iter().map(|it| &it.path), args).await;
     }
-    let mut trees = HashMap::new();
+    if !matches!(confirmed, Ok(true)) {
+        targets.clear();
+    }
     let mut found = Vec::new();
     for target in targets {
         let done = apply(context, &mut trees, &action, &target.path).await;
@@ -140,6 +150,7 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
     }
     // A session that cannot be closed expires.
     futures::future::join_all(trees.values().map(|quotas| quotas.conn.close())).await;
+    confirmed?;
     let mut found: Vec<Row> = found.into_iter().flatten().collect();
     found.dedup_by(|one, other| one.0 == other.0);
     let titles = COLUMNS.iter().chain(&["path"]).map(|title| title.replace('_', " "));
@@ -161,31 +172,62 @@ const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_b
 /// A node with a quota, and its `COLUMNS`.
 type Row = (ZkPath, [Option<i64>; 6]);
 
-async fn apply(
+/// Returns the quotas of the cell of `path`, which stay open in `trees`, and the quota directory of `path`.
+async fn locate<'a>(
     context: &Context,
-    trees: &mut HashMap<CellName, QuotaTree>,
-    action: &QuotaCommand,
+    trees: &'a mut HashMap<CellName, QuotaTree>,
     path: &ZkPath,
-) -> Result<Vec<Row>, Error> {
+) -> Result<(&'a QuotaTree, ZkPath), Error> {
     let name = if names::cell_depth() == 0 { CellName::local() } else { Cells::cell_of(path)? };
     let quotas = match trees.entry(name.clone()) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(QuotaTree::open(context, &name).await?),
     };
     let quota_dir = quotas.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
-    let exists = async || context.conn.exists(path).await?.ok_or(Error::from(ErrorKind::NoNode));
+    Ok((quotas, quota_dir))
+}
+
+async fn check_exists(context: &Context, path: &ZkPath) -> Result<(), Error> {
+    context.conn.exists(path).await?.map(drop).ok_or(ErrorKind::NoNode.into())
+}
+
+/// Fails if `apply` would refuse `action`. It writes nothing.
+async fn check(
+    context: &Context,
+    trees: &mut HashMap<CellName, QuotaTree>,
+    action: &QuotaCommand,
+    path: &ZkPath,
+) -> Result<(), Error> {
+    let (quotas, quota_dir) = locate(context, trees, path).await?;
+    match action {
+        QuotaCommand::Get(_) => Ok(()),
+        QuotaCommand::Set { .. } => {
+            check_exists(context, path).await?;
+            quotas.limits_to_replace(&quota_dir).await.map(drop)
+        }
+        QuotaCommand::Remove { .. } => quotas.removal(&quota_dir).await.map(drop),
+    }
+}
+
+async fn apply(
+    context: &Context,
+    trees: &mut HashMap<CellName, QuotaTree>,
+    action: &QuotaCommand,
+    path: &ZkPath,
+) -> Result<Vec<Row>, Error> {
+    let (quotas, quota_dir) = locate(context, trees, path).await?;
     match action {
         QuotaCommand::Get(_) => {
             let quota_dirs = quotas.related(&quota_dir).await?;
             // A quota outlives its node.
             if quota_dirs.is_empty() && path != quotas.to_quota_dir.from() {
-                exists().await?;
+                check_exists(context, path).await?;
             }
             let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quotas.row(quota_dir)).collect();
             stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
         }
         QuotaCommand::Set { limits, .. } => {
-            exists().await?;
+            check_exists(context, path).await?;
             quotas.set(&quota_dir, limits).await?;
             Ok(vec![quotas.row(&quota_dir).await?])
         }
@@ -251,21 +293,29 @@ impl QuotaTree {
         Ok((self.node(quota_dir), numbers))
     }
 
-    async fn set(&self, quota_dir: &ZkPath, change: &LimitArgs) -> Result<(), Error> {
+    /// Returns the limits node in `quota_dir`, if there is one. Fails if no quota is allowed there.
+    async fn limits_to_replace(&self, quota_dir: &ZkPath) -> Result<Option<Node>, Error> {
         let refused = |why: &str| Err(Error::from(ErrorKind::BadArguments).with_detail(why));
         let is_reserved =
             quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
         if is_reserved || matches!(quota_dir.components().nth(2), None | Some("zookeeper")) {
             return refused("ZooKeeper allows no quota on its root or its internal nodes");
         }
-        let limits = quota_dir.child(LIMITS_NODE);
-        if let Some(old) = if_exists(self.conn.get(&limits).await)? {
-            let new = changed_limits(&old.data, change);
-            return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
+        if let Some(old) = if_exists(self.conn.get(quota_dir.child(LIMITS_NODE)).await)? {
+            return Ok(Some(old));
         }
         if let Some(other) = self.related(quota_dir).await?.first() {
             let other = display_name(self.node(other));
             return refused(&format!("quotas cannot be nested; remove the quota on {other} first"));
+        }
+        Ok(None)
+    }
+
+    async fn set(&self, quota_dir: &ZkPath, change: &LimitArgs) -> Result<(), Error> {
+        let limits = quota_dir.child(LIMITS_NODE);
+        if let Some(old) = self.limits_to_replace(quota_dir).await? {
+            let new = changed_limits(&old.data, change);
+            return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
         }
         match tree::create_all(&self.conn, quota_dir, "", Mode::Persistent).await {
             Err(err) if err.kind() != ErrorKind::NodeExists => return Err(err),
@@ -277,7 +327,8 @@ impl QuotaTree {
         self.conn.multi(multi).await.map(drop).map_err(|err| err.at_index(None))
     }
 
-    async fn remove(&self, quota_dir: &ZkPath) -> Result<(), Error> {
+    /// Returns the transaction that deletes the quota in `quota_dir`. Fails if there is none.
+    async fn removal(&self, quota_dir: &ZkPath) -> Result<Multi, Error> {
         let names = if_exists(self.conn.children(quota_dir).await)?.unwrap_or_default().into_iter();
         let own = names.filter(|name| [LIMITS_NODE, STATS_NODE].contains(&name.as_str()));
         let multi = own
@@ -286,7 +337,11 @@ impl QuotaTree {
             let why = "it has no quota of its own; zk quota get lists those above and below it";
             return Err(Error::from(ErrorKind::NoNode).with_detail(why));
         }
-        self.conn.multi(multi).await.map_err(|err| err.at_index(None))?;
+        Ok(multi)
+    }
+
+    async fn remove(&self, quota_dir: &ZkPath) -> Result<(), Error> {
+        self.conn.multi(self.removal(quota_dir).await?).await.map_err(|err| err.at_index(None))?;
         let ancestors = std::iter::successors(Some(quota_dir.clone()), ZkPath::parent);
         for node in ancestors.take_while(|node| *node != quota_root()) {
             // Other quotas may need the node, and an empty one does no harm.

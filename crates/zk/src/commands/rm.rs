@@ -81,7 +81,9 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     let mut planner = Planner::new(conn.clone(), &args.plan, &subject);
     let (targets, failures) = target::resolve_all(context, &args.nodes).await;
     let spans_cells = spans_cells(&args.nodes.paths, &targets);
-    if args.plan.confirm.dry_run && (!spans_cells || args.plan.no_undo) {
+    let shows_plan = args.plan.is_rollout() || (spans_cells && !args.plan.no_undo);
+    // With -0, the reader needs each path by itself.
+    if args.plan.confirm.dry_run && (!shows_plan || context.out.is_null_terminated()) {
         failures.into_iter().for_each(|err| context.report(err));
         return dry_run(context, &args, targets).await;
     }

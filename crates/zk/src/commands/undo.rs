@@ -19,8 +19,8 @@ const MAX_LEFT: usize = 10;
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Takes back a change of create, touch, set, patch, edit, rm, cp, sync, restore, acl or
-chmod. Deleted nodes return with their data, ACLs and sequence counters. Nodes that
+Takes back a change of create, touch, set, patch, edit, rm, cp, sync, restore, acl, chmod
+or dns rm. Deleted nodes return with their data, ACLs and sequence counters. Nodes that
 another client has written since stay as they are, and the exit code is then 3.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
