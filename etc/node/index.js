@@ -6,6 +6,13 @@ const { inspect } = require("node:util");
 
 const program = require("./program.js");
 
+/** Returns the error for a binary that could not be started. */
+function explained(error) {
+  if (error.code !== "ENOENT") return error;
+  const name = `zkcells-${process.platform}-${process.arch}`;
+  return new Error(`cannot find zk; install the package ${name}, or put zk into PATH`, { cause: error });
+}
+
 /**
  * Starts a ZooKeeper server or ensemble with an empty tree. It exits when this process does, at the latest.
  *
@@ -19,7 +26,7 @@ async function serve(...settings) {
   const fixed = ["test-server", "--control=127.0.0.1:0", "--exit-with-parent"];
   if (!has("--port")) fixed.push("--port=0");
   const child = spawn(program(), [...fixed, ...options], { stdio: ["ignore", "pipe", "inherit"] });
-  const failed = new Promise((_, reject) => child.once("error", reject));
+  const failed = new Promise((_, reject) => child.once("error", (error) => reject(explained(error))));
   const addresses = [];
   const lines = createInterface({ input: child.stdout });
   const started = (async () => {

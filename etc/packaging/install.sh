@@ -19,6 +19,9 @@ fail() {
 
 # A function, so that a download of this script that is cut short does nothing.
 main() {
+    case ${1:-} in
+    -*) fail "usage: sh install.sh [DIRECTORY]; the default is ~/.local/bin" ;;
+    esac
     case $(uname -s) in
     Linux) system=linux ;;
     Darwin) system=macos ;;
@@ -38,7 +41,7 @@ main() {
     if [ -f "$(dirname "$0")/$archive" ]; then
         cp "$(dirname "$0")/$archive" "$work"
     elif [ -z "$url" ]; then
-        fail "$archive is not beside this script; set ZKCELLS_URL to the address of the release"
+        fail "cannot find $archive; run this script in its directory, or set ZKCELLS_URL to the address of the release"
     else
         curl --fail --silent --show-error --location --output "$work/$archive" "$url/$archive" ||
             fail "cannot download $url/$archive"
@@ -52,13 +55,14 @@ main() {
     fi
     tar -xzf "$work/$archive" -C "$work" zk
     mkdir -p "$directory"
+    directory=$(cd "$directory" && pwd)
     # A rename, so that a running zk keeps its file.
     cp "$work/zk" "$directory/.zk.new"
     mv "$directory/.zk.new" "$directory/zk"
     echo "installed zk $version in $directory"
     case :$PATH: in
     *:"$directory":*) ;;
-    *) echo "add $directory to your PATH" ;;
+    *) echo "add it to your PATH: export PATH=\"$directory:\$PATH\"" ;;
     esac
 }
 

@@ -48,6 +48,17 @@ def owner(client, path):
     return client.retry(client.exists, path).ephemeralOwner
 
 
+@pytest.mark.zookeeper(members=3)
+class TestMarkers:
+    @pytest.mark.zookeeper(read_only_mode=True)
+    def test_a_marker_keeps_the_settings_of_outer_markers(self, zookeeper):
+        assert len(zookeeper.state()) == 3
+
+    @pytest.mark.zookeeper(members=1)
+    def test_the_closest_marker_wins(self, zookeeper):
+        assert len(zookeeper.state()) == 1
+
+
 leaked = []
 
 

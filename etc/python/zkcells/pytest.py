@@ -22,8 +22,13 @@ def zookeeper(request, zookeeper_settings):
     Its sessions end with the test. Expiring them on a shared server would not do: a client that the test has leaked,
     such as Kazoo, opens a new session, and would write into the next test's tree.
 
-    A marker such as `@pytest.mark.zookeeper(members=3)` adds settings.
+    A marker such as `@pytest.mark.zookeeper(members=3)` adds settings. The markers of the module, the class and the
+    test all apply; for the same keyword, the closest wins.
     """
-    marker = request.node.get_closest_marker("zookeeper") or pytest.mark.zookeeper
-    with Server(*marker.args, **{**zookeeper_settings, **marker.kwargs}) as server:
+    options = []
+    settings = dict(zookeeper_settings)
+    for marker in reversed(list(request.node.iter_markers("zookeeper"))):
+        options.extend(marker.args)
+        settings.update(marker.kwargs)
+    with Server(*options, **settings) as server:
         yield server
