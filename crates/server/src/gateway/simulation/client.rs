@@ -473,7 +473,12 @@ impl Client {
             }
             let has_other_meaning = !path.ends_with(FLAG) && connection.node(path) != *node;
             let changed = self.history().first_change(node, *seen);
-            if has_other_meaning || changed.is_some_and(|at| at.elapsed() > limit) {
+            // A gateway has 2T/3 to disconnect the client. If it freezes before that, the client's own timer decides.
+            let is_deaf = changed.is_some_and(|at| {
+                let due = at.max(connection.opened) + self.role.timeout * 2 / 3;
+                at.elapsed() > limit && connection.last_heard > due
+            });
+            if has_other_meaning || is_deaf {
                 self.violated(Violation::DeafWatcher, format_args!("{path} after {seen}"));
             }
         }

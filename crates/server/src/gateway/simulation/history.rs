@@ -19,7 +19,8 @@ pub(super) enum Violation {
     StaleRead,
     /// A node that exists was reported as missing or deleted.
     FalseDeletion,
-    /// A connection has stayed open for a session timeout after a watched node changed, without the event.
+    /// A connection has stayed open for a session timeout after a watched node changed, without the event,
+    /// and the gateway still sent frames when its disconnect was due.
     DeafWatcher,
     TwoHolders,
     /// A write was applied after a `sync` and a read had shown that it was not.

@@ -276,6 +276,12 @@ fn a_read_of_a_new_cell_does_not_overtake_its_event() {
     assert_eq!(run(300_358, |_| {}).0, []);
 }
 
+/// In this run, a gateway freezes before it disconnects a client whose watches it could not restore.
+#[test]
+fn a_watcher_leaves_a_gateway_that_freezes_during_an_outage() {
+    assert_eq!(run(12_932_091_028, |_| {}).0, []);
+}
+
 #[test]
 fn a_seed_repeats_its_run_exactly() {
     for seed in 0..4 {
