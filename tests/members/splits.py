@@ -189,7 +189,8 @@ def clients_see_one_reconnect_and_neighbours_none():
         contenders.until_all_take_turns()
         contenders.check_turns()
         put(move.gateways[0], "/by-http")
-        print(" ", move.split().splitlines()[-3], flush=True)
+        # Beside busy clients on two cores, three servers can need more than the default limit to start.
+        print(" ", move.split("--max-pause", "15s").splitlines()[-3], flush=True)
         contenders.check()
         for writer in writers:
             writer.check(move.new.address)
