@@ -161,6 +161,7 @@ pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;
 pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
+pub use conn::order::Reorderable;
 pub use conn::timeout::WithTimeout;
 pub use conn::zk::ZkConn;
 pub use conn::{

@@ -8,7 +8,6 @@ pub use crate::cells::missing_root::TopLevel;
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::global::relayed::{Primary, RelayedWrites};
 pub use crate::conn::global::status::Report as ReplicationReport;
-pub use crate::conn::reorderable::Reorderable;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
 pub use crate::recipes::common::mixed_names_warning;

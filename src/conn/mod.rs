@@ -15,9 +15,9 @@ pub(crate) mod memory;
 pub(crate) mod meta;
 pub(crate) mod mounted;
 pub(crate) mod options;
+pub(crate) mod order;
 mod pending;
 pub(crate) mod rebase;
-pub(crate) mod reorderable;
 pub(crate) mod timeout;
 pub(crate) mod zk;
 
@@ -61,6 +61,10 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
 ///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has
 ///   overtaken fails with `NotSent`.
+/// - **Prefix.** Once a write fails with `OutcomeUnknown` or `NotSent`, no write of its cell that is queued behind it
+///   is sent or resent. That includes writes that are called before the error is awaited or dropped, for one second.
+///   They fail with `NotSent`, or with `OutcomeUnknown` if they may have been applied. Reads and
+///   [`Reorderable`](crate::Reorderable) writes are exempt.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its

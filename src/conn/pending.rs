@@ -42,6 +42,14 @@ impl<T: Send + 'static> Pending<T> {
         (Responder(sender), pending)
     }
 
+    /// The reply, if it was available at once.
+    pub(crate) fn peek(&self) -> Option<&Result<T>> {
+        match &self.0 {
+            PendingState::Ready(reply) => reply.as_ref(),
+            PendingState::Running(_) => None,
+        }
+    }
+
     /// Maps a successful reply with `next`, which may fail.
     pub fn and_then<U: Send + 'static>(
         self,

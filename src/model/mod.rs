@@ -20,6 +20,7 @@ mod request;
 mod session;
 mod tls;
 mod watch;
+mod write_order;
 
 pub use auth::*;
 pub use error::*;
@@ -32,3 +33,4 @@ pub use request::*;
 pub use session::*;
 pub use tls::*;
 pub use watch::*;
+pub(crate) use write_order::*;

@@ -19,6 +19,7 @@ use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::path::{IntoPath, Rebase, ZkPath};
 use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
+use super::write_order::WriteTurn;
 
 /// One operation on one path, with a deadline for the reply.
 #[derive(Clone, Debug)]
@@ -44,8 +45,10 @@ pub struct Request {
     pub(crate) ack: Option<Ack>,
     /// Whether the reads of an [`Op::ReadMany`] in one cell must be one request to a server.
     pub(crate) is_atomic: bool,
-    /// Whether it may be sent again after later requests were executed, if a server has throttled it.
+    /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,
+    /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
+    pub(crate) turn: Option<WriteTurn>,
 }
 
 /// The parts of a request's deadline.
@@ -388,13 +391,15 @@ impl Request {
             ack: None,
             is_atomic: false,
             is_reorderable: false,
+            turn: None,
         }
     }
 
-    /// A request that is part of this one: same deadline, session and required confirmations.
+    /// A request that is part of this one: same deadline, session, order and required confirmations.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
         let Request { timing, session, ack, is_reorderable, .. } = *self;
-        Request { timing, session, ack, is_reorderable, ..Request::new(op, path) }
+        let turn = self.turn.clone().filter(|_| op.is_write());
+        Request { timing, session, ack, is_reorderable, turn, ..Request::new(op, path) }
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.
@@ -477,9 +482,29 @@ impl Request {
         self
     }
 
-    /// Declares that no later request depends on the order of this one.
+    /// Declares that this request is independent of the requests before and after it.
     pub(crate) fn reorderable(self) -> Self {
-        Request { is_reorderable: true, ..self }
+        Request { is_reorderable: true, turn: None, ..self }
+    }
+
+    /// Whether it is a multi of checks, which changes nothing.
+    pub(crate) fn only_checks(&self) -> bool {
+        matches!(&self.op, Op::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })))
+    }
+
+    /// Stops the writes that are queued behind this request, if an error of this `kind` means that it is lost.
+    pub(crate) fn report_failure(&self, kind: ErrorKind) {
+        if let Some(turn) = &self.turn {
+            turn.failed(kind);
+        }
+    }
+
+    /// Fails with `NotSent` if this write was queued behind a lost write.
+    pub(crate) fn check_turn(&self) -> Result<()> {
+        if self.turn.as_ref().is_some_and(WriteTurn::is_stopped) {
+            return Err(self.error(ErrorKind::NotSent).with_detail(WriteTurn::STOPPED));
+        }
+        Ok(())
     }
 
     /// The paths that the request reads or writes.

@@ -428,6 +428,8 @@ async fn an_applied_write_is_never_reported_as_failed() {
             match answer.map_err(|err| err.kind()) {
                 Ok(_) => assert!(applied, "{n}: reported as applied"),
                 Err(ErrorKind::OutcomeUnknown) => {}
+                // It was queued behind a write of unknown outcome.
+                Err(ErrorKind::NotSent) if !applied => {}
                 Err(kind) => panic!("{n}: {kind:?}, applied: {applied}"),
             }
         }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
 use zkcells::{
@@ -16,6 +17,7 @@ use zkcells_server::{Gateway, Server};
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_ensemble, fresh_root, next_age};
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
 
 fn options(auth: &[Auth]) -> SessionOptions {
     auth.iter().cloned().fold(SessionOptions::default(), SessionOptions::with_auth)
@@ -402,6 +404,43 @@ contract_suite!(
         "/zk/local/deeper"
     )
 );
+
+/// An in-memory ensemble whose connections lose their first `set_acl`.
+struct LossyMemory(MemoryEnsemble);
+
+impl Subject for LossyMemory {
+    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
+        let conn = self.0.connect_with(options(&auth));
+        conn.drop_request(OpKind::SetAcl);
+        Pending::ready(Ok(Arc::new(conn)))
+    }
+
+    fn top(&self) -> ZkPath {
+        ZkPath::root()
+    }
+}
+
+/// The address of a proxy that loses the first `set_acl` for a real cell. It runs until the process exits.
+fn lossy_server(cell: &str) -> String {
+    let servers = servers(cell);
+    let first = servers.split(',').next().unwrap();
+    let proxy = FaultProxy::start(first).now_or_never().expect("no lookup").unwrap();
+    proxy.drop_request(OpKind::SetAcl);
+    Box::leak(Box::new(proxy)).addr()
+}
+
+fn lossy_global() -> Global {
+    let servers = [lossy_server("nyc"), servers("sjc"), servers("sjc")];
+    let servers = servers.map(|servers| format!("{servers}/{}", fresh_root()));
+    Global { servers: Some(servers), ..Global::memory() }
+}
+
+contract_suite!(lossy lossy_memory, LossyMemory(aged_ensemble()));
+contract_suite!(lossy lossy_cached, Cached(LossyMemory(aged_ensemble())));
+contract_suite!(lossy lossy_mounted, Mounted(LossyMemory(aged_ensemble()), "/mounted"));
+contract_suite!(lossy lossy_zk, Zk { servers: lossy_server("global"), chroot: "" });
+contract_suite!(lossy lossy_meta, Meta::new(&format!("{:?}", lossy_server("nyc")), "/zk/nyc"));
+contract_suite!(lossy lossy_replicated, lossy_global());
 
 /// The short form of `global_zk`, which is a long test. It goes through a `MetaConn`, too.
 mod listed_zk {

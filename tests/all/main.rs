@@ -83,3 +83,4 @@ mod views;
 mod vitess;
 mod watch_recovery;
 mod wire;
+mod write_order;

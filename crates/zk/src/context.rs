@@ -5,9 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use zkcells::Reorderable;
 use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::unstable::largest_request;
 use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::unstable::{Reorderable, largest_request};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 

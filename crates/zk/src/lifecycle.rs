@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
+use zkcells::Reorderable;
 use zkcells::tree::{Consistency, Source};
-use zkcells::unstable::{Reorderable, reports};
+use zkcells::unstable::reports;
 use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, WithTimeout};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};

@@ -314,7 +314,7 @@ impl CacheState {
             Callers::One => {
                 order::track(self.subtrees.with_aliases(&request.path), self.conn.call(request))
             }
-            Callers::Independent => self.conn.call(request),
+            Callers::Independent => self.conn.call(request.reorderable()),
         }
     }
 

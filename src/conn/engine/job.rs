@@ -2,6 +2,7 @@
 //!
 //! A job outlives a broken connection, so that its request can be resolved or sent again.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use super::meters::Meters;
 use super::outcome::{self, WriteOutcome};
 use super::owned_node::{Call, unclaimed};
 use crate::conn::{Pending, Responder};
-use crate::model::{ErrorKind, Reply, Request, Result};
+use crate::model::{ErrorKind, Reply, Request, Result, ZkPath};
 use crate::runtime::reports;
 
 /// The size above which a request may have exceeded a limit of the servers.
@@ -70,6 +71,9 @@ impl<S> Job<S> {
             } else {
                 result
             };
+            if let Err(err) = &result {
+                self.request.report_failure(err.kind());
+            }
             if let Some((meters, called)) = &self.meter {
                 let took = called.elapsed();
                 meters.answered(self.request.op.name(), took, &result);
@@ -108,7 +112,16 @@ impl<S> Job<S> {
     }
 
     /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
-    pub(crate) fn resolved(mut self, outcome: Result<WriteOutcome>) -> Option<Self> {
+    ///
+    /// `earlier` are the unfinished calls before it.
+    pub(crate) fn resolved<'a>(
+        mut self,
+        outcome: Result<WriteOutcome>,
+        earlier: impl Iterator<Item = &'a Self>,
+    ) -> Option<Self>
+    where
+        S: 'a,
+    {
         self.was_cut = true;
         let broke = "the connection broke";
         match outcome {
@@ -123,7 +136,33 @@ impl<S> Job<S> {
             }
             Err(_) => self.fail(ErrorKind::OutcomeUnknown, broke),
         }
+        self.stop_overtaken(earlier);
         None
+    }
+
+    /// Stops the `earlier` writes whose result this write may have changed. A server may have rejected one of them
+    /// before it applied this write, and a second attempt could now succeed, out of order.
+    fn stop_overtaken<'a>(&self, earlier: impl Iterator<Item = &'a Self>)
+    where
+        S: 'a,
+    {
+        if self.request.turn.is_none() {
+            return;
+        }
+        let written: HashSet<ZkPath> = self.request.paths().into_iter().cloned().collect();
+        let parents: HashSet<ZkPath> = written.iter().filter_map(ZkPath::parent).collect();
+        let is_affected = |path: &ZkPath| {
+            written.contains(path)
+                || parents.contains(path)
+                || path.parent().is_some_and(|parent| written.contains(&parent))
+        };
+        for job in earlier {
+            if let Some(turn) = &job.request.turn
+                && job.request.paths().into_iter().any(is_affected)
+            {
+                turn.stop();
+            }
+        }
     }
 
     /// Whether no caller waits for the reply: it was dropped, or the call was answered already.
@@ -131,9 +170,15 @@ impl<S> Job<S> {
         self.responder.as_ref().is_none_or(Responder::is_withdrawn)
     }
 
-    /// Whether the outcome is needed: by the caller, or to delete abandoned nodes.
-    pub(crate) fn is_needed(&self) -> bool {
-        !self.is_withdrawn() || self.abandon.is_some()
+    /// Gives up a write whose reply was lost, unless its caller or the deletion of abandoned nodes needs the outcome.
+    /// Returns whether it is still needed.
+    pub(crate) fn keep_if_needed(&mut self) -> bool {
+        let is_needed = !self.is_withdrawn() || self.abandon.is_some();
+        if !is_needed {
+            // This stops the writes behind it.
+            self.unanswered("the connection broke");
+        }
+        is_needed
     }
 }
 

@@ -50,9 +50,8 @@ pub(crate) async fn resolve(
     zxid_before: i64,
     late_copy: LateCopy,
 ) -> Result<WriteOutcome> {
-    let only_checks = matches!(&request.op, Op::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Check { .. })));
     // Checks change nothing and can be repeated.
-    if only_checks {
+    if request.only_checks() {
         return Ok(WriteOutcome::NotApplied);
     }
     // This is read first, because the late copy can arrive between two reads.

@@ -14,6 +14,7 @@ use futures::ready;
 use tokio::sync::Notify;
 use tracing::warn;
 
+use crate::conn::order::Reorderable;
 use crate::conn::timeout::WithTimeout;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
@@ -306,15 +307,17 @@ impl Owned {
     }
 
     fn send_delete(&self) -> Pending<()> {
+        // A lost write of the owner must not keep the node alive.
+        let conn = Reorderable(self.conn.clone());
         match &self.release_write {
             Some((write, by)) if !by.is_some_and(Moment::is_past) => {
                 let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
                 let write = write.clone().into_ops().unwrap_or_default();
                 let steps: Multi = std::iter::once(delete).chain(write).collect();
                 let timeout = by.map_or(DEFAULT_TIMEOUT, Moment::remaining);
-                WithTimeout::new(self.conn.clone(), timeout).multi(steps).and_then(|_| Ok(()))
+                WithTimeout::new(conn, timeout).multi(steps).and_then(|_| Ok(()))
             }
-            _ => self.conn.delete(&self.path, Version::Any),
+            _ => conn.delete(&self.path, Version::Any),
         }
     }
 

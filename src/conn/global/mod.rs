@@ -62,7 +62,7 @@ use self::route::{Gate, Route};
 use self::status::Report;
 use self::witness::Witnesses;
 use super::{Conn, Pending};
-use crate::model::{Error, ErrorKind, Reply, Request, Result};
+use crate::model::{Error, ErrorKind, Reply, Request, Result, WriteOrder, WriteTurn};
 use crate::runtime::background::Background;
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
@@ -94,6 +94,9 @@ struct ReplicatedCell {
     ensembles: Vec<Arc<dyn Conn>>,
     options: GlobalOptions,
     gate: Mutex<Gate>,
+    order: WriteOrder,
+    /// The last write in `order` that was sent, and its route.
+    last_write: Mutex<Option<(WriteTurn, Arc<Route>)>>,
     /// Signals that a call has been queued in the `Gate`.
     queued: Notify,
     /// Signals that the route needs a term check.
@@ -120,6 +123,8 @@ impl GlobalConn {
             ensembles.into_iter().map(|conn| Arc::new(conn) as Arc<dyn Conn>).collect();
         GlobalConn(Arc::new(ReplicatedCell {
             gate: Mutex::default(),
+            order: WriteOrder::default(),
+            last_write: Mutex::default(),
             queued: Notify::new(),
             needs_check: Notify::new(),
             route: watch::Sender::new(None),
@@ -203,7 +208,7 @@ fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'stat
 
 impl Conn for GlobalConn {
     fn call(&self, request: Request) -> Pending<Reply> {
-        self.0.call(request, None)
+        self.0.order.call(request, |request| self.0.call(request, None))
     }
 
     fn close(&self) -> Pending<()> {

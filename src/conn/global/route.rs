@@ -31,6 +31,9 @@ const MAX_WAITING: usize = 64 * 1024;
 /// The time after which an ensemble that failed is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Why a write is not sent again.
+const ROUTE_CHANGED: &str = "the session or the primary has changed; try again";
+
 /// The primary, as it was verified.
 pub(super) type Route = MemberState;
 
@@ -184,6 +187,10 @@ impl ReplicatedCell {
 
     /// Sends `request`, which is the call `number`, in the session of `route`.
     fn send(self: &Arc<Self>, route: &Arc<Route>, request: Request, number: u64) -> Pending<Reply> {
+        if let Err(err) = self.check_write_order(route, &request) {
+            request.report_failure(err.kind());
+            return Pending::ready(Err(err));
+        }
         let bound =
             Request { session: request.session.or(Some(route.session.id())), ..request.clone() };
         let reply = if request.op.is_write() {
@@ -194,6 +201,18 @@ impl ReplicatedCell {
             self.ensemble(route.index).call(bound)
         };
         Pending::new(self.clone().finish_call(route.clone(), request, number, reply))
+    }
+
+    /// Rejects a write that could overtake an unfinished write on another route. That write may fail because its route
+    /// is out of date, which only shows when its caller polls it.
+    fn check_write_order(&self, route: &Arc<Route>, request: &Request) -> Result<()> {
+        let Some(turn) = &request.turn else { return Ok(()) };
+        match self.last_write.lock().replace((turn.clone(), route.clone())) {
+            Some((last, old)) if !is_same_route(&old, route) && turn.follows_unfinished(&last) => {
+                Err(request.error(ErrorKind::NotSent).with_detail(ROUTE_CHANGED))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Awaits the primary's `reply`. Repeats the call if `route` was out of date and a retry is safe.
@@ -215,8 +234,7 @@ impl ReplicatedCell {
             self.invalidate_route(&route);
             // A write must not be repeated after later calls.
             if request.op.is_write() && self.gate.lock().calls != number {
-                let why = "the session or the primary has changed; try again";
-                return Err(request.error(ErrorKind::NotSent).with_detail(why));
+                return Err(request.error(ErrorKind::NotSent).with_detail(ROUTE_CHANGED));
             }
             return self.call(request, Some(route)).await;
         }
@@ -549,8 +567,7 @@ impl ReplicatedCell {
 
     /// Returns the route to `primary`, and ends the session on the `last` primary if that was replaced.
     fn route_to(&self, primary: &MemberState, last: &mut Option<Arc<Route>>) -> Result<Arc<Route>> {
-        let key = |it: &MemberState| (it.index, it.version, it.session.id());
-        if let Some(same) = self.route.borrow().clone().filter(|now| key(now) == key(primary)) {
+        if let Some(same) = self.route.borrow().clone().filter(|now| is_same_route(now, primary)) {
             return Ok(same);
         }
         if let Some(old) = last.as_ref() {
@@ -565,6 +582,12 @@ impl ReplicatedCell {
         }
         Ok(last.insert(Arc::new(primary.clone())).clone())
     }
+}
+
+/// Whether both are the same session on the same primary, with an unchanged identity.
+fn is_same_route(one: &Route, other: &Route) -> bool {
+    let key = |it: &Route| (it.index, it.version, it.session.id());
+    key(one) == key(other)
 }
 
 /// Whether the reply to `request` lets a recipe hold something.
@@ -604,6 +627,7 @@ impl IdentityWatch {
 
 impl QueuedCall {
     fn fail(&self, err: Error) -> Pending<Reply> {
+        self.request.report_failure(err.kind());
         Pending::ready(Err(err.with_op(self.request.op.name()).at(&self.request.path)))
     }
 }

@@ -80,7 +80,11 @@ impl ReplicatedCell {
         // and a guarded note follows it.
         let acl = matches!(request.op, Op::SetAcl { .. }).then(|| primary.call(request.clone()));
         let guarded = match acl {
-            Some(_) => self.send_guarded(route, &request, self.notes([&request.path])),
+            Some(_) => self.send_guarded(
+                route,
+                &request.clone().reorderable(),
+                self.notes([&request.path]),
+            ),
             None => self.send_guarded(route, &request, ops.clone()),
         };
         let in_progress = (required > 0).then(|| self.confirmations.in_progress.subscribe());
@@ -225,7 +229,7 @@ impl ReplicatedCell {
         request: &Request,
         paths: &[ZkPath],
     ) -> Result<i64> {
-        let request = request.subrequest(Op::Sync, request.path.clone());
+        let request = request.subrequest(Op::Sync, request.path.clone()).reorderable();
         let mut chunks = paths.chunks(NOTES_PER_REQUEST);
         loop {
             // Without paths, one guarded multi is still needed for its zxid.

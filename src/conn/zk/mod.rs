@@ -32,7 +32,8 @@ use crate::conn::mounted::Chroot;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, Result, largest_request, paused_clock,
+    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, Result, WriteOrder, largest_request,
+    paused_clock,
 };
 use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
@@ -66,6 +67,8 @@ pub struct ZkConn {
     /// The default ACL of created nodes.
     acl: Arc<[Acl]>,
     queue: CallQueue,
+    /// Each cell of a shared session has its own order.
+    order: WriteOrder,
     /// This cell's membership in a shared session; `None` if the connection has its own session.
     member: Option<Arc<CellMembership>>,
 }
@@ -116,7 +119,8 @@ impl ZkConn {
             .spawn(driver.run(commands))
             .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
         let hosts = Arc::new(Mutex::new(hosts));
-        Ok(ZkConn { hosts, chroot, max_request, acl, queue, member: None })
+        let order = WriteOrder::default();
+        Ok(ZkConn { hosts, chroot, max_request, acl, queue, order, member: None })
     }
 
     /// A connection for one of the cells that share this session.
@@ -132,6 +136,7 @@ impl ZkConn {
             max_request: largest_request(options.max_request),
             acl: options.acl.clone().into(),
             queue: self.queue.with_meters(Arc::new(Meters::new(member.cell()))),
+            order: WriteOrder::default(),
             member: Some(Arc::new(member)),
         }
     }
@@ -235,7 +240,7 @@ impl ZkConn {
             Op::ReadMany(reads) if !request.is_atomic => {
                 read_many::read_many(self.queue.clone(), reads.clone(), &request, self.max_request)
             }
-            _ => self.queue.push(request),
+            _ => self.order.call(request, |request| self.queue.push(request)),
         }
     }
 }

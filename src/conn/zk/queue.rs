@@ -200,6 +200,11 @@ impl UnsentCalls {
         self.calls.values().next()
     }
 
+    /// The calls before position `seq`.
+    pub(super) fn before(&self, seq: u64) -> impl Iterator<Item = &Job> {
+        self.calls.range(..seq).map(|(_, job)| job)
+    }
+
     /// Removes the call at position `seq`, if there is one and it matches.
     pub(super) fn remove_if(
         &mut self,

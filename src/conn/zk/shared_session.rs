@@ -219,5 +219,5 @@ impl Drop for CellMembership {
 }
 
 fn cleanup_request(op: Op, path: ZkPath) -> Request {
-    Request::new(op, path).with_timeout(CLEANUP_TIMEOUT)
+    Request::new(op, path).with_timeout(CLEANUP_TIMEOUT).reorderable()
 }

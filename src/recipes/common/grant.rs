@@ -3,7 +3,7 @@
 use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
 use crate::conn::bound::BoundConn;
-use crate::conn::reorderable::Reorderable;
+use crate::conn::order::Reorderable;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Ack, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::node_names::random_id;
 use super::retry::LONG_PAUSE;
-use crate::conn::reorderable::Reorderable;
+use crate::conn::order::Reorderable;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Op, Read, ReadReply,

@@ -2,7 +2,9 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
-use zkcells::{ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version};
+use std::time::{Duration, Instant};
+
+use zkcells::{Acl, ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version, WithTimeout};
 
 use super::Bench;
 
@@ -118,4 +120,40 @@ pub async fn sync_changes_nothing(b: Bench) {
     b.ok(b.conn.sync(b.at("/a")).await);
     assert_eq!(b.stat("/a").await, before, "{b}");
     assert_eq!(b.ok(b.conn.children(b.at("")).await).names, ["a"], "{b}");
+}
+
+pub async fn a_write_behind_one_that_was_not_sent_is_not_sent(b: Bench) {
+    b.make("/data", "old").await;
+    b.make("/ready", "old").await;
+    let impatient = WithTimeout::new(b.conn.clone(), Duration::ZERO);
+    loop {
+        let start = Instant::now();
+        let data = impatient.set(b.at("/data"), "new", Version::Any);
+        let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
+        // A busy machine may have stopped this thread between the calls.
+        let are_queued_together = start.elapsed() < Duration::from_millis(900);
+        let ready = ready.await;
+        b.refused(data.await, ErrorKind::NotSent);
+        if are_queued_together {
+            b.refused(ready, ErrorKind::NotSent);
+            break;
+        }
+        b.set("/ready", "old").await;
+    }
+    assert_eq!(b.data("/ready").await, "old", "{b}");
+    b.set("/ready", "later").await;
+}
+
+/// Needs a subject that loses its first `set_acl`, so it is not among the clauses for all subjects.
+pub async fn a_write_behind_one_of_unknown_outcome_is_not_applied(b: Bench) {
+    b.make("/data", "old").await;
+    b.make("/ready", "old").await;
+    let lost = b.conn.set_acl(b.at("/data"), Acl::open(), Version::Any);
+    let ready = b.conn.set(b.at("/ready"), "new", Version::Exact(0));
+    let read = b.conn.get(b.at("/data"));
+    assert!(ready.await.is_err(), "{b}");
+    b.refused(lost.await, ErrorKind::OutcomeUnknown);
+    b.ok(read.await);
+    assert_eq!(b.data("/ready").await, "old", "{b}");
+    b.set("/ready", "later").await;
 }

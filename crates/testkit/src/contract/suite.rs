@@ -9,8 +9,20 @@ pub fn clauses() -> &'static [&'static str] {
 ///
 /// `contract_suite!(memory, subject)` creates `mod memory`. The expression `subject` returns a
 /// [`Subject`](crate::contract::Subject) and is evaluated for each test.
+///
+/// `contract_suite!(lossy memory, subject)` creates the tests for lost writes. Their subject must lose the first
+/// `set_acl` request of a connection, and break that connection.
 #[macro_export]
 macro_rules! contract_suite {
+    (lossy $module:ident, $subject:expr $(,)?) => {
+        mod $module {
+            use super::*;
+            $crate::contract_suite! {
+                @tests $subject;
+                order::a_write_behind_one_of_unknown_outcome_is_not_applied,
+            }
+        }
+    };
     ($module:ident, $subject:expr $(,)?) => {
         mod $module {
             #[allow(unused_imports)]
@@ -133,6 +145,7 @@ macro_rules! contract_suite {
             order::writes_apply_in_the_order_of_the_calls,
             order::operations_of_all_kinds_keep_their_order,
             order::a_refused_call_does_not_delay_the_next,
+            order::a_write_behind_one_that_was_not_sent_is_not_sent,
             order::a_watch_is_set_in_the_order_of_the_calls,
             order::sync_shows_writes_confirmed_to_others,
             order::sync_needs_no_node,

@@ -21,6 +21,7 @@ const MAX_CALLS: usize = 10_000;
 pub(super) fn check(calls: &[RecordedCall]) -> Report {
     let mut report = counted(calls);
     let fresh = fresh(calls);
+    let followers: Vec<_> = (0..calls.len()).map(|at| applied_behind(&calls[at..])).collect();
     let mut keys: BTreeMap<&ZkPath, Vec<usize>> = BTreeMap::new();
     for (place, call) in calls.iter().enumerate() {
         keys.entry(&call.key).or_default().push(place);
@@ -41,9 +42,49 @@ pub(super) fn check(calls: &[RecordedCall]) -> Report {
         }
         written(&of_key, &mut found);
         forward(&of_key, &mut found);
-        linearizable(&of_key, &is_fresh, &mut found);
+        let followers: Vec<_> = places.iter().map(|at| followers[*at]).collect();
+        in_call_order(&of_key, &followers, &mut found);
+        match linearizable(&of_key, &is_fresh, &followers) {
+            Ok(()) => {}
+            Err((Fault::NotLinearizable, _))
+                if linearizable(&of_key, &is_fresh, &vec![None; of_key.len()]).is_ok() =>
+            {
+                let why = "a write of unknown outcome was not applied before a write behind it";
+                found(Fault::NotAPrefix, why.into());
+            }
+            Err((fault, shown)) => found(fault, shown),
+        }
     }
     report
+}
+
+/// If `calls` begins with a write, returns the first successful write that was queued behind it.
+fn applied_behind(calls: &[RecordedCall]) -> Option<&RecordedCall> {
+    let (first, later) = calls.split_first().filter(|(first, _)| first.is_write())?;
+    later.iter().take_while(|call| Some(call.start) < first.end).find(|call| {
+        call.connection == first.connection
+            && call.is_write()
+            && matches!(call.outcome, CallOutcome::Done(_))
+    })
+}
+
+/// Checks that no write was given up or applied late although its follower was applied.
+fn in_call_order(
+    calls: &[&RecordedCall],
+    followers: &[Option<&RecordedCall>],
+    found: &mut impl FnMut(Fault, String),
+) {
+    for (write, follower) in calls.iter().zip(followers) {
+        let Some(follower) = follower else { continue };
+        let is_overtaken = match (&write.outcome, &follower.outcome) {
+            (CallOutcome::Failed(ErrorKind::NotSent), _) => true,
+            (CallOutcome::Done(Some(own)), CallOutcome::Done(Some(next))) => own.mzxid > next.mzxid,
+            _ => false,
+        };
+        if is_overtaken {
+            found(Fault::NotAPrefix, format!("{write} but {follower}"));
+        }
+    }
 }
 
 fn counted(calls: &[RecordedCall]) -> Report {
@@ -179,7 +220,12 @@ fn may_be_deleted(calls: &[&RecordedCall], made: i64, reader: &RecordedCall) -> 
     })
 }
 
-fn linearizable(calls: &[&RecordedCall], fresh: &[bool], found: &mut impl FnMut(Fault, String)) {
+/// Searches for an order of `calls`. A write of unknown outcome must take effect before its follower has ended.
+fn linearizable(
+    calls: &[&RecordedCall],
+    fresh: &[bool],
+    followers: &[Option<&RecordedCall>],
+) -> Result<(), (Fault, String)> {
     let mut numbers: HashMap<&Bytes, usize> = HashMap::new();
     let mut number = |data| {
         let next = numbers.len();
@@ -222,23 +268,25 @@ fn linearizable(calls: &[&RecordedCall], fresh: &[bool], found: &mut impl FnMut(
         };
         let end = match call.end {
             Some(end) if !call.is_unknown() => end,
-            _ => shown_by(calls, call).unwrap_or(i64::MAX),
+            _ => {
+                let is_lost = call.outcome == CallOutcome::Failed(ErrorKind::OutcomeUnknown);
+                let followed = followers[place].filter(|_| is_lost).and_then(|next| next.end);
+                followed.into_iter().chain(shown_by(calls, call)).min().unwrap_or(i64::MAX)
+            }
         };
         operations.push(Operation { start, end, step });
     }
-    if operations.len() > MAX_CALLS {
-        return found(Fault::Undecided, format!("too many calls: {}", operations.len()));
+    let count = operations.len();
+    if count > MAX_CALLS {
+        return Err((Fault::Undecided, format!("too many calls: {count}")));
     }
     match find_order(&operations, TIMEOUT) {
-        SearchResult::Found => {}
+        SearchResult::Found => Ok(()),
         SearchResult::Undecided => {
-            found(
-                Fault::Undecided,
-                format!("no order of {} calls found in time", operations.len()),
-            );
+            Err((Fault::Undecided, format!("no order of {count} calls found in time")))
         }
         SearchResult::Impossible => {
-            found(Fault::NotLinearizable, format!("{} calls have no order", operations.len()));
+            Err((Fault::NotLinearizable, format!("{count} calls have no order")))
         }
     }
 }
@@ -403,6 +451,42 @@ mod tests {
         };
         assert_eq!(old(false), []);
         assert_eq!(old(true), [Fault::NotLinearizable]);
+    }
+
+    #[test]
+    fn a_write_is_applied_only_after_those_that_are_queued_ahead_of_it() {
+        let pipelined = |first: CallOutcome, second: CallOutcome| {
+            let history = ByHand::of([(0, create("a"), done(1, 1, 0))]);
+            let places = [set("b"), set("c")].map(|write| history.0.begin(0, key(), write));
+            history.0.finish(places[1], second);
+            history.0.finish(places[0], first);
+            history.faults()
+        };
+        assert_eq!(pipelined(UNKNOWN, done(1, 3, 2)), []);
+        assert_eq!(pipelined(UNKNOWN, CallOutcome::Failed(ErrorKind::NotSent)), []);
+        let not_sent = CallOutcome::Failed(ErrorKind::NotSent);
+        assert_eq!(pipelined(not_sent, done(1, 2, 1)), [Fault::NotAPrefix]);
+        assert!(pipelined(done(1, 3, 2), done(1, 2, 1)).contains(&Fault::NotAPrefix));
+    }
+
+    #[test]
+    fn an_unknown_write_ahead_of_an_applied_one_must_show() {
+        let other = ZkPath::new("/ready").unwrap();
+        let then_reads = |node: CallOutcome| {
+            let history = ByHand::of([(0, create("a"), done(1, 1, 0))]);
+            let lost = history.0.begin(0, key(), set("b"));
+            let ready = history.0.begin(0, other.clone(), create("ready"));
+            history.0.finish(lost, UNKNOWN);
+            history.0.finish(ready, done(3, 3, 0));
+            for (read, outcome) in
+                [(Requested::Sync, CallOutcome::Done(None)), (Requested::Get, node)]
+            {
+                history.0.finish(history.0.begin(1, key(), read), outcome);
+            }
+            history.faults()
+        };
+        assert_eq!(then_reads(seen("b", 1, 2, 1)), []);
+        assert_eq!(then_reads(seen("a", 1, 1, 0)), [Fault::NotAPrefix]);
     }
 
     #[test]

@@ -76,6 +76,9 @@ pub enum Fault {
     /// A read showed data that was never written, or whose write failed.
     #[error("a read shows what was not written")]
     NeverWritten,
+    /// A write was applied without, or before, a write that was queued ahead of it.
+    #[error("queued writes are not applied as a prefix")]
+    NotAPrefix,
     /// The history contains a write that cannot be checked.
     #[error("a write that cannot be checked")]
     NotUnderstood,

@@ -189,7 +189,11 @@ impl WorkloadClient {
                 tokio::time::sleep(pause.mul_f64(20.0 * self.random.f64())).await;
             }
             let place = self.random.usize(..nodes.count());
-            let Err(kind) = self.call(&nodes.take(place)).await else { continue };
+            let result = match self.random.u8(..10) {
+                0 => self.set_twice(nodes, place).await,
+                _ => self.call(&nodes.take(place)).await,
+            };
+            let Err(kind) = result else { continue };
             if leaves_open(kind) {
                 nodes.doubt(place);
             }
@@ -228,6 +232,17 @@ impl WorkloadClient {
             78..90 => self.create(key).await,
             _ => self.conn.delete(key, expected).await.map_err(|err| err.kind()),
         }
+    }
+
+    /// Queues two writes of the node at `place`, and returns the result of the second.
+    async fn set_twice(&mut self, nodes: &NodesInUse, place: usize) -> Result<(), ErrorKind> {
+        let key = nodes.take(place);
+        let [first, second] =
+            [self.data(), self.data()].map(|data| self.conn.set(&key, data, Version::Any));
+        if first.await.is_err_and(|err| leaves_open(err.kind())) {
+            nodes.doubt(place);
+        }
+        second.await.map(drop).map_err(|err| err.kind())
     }
 
     async fn create(&mut self, key: &ZkPath) -> Result<(), ErrorKind> {

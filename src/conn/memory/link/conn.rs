@@ -9,7 +9,7 @@ use crate::conn::memory::ensemble::access::ClientIdentity;
 use crate::conn::memory::ensemble::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, Pending};
-use crate::model::{Acl, Auth, Reply, Request, Secret};
+use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 
 /// A session on a [`MemoryEnsemble`].
 ///
@@ -58,6 +58,7 @@ pub struct MemoryConn {
     pub(super) link: Arc<MemoryLink>,
     /// The default ACL of created nodes.
     acl: Vec<Acl>,
+    order: WriteOrder,
 }
 
 impl MemoryConn {
@@ -89,22 +90,27 @@ impl MemoryEnsemble {
 
     /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
     pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
-        let acl = options.acl.clone();
-        MemoryConn { link: MemoryLink::open(self.clone(), options.into()), acl }
+        self.connect_with_params(options.into())
     }
 
     /// Opens a session of ZooKeeper's superuser, which no ACL restricts.
     pub fn connect_as_superuser(&self) -> MemoryConn {
         let mut params = SessionParams::from(SessionOptions::default());
         params.identities.push(ClientIdentity::superuser());
-        MemoryConn { acl: params.options.acl.clone(), link: MemoryLink::open(self.clone(), params) }
+        self.connect_with_params(params)
+    }
+
+    fn connect_with_params(&self, params: SessionParams) -> MemoryConn {
+        let acl = params.options.acl.clone();
+        let link = MemoryLink::open(self.clone(), params);
+        MemoryConn { link, acl, order: WriteOrder::default() }
     }
 }
 
 impl Conn for MemoryConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
         request.fill_acl(&self.acl);
-        self.link.call(request)
+        self.order.call(request, |request| self.link.call(request))
     }
 
     fn close(&self) -> Pending<()> {

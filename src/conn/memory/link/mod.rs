@@ -188,7 +188,7 @@ impl MemoryLink {
         if let Some(why) = &self.params.auth_failure {
             return Err(request.error(ErrorKind::AuthFailed).with_detail(why));
         }
-        Ok(())
+        request.check_turn()
     }
 
     /// Executes the waiting calls in order, while the link is up.
@@ -201,6 +201,10 @@ impl MemoryLink {
             }
             if job.request.deadline().is_past() {
                 job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
+                continue;
+            }
+            if let Err(err) = job.request.check_turn() {
+                job.answer(Err(err));
                 continue;
             }
             let kind = kind_of(&job.request.op);
@@ -303,13 +307,12 @@ impl LinkState {
     }
 
     /// Queues a call whose reply was lost: a read in `waiting`, a write in `unresolved`.
-    fn requeue(&mut self, seq: u64, job: Job) {
-        if !job.is_needed() {
-            return;
+    fn requeue(&mut self, seq: u64, mut job: Job) {
+        if !job.request.op.is_write() {
+            self.waiting.insert(seq, job);
+        } else if job.keep_if_needed() {
+            self.unresolved.insert(seq, job);
         }
-        let calls =
-            if job.request.op.is_write() { &mut self.unresolved } else { &mut self.waiting };
-        calls.insert(seq, job);
     }
 }
 

@@ -65,7 +65,7 @@ impl MemoryLink {
     /// Resolves the outcomes of writes whose replies were lost.
     fn resolve_outcomes(&self, state: &mut LinkState) {
         let mut unresolved = std::mem::take(&mut state.unresolved);
-        unresolved.retain(|_, job| job.is_needed());
+        unresolved.retain(|_, job| job.keep_if_needed());
         if !unresolved.is_empty() && state.session.state().is_over() {
             self.open_next_session(state);
         }
@@ -87,8 +87,10 @@ impl MemoryLink {
                 outcome::resolve(&reader, &job.request, job.zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
-
-            state.waiting.extend(job.resolved(outcome).map(|job| (seq, job)));
+            let earlier = state.waiting.range(..seq).map(|(_, job)| job);
+            if let Some(job) = job.resolved(outcome, earlier) {
+                state.waiting.insert(seq, job);
+            }
         }
         state.zxids = std::mem::take(&mut zxids.lock());
     }

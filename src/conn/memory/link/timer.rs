@@ -62,7 +62,7 @@ impl MemoryLink {
                 schedule(job.request.deadline());
             }
         }
-        state.unresolved.retain(|_, job| job.is_needed());
+        state.unresolved.retain(|_, job| job.keep_if_needed());
         if matches!(state.status, LinkStatus::Up) {
             while state.delayed.front().is_some_and(|it| it.due.is_past())
                 && let Some(mut it) = state.delayed.pop_front()

@@ -88,7 +88,7 @@ impl Driver {
 
     /// The reply to a request that needs no server.
     fn local_reply(&mut self, request: &Request) -> Option<Result<Reply>> {
-        if let Err(err) = self.sessions.check(request) {
+        if let Err(err) = request.check_turn().and_then(|()| self.sessions.check(request)) {
             return Some(Err(err));
         }
         match request.op {

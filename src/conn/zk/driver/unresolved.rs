@@ -69,7 +69,7 @@ impl Driver {
             self.ephemerals.applied(&job.request, reply);
         }
 
-        if let Some(job) = job.resolved(outcome) {
+        if let Some(job) = job.resolved(outcome, self.calls.waiting_before(seq)) {
             self.requeue(seq, job);
         }
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use zkcells::rollout::{
     CellOutcome, Edit, Plan, Rollout, RolloutOptions, RolloutReport, Unsupervised, plan_change,
 };
-use zkcells::{Cells, Error, ErrorKind, Node, ZkPath};
+use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
 use zkcells_data::{fields, plans};
 use zkcells_wire::OpCode;
 
@@ -152,7 +152,7 @@ async fn apply(
     // One cell first, which finds most mistakes, such as missing permissions.
     options.waves = vec![1, 16];
     let mut rollout = Rollout::new(plan);
-    let report = rollout.run(&*source.uncached, &options, &Unsupervised).await;
+    let report = rollout.run(&Reorderable(source.uncached.clone()), &options, &Unsupervised).await;
     let writer = Writer { app: &app, user: &user, source: &source };
     for (plan, cell) in rollout.plan().cells().iter().zip(&report.cells) {
         let paths: Vec<ZkPath> = plan.edits.iter().map(Edit::path).cloned().collect();

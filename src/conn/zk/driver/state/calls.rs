@@ -167,9 +167,9 @@ impl Calls {
     // --- unresolved ---------------------------------------------------------------------------
 
     /// Keeps a write whose reply was lost, if anybody needs its outcome.
-    pub(crate) fn keep_unresolved(&mut self, seq: u64, job: Job) {
+    pub(crate) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
         self.fail_overtaken(seq, &job.request);
-        if job.is_needed() {
+        if job.keep_if_needed() {
             self.unresolved.insert(seq, job);
         }
     }
@@ -180,7 +180,7 @@ impl Calls {
 
     /// Returns the unresolved writes whose outcome is still needed, and forgets the others.
     pub(crate) fn prune_unresolved(&mut self) -> &BTreeMap<u64, Job> {
-        self.unresolved.retain(|_, job| job.is_needed());
+        self.unresolved.retain(|_, job| job.keep_if_needed());
         &self.unresolved
     }
 
@@ -192,6 +192,11 @@ impl Calls {
     /// Removes an unresolved write. The caller answers it, or gives it back.
     pub(crate) fn resolved(&mut self, seq: u64) -> Option<Job> {
         self.unresolved.remove(&seq)
+    }
+
+    /// The calls before the call `seq` that may be sent again.
+    pub(crate) fn waiting_before(&self, seq: u64) -> impl Iterator<Item = &Job> {
+        self.unresolved.range(..seq).map(|(_, job)| job).chain(self.unsent.before(seq))
     }
 
     pub(crate) fn take_unresolved(&mut self) -> BTreeMap<u64, Job> {

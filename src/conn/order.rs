@@ -1,0 +1,99 @@
+//! The order of writes: how a connection applies a `WriteOrder`, and the wrapper `Reorderable`, which opts out of it.
+
+use std::fmt;
+
+use super::{Conn, Pending};
+use crate::model::{Reply, Request, Result, WriteOrder, WriteTurn};
+
+impl WriteOrder {
+    /// Passes `request` to `send`. A write gets its turn first, unless it has one or is reorderable.
+    pub(crate) fn call(
+        &self,
+        mut request: Request,
+        send: impl FnOnce(Request) -> Pending<Reply>,
+    ) -> Pending<Reply> {
+        let is_exempt = !request.op.is_write() || request.is_reorderable || request.only_checks();
+        if is_exempt {
+            return send(request);
+        }
+        let is_first_connection = request.turn.is_none();
+        let turn = request.turn.get_or_insert_with(|| self.next_turn()).clone();
+        let reply = send(request);
+        reply.peek().inspect(|result| report(&turn, result));
+        if !is_first_connection {
+            return reply;
+        }
+        let write = UnfinishedWrite(turn);
+        if matches!(reply.peek(), Some(Ok(_))) {
+            return reply;
+        }
+        Pending::new(async move {
+            let result = reply.await;
+            write.finish(&result);
+            result
+        })
+    }
+}
+
+/// Reports a failure, unless the connection has done that, which has stopped `turn`.
+fn report(turn: &WriteTurn, result: &Result<Reply>) {
+    if let Err(err) = result
+        && !turn.is_stopped()
+    {
+        turn.failed(err.kind());
+    }
+}
+
+/// Finishes its turn when it is dropped.
+struct UnfinishedWrite(WriteTurn);
+
+impl UnfinishedWrite {
+    fn finish(self, result: &Result<Reply>) {
+        report(&self.0, result);
+    }
+}
+
+impl Drop for UnfinishedWrite {
+    fn drop(&mut self) {
+        self.0.finish();
+    }
+}
+
+/// A connection whose writes are independent of each other, and of all other writes.
+///
+/// By default, the queued writes of a cell take effect as a prefix: when one fails with `OutcomeUnknown` or `NotSent`,
+/// the writes behind it fail, too. Writes through this wrapper are not stopped by a lost write, and stop no other
+/// write. If a server throttles them, they are sent again even after later writes. Use it if unrelated tasks share a
+/// connection, and each task awaits a write before it makes the next.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{ConnExt, MemoryConn, Mode, Reorderable, fault::OpKind};
+/// let conn = Reorderable(MemoryConn::new());
+/// conn.0.swallow_reply(OpKind::Create);
+/// let lost = conn.create("/a", "", Mode::Persistent);
+/// conn.create("/b", "", Mode::Persistent).await?;
+/// assert!(lost.await.is_err());
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Reorderable<C>(
+    /// The wrapped connection.
+    pub C,
+);
+
+impl<C: Conn> Conn for Reorderable<C> {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        self.0.call(request.reorderable())
+    }
+
+    fn close(&self) -> Pending<()> {
+        self.0.close()
+    }
+}
+
+impl<C: Conn> fmt::Display for Reorderable<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}

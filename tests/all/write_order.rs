@@ -1,0 +1,266 @@
+//! Queued writes take effect as a prefix, and a lost reply delays the connection only briefly.
+//!
+//! The contract suite has the basic cases for each kind of connection.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use zkcells::recipes::{Lock, Released};
+use zkcells::{
+    Acl, Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, GlobalOptions, MemoryConn,
+    MemoryEnsemble, MetaConn, Mode, Multi, Reorderable, Result, Version, WithTimeout, ZkConn, tree,
+};
+use zkcells_server::Server;
+use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::history::{Fault, History};
+use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};
+
+use crate::support::clients::{PATIENT, connect};
+use crate::support::{LIMIT, disconnect, soon, until};
+
+/// A connection through a proxy to one of three real servers, below a new node with `/data` and `/ready`.
+///
+/// Its session has an ephemeral node, so a lost `set` of any version has an unknown outcome.
+async fn relayed() -> (FaultProxy, Arc<ZkConn>) {
+    let servers = LocalCells::up().unwrap().addrs("global").unwrap();
+    let proxy = FaultProxy::start(servers.split(',').next().unwrap()).await.unwrap();
+    let conn = connect(&format!("{}/{}", proxy.addr(), fresh_root()), PATIENT).await;
+    conn.create("/", "", Mode::Persistent).await.unwrap();
+    prepare(&conn).await;
+    (proxy, conn)
+}
+
+async fn prepare(conn: &dyn Conn) {
+    conn.create("/member", "", Mode::Ephemeral).await.unwrap();
+    for path in ["/data", "/ready"] {
+        conn.create(path, "old", Mode::Persistent).await.unwrap();
+    }
+}
+
+async fn in_memory() -> Arc<MemoryConn> {
+    let conn = Arc::new(MemoryConn::new());
+    prepare(&conn).await;
+    conn
+}
+
+fn failure<T>(result: Result<T>) -> Option<ErrorKind> {
+    result.err().map(|err| err.kind())
+}
+
+#[tokio::test]
+async fn a_ready_node_is_not_set_if_the_data_before_it_was_lost() {
+    let (proxy, real) = relayed().await;
+    proxy.drop_request(OpKind::Set);
+    let memory = in_memory().await;
+    memory.drop_request(OpKind::Set);
+    for conn in [&real as &dyn Conn, &memory] {
+        let data = conn.set("/data", "new", Version::Any);
+        let ready = conn.set("/ready", "new", Version::Exact(0));
+        assert_eq!(failure(data.await), Some(ErrorKind::OutcomeUnknown), "{conn}");
+        assert!(ready.await.is_err(), "{conn}");
+        assert_eq!(conn.get("/ready").await.unwrap().data, "old", "{conn}");
+        conn.set("/ready", "later", Version::Exact(0)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn writes_that_wait_behind_a_lost_one_are_not_sent_unless_they_are_independent() {
+    let (proxy, conn) = relayed().await;
+    let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+    proxy.refuse();
+    proxy.drop_request(OpKind::Set);
+    let data = conn.set("/data", "new", Version::Any);
+    proxy.until(|counts| counts.refused > 0).await;
+    let ready = conn.set("/ready", "new", Version::Any);
+    let independent = Reorderable(conn.clone()).create("/other", "", Mode::Persistent);
+    let accept = async { proxy.accept() };
+    let (released, ()) = tokio::join!(guard.release(), accept);
+    assert_eq!(released, Released::Released);
+    independent.await.unwrap();
+    assert_eq!(failure(data.await), Some(ErrorKind::OutcomeUnknown));
+    assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
+    assert_eq!(conn.get("/ready").await.unwrap().data, "old");
+}
+
+#[tokio::test]
+async fn a_write_that_times_out_in_an_outage_stops_those_behind_it() {
+    let (proxy, conn) = relayed().await;
+    disconnect(&proxy, &conn).await;
+    let impatient = WithTimeout::new(conn.clone(), Duration::from_millis(100));
+    let data = impatient.set("/data", "new", Version::Any);
+    let ready = WithTimeout::new(conn.clone(), LIMIT).set("/ready", "new", Version::Any);
+    assert_eq!(failure(data.await), Some(ErrorKind::NotSent));
+    proxy.accept();
+    assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
+}
+
+#[tokio::test]
+async fn a_lost_write_stops_those_behind_it_even_if_its_caller_is_gone() {
+    let conn = in_memory().await;
+    conn.refuse();
+    conn.drop_request(OpKind::Set);
+    let data = conn.set("/data", "new", Version::Any);
+    let ready = conn.set("/ready", "new", Version::Any);
+    drop(data);
+    conn.accept();
+    assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_that_is_never_awaited_does_not_stop_writes_for_long() {
+    let conn = in_memory().await;
+    conn.drop_request(OpKind::Set);
+    let _forgotten = conn.set("/data", "new", Version::Any);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    conn.set("/ready", "new", Version::Any).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_write_ahead_of_one_of_unknown_outcome_is_sent_again() {
+    let (proxy, conn) = relayed().await;
+    proxy.black_hole(Direction::ToServer);
+    proxy.clear_log();
+    let data = conn.set("/data", "new", Version::Exact(0));
+    let ready = conn.set("/ready", "new", Version::Any);
+    until_sent(&proxy, OpKind::Set, 2).await;
+    proxy.cut();
+    proxy.heal();
+    data.await.unwrap();
+    assert_eq!(failure(ready.await), Some(ErrorKind::OutcomeUnknown));
+}
+
+async fn until_sent(proxy: &FaultProxy, kind: OpKind, count: usize) {
+    let sent = || proxy.log().iter().filter(|entry| entry.is_request(kind)).count();
+    until("the requests", || async { sent() >= count }).await;
+}
+
+#[tokio::test]
+async fn a_rejected_write_is_not_repeated_after_a_later_one_has_removed_its_obstacle() {
+    let conn = in_memory().await;
+    conn.create("/data/child", "", Mode::Persistent).await.unwrap();
+    conn.delay(Duration::from_secs(5));
+    let parent = conn.delete("/data", Version::Any);
+    let child = conn.delete("/data/child", Version::Any);
+    conn.delay(Duration::ZERO);
+    conn.cut();
+    assert!(parent.await.is_err());
+    assert_eq!(failure(child.await), Some(ErrorKind::OutcomeUnknown));
+    assert!(conn.exists("/data").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_lost_write_does_not_stop_another_cell_in_the_same_session() {
+    let tree = r#"{"/zk/nyc/data": "", "/zk/sjc/data": ""}"#;
+    let server = Server::memory().with_tree(tree).unwrap().bind("127.0.0.1:0").await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
+    let cells = Cells::builder().cell("nyc", proxy.addr()).cell("sjc", proxy.addr());
+    let conn = MetaConn::new(cells.local_cell("nyc").build().unwrap());
+    for path in ["/zk/nyc/data", "/zk/sjc/data"] {
+        conn.get(path).await.unwrap();
+    }
+    assert_eq!(proxy.sessions().len(), 1);
+    proxy.drop_request(OpKind::SetAcl);
+    let lost = conn.set_acl("/zk/nyc/data", Acl::open(), Version::Any);
+    let other_cell = conn.set("/zk/sjc/data", "new", Version::Exact(0));
+    let alias = conn.set("/zk/local/data", "new", Version::Exact(0));
+    other_cell.await.unwrap();
+    assert!(alias.await.is_err());
+    assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
+}
+
+#[tokio::test]
+async fn a_replicated_cell_does_not_continue_behind_a_write_of_an_ended_session() {
+    let ensembles = [(); 2].map(|()| Arc::new(MemoryEnsemble::new().connect_as_superuser()));
+    let primary = ensembles[0].clone();
+    let conn = GlobalConn::new(ensembles, GlobalOptions::default());
+    conn.init().await.unwrap();
+    prepare(&conn).await;
+    primary.expire();
+    let data = conn.set("/data", "new", Version::Any);
+    let ready = conn.set("/ready", "new", Version::Any);
+    let ready = ready.await;
+    assert!(data.await.is_ok() || ready.is_err());
+}
+
+#[tokio::test]
+async fn the_history_checker_catches_writes_that_ignore_the_order() {
+    let faults = async |wrap: fn(Arc<MemoryConn>) -> Arc<dyn Conn>| {
+        let memory = Arc::new(MemoryConn::new());
+        memory.create("/member", "", Mode::Ephemeral).await.unwrap();
+        let history = History::new();
+        let conn = history.conn(wrap(memory.clone()));
+        conn.create("/data", "old", Mode::Persistent).await.unwrap();
+        memory.drop_request(OpKind::Set);
+        let data = conn.set("/data", "new", Version::Any);
+        let ready = conn.create("/ready", "", Mode::Persistent);
+        drop(tokio::join!(data, ready));
+        conn.sync("/data").await.unwrap();
+        conn.get("/data").await.unwrap();
+        history.check().violations.iter().map(|violation| violation.fault).collect::<Vec<_>>()
+    };
+    assert_eq!(faults(|conn| conn).await, []);
+    assert_eq!(faults(|conn| Arc::new(Reorderable(conn))).await, [Fault::NotAPrefix]);
+}
+
+#[tokio::test]
+async fn memory_and_three_real_servers_resend_the_same_writes() {
+    let (proxy, real) = relayed().await;
+    let memory = in_memory().await;
+    let outcomes = async |conn: &dyn Conn, lose: &dyn Fn()| {
+        let mut outcomes = Vec::new();
+        for write in 0..5 {
+            // Without this, the connection knows too few zxids to prove anything.
+            conn.set("/ready", "", Version::Any).await.unwrap();
+            lose();
+            outcomes.push(match write {
+                0 => failure(conn.set("/data", "new", Version::Any).await),
+                1 => failure(conn.set("/data", "new", Version::Exact(0)).await),
+                2 => failure(conn.create("/plain", "", Mode::Persistent).await),
+                3 => failure(conn.create("/own", "", Mode::Ephemeral).await),
+                _ => failure(conn.delete("/data", Version::Any).await),
+            });
+        }
+        outcomes
+    };
+    let unknown = Some(ErrorKind::OutcomeUnknown);
+    let expected = [unknown, None, unknown, None, unknown];
+    assert_eq!(outcomes(&real, &|| proxy.drop_request(OpKind::Write)).await, expected);
+    assert_eq!(outcomes(&memory, &|| memory.drop_request(OpKind::Write)).await, expected);
+}
+
+fn creates(count: usize) -> Multi {
+    (0..count).fold(Multi::new(), |ops, n| ops.create(format!("/data/{n}"), "", Mode::Persistent))
+}
+
+/// The reads that have reached `proxy`, each as its number of nodes.
+fn reads(proxy: &FaultProxy) -> Vec<usize> {
+    let log = proxy.log();
+    log.iter().filter(|entry| entry.is_request(OpKind::Read)).map(|it| it.paths.len()).collect()
+}
+
+#[tokio::test]
+async fn the_nodes_of_a_lost_multi_are_read_in_batches() {
+    let (proxy, conn) = relayed().await;
+    let conn = WithTimeout::new(conn, LIMIT);
+    proxy.swallow_reply(OpKind::Multi);
+    proxy.clear_log();
+    assert_eq!(failure(conn.multi(creates(500)).await), Some(ErrorKind::OutcomeUnknown));
+    let reads = reads(&proxy);
+    assert!(reads.len() <= 40 && reads.iter().sum::<usize>() <= 510, "{reads:?}");
+    assert_eq!(tree::remove_all(&conn, "/data").await.unwrap(), 501);
+}
+
+#[tokio::test]
+async fn the_check_of_a_lost_write_ends_at_its_deadline() {
+    let (proxy, conn) = relayed().await;
+    // The whole check would take 30 s.
+    proxy.round_trip(Duration::from_millis(300));
+    proxy.swallow_reply(OpKind::Multi);
+    proxy.clear_log();
+    let lost = WithTimeout::new(conn.clone(), Duration::from_secs(5)).multi(creates(3200));
+    assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
+    let patient = WithTimeout::new(conn, LIMIT);
+    soon("the next reply", patient.get("/ready")).await.unwrap();
+    let nodes: usize = reads(&proxy).iter().sum();
+    assert!(nodes < 1600, "{nodes}");
+}
