@@ -30,7 +30,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, allow_read_only, follow_members or may_move_to, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, local_sessions, allow_read_only, follow_members or may_move_to, or for a replicated cell \
                       replicas, require, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -161,6 +161,7 @@ fn read_cell(
     let mut excluded = None;
     let mut allow_read_only = false;
     let mut follow_members = false;
+    let mut local_sessions = true;
     let mut may_move_to = None;
     for (key, value) in fields {
         match key.as_str() {
@@ -190,11 +191,7 @@ fn read_cell(
                 session_timeout = Some(parse_timeout(&text)?);
             }
             "max_request" => {
-                let bytes = match &value {
-                    ConfigValue::Number(number) => number.parse().ok(),
-                    _ => None,
-                };
-                let bytes = bytes.ok_or_else(|| bad_max_request(value.describe()))?;
+                let bytes = read_size(&value).ok_or_else(|| bad_max_request(value.describe()))?;
                 max_request = Some(check_max_request(bytes)?);
             }
             "auth" => {
@@ -211,6 +208,7 @@ fn read_cell(
             }
             "allow_read_only" => allow_read_only = read_bool(&key, &value)?,
             "follow_members" => follow_members = read_bool(&key, &value)?,
+            "local_sessions" => local_sessions = read_bool(&key, &value)?,
             "may_move_to" => match Address::read(value, context.directory) {
                 Ok(Address::Zk(hosts)) => may_move_to = Some(hosts),
                 Ok(_) => return Err("may_move_to: expected \"host:port,host:port\"".into()),
@@ -251,9 +249,17 @@ fn read_cell(
         max_request,
         allow_read_only,
         follow_members,
+        local_sessions,
         may_move_to,
         ..cell
     })
+}
+
+fn read_size(value: &ConfigValue) -> Option<usize> {
+    match value {
+        ConfigValue::Number(number) => number.parse().ok(),
+        _ => None,
+    }
 }
 
 fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {

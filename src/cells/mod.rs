@@ -39,6 +39,7 @@
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
 //! * `may_move_to` names the servers to which credentials may follow the cell, if `zk split` moves it.
+//! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -152,6 +153,8 @@ pub struct CellConfig {
     pub allow_read_only: bool,
     /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
     pub follow_members: bool,
+    /// Whether the servers may have [local sessions](crate::SessionOptions::with_local_sessions_disabled).
+    pub local_sessions: bool,
     /// The servers to which credentials may follow the cell, if `zk split` moves it.
     pub may_move_to: Option<Hosts>,
     /// Whether a missing root may be created, whatever else the ensemble has.
@@ -177,6 +180,7 @@ impl CellConfig {
             null_data: false,
             allow_read_only: false,
             follow_members: false,
+            local_sessions: true,
             may_move_to: None,
             is_new: false,
             replica: 0,

@@ -27,6 +27,7 @@ pub struct SessionOptions {
     pub(crate) null_data: bool,
     pub(crate) allow_read_only: bool,
     pub(crate) follows_members: bool,
+    pub(crate) may_have_local_sessions: bool,
     /// Whether each handshake allows read-only mode. Only then does a gateway serve the cache of a cell that is down.
     pub(crate) accepts_stale_reads: bool,
 }
@@ -45,6 +46,7 @@ impl Default for SessionOptions {
             null_data: false,
             allow_read_only: false,
             follows_members: false,
+            may_have_local_sessions: true,
             accepts_stale_reads: false,
         }
     }
@@ -202,6 +204,27 @@ impl SessionOptions {
     #[doc(alias = "EnsembleTracker", alias = "updateServerList")]
     pub fn with_members_followed(mut self) -> Self {
         self.follows_members = true;
+        self
+    }
+
+    /// Declares that no server has `localSessionsEnabled`. That is ZooKeeper's default, but clients cannot see it.
+    ///
+    /// A write that was lost and shows no effect is then always sent again, instead of failing with `OutcomeUnknown`.
+    /// If the declaration is wrong, a frozen follower can apply such a write a second time.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryEnsemble, Mode, SessionOptions, Version, fault::OpKind};
+    /// let options = SessionOptions::default().with_local_sessions_disabled();
+    /// let conn = MemoryEnsemble::new().connect_with(options);
+    /// conn.create("/member", "", Mode::Ephemeral).await?;
+    /// conn.drop_request(OpKind::Set);
+    /// conn.set("/", "sent again", Version::Any).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_local_sessions_disabled(mut self) -> Self {
+        self.may_have_local_sessions = false;
         self
     }
 

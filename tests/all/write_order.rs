@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::json;
 use zkcells::recipes::{Lock, Released};
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, GlobalOptions, MemoryConn,
@@ -226,6 +227,19 @@ async fn memory_and_three_real_servers_resend_the_same_writes() {
     let expected = [unknown, None, unknown, None, unknown];
     assert_eq!(outcomes(&real, &|| proxy.drop_request(OpKind::Write)).await, expected);
     assert_eq!(outcomes(&memory, &|| memory.drop_request(OpKind::Write)).await, expected);
+}
+
+#[tokio::test]
+async fn a_cell_without_local_sessions_resends_a_write_that_shows_no_effect() {
+    let (proxy, direct) = relayed().await;
+    let address = direct.to_string().replace("zk(", "").replace(')', "");
+    let cell = json!({"addrs": address, "root": "/", "local_sessions": false});
+    let cells = Cells::builder().config_json(json!({"nyc": cell}).to_string()).local_cell("nyc");
+    let conn = MetaConn::new(cells.build().unwrap());
+    conn.create("/zk/nyc/other-member", "", Mode::Ephemeral).await.unwrap();
+    proxy.drop_request(OpKind::Set);
+    assert_eq!(conn.set("/zk/nyc/data", "new", Version::Any).await.unwrap().version, 1);
+    assert_eq!(proxy.fault_counts().dropped, 1);
 }
 
 fn creates(count: usize) -> Multi {

@@ -3,18 +3,20 @@
 //! A follower that was frozen or cut off forwards its pending writes later. By default, the leader rejects them,
 //! because their session has moved or expired. With `localSessionsEnabled`, it accepts the writes of any session
 //! that it does not know, and so of any session that has ended. A client cannot see that setting, so it must assume
-//! it:
+//! it, unless its options say otherwise:
 //!
 //! | case | late copy |
 //! |---|---|
+//! | the options say that there are no local sessions | impossible: the leader rejects it |
 //! | the server is standalone | impossible: there is no follower |
 //! | the write needs an ephemeral node of its session, or only creates one | no lasting effect: that node ends with the session |
 //! | the session was resumed, and the write creates an ephemeral node | impossible: that needs a live session |
 //! | the session was resumed, and has never asked for an ephemeral node | impossible: a local session can be resumed only on its own server, which keeps the order |
 //! | otherwise | possible |
 //!
-//! A gateway creates an ephemeral node in each session that writes, so the fourth row does not apply there.
+//! A gateway creates an ephemeral node in each session that writes, so the fifth row does not apply there.
 
+use crate::conn::options::SessionOptions;
 use crate::model::{Op, Request};
 
 /// Whether the first copy of a write may still take effect.
@@ -46,7 +48,16 @@ pub(crate) struct Origin {
 
 impl Origin {
     /// Applies the table to `write`, now that the connection has `session` on `server`.
-    pub(crate) fn late_copy(self, write: &Request, session: i64, server: ServerKind) -> LateCopy {
+    pub(crate) fn late_copy(
+        self,
+        write: &Request,
+        session: i64,
+        server: ServerKind,
+        options: &SessionOptions,
+    ) -> LateCopy {
+        if !options.may_have_local_sessions {
+            return LateCopy::Impossible;
+        }
         let creates_ephemeral = write.op.creates_ephemeral();
         let ends_with_session =
             self.needs_own_node || creates_ephemeral && matches!(write.op, Op::Create { .. });

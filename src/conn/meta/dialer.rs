@@ -309,6 +309,7 @@ pub fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOpt
         null_data: cell.null_data,
         allow_read_only: cell.allow_read_only,
         follows_members: cell.follow_members,
+        may_have_local_sessions: cell.local_sessions,
         acl: cell.acl.clone().unwrap_or(options.acl),
         ..options
     }

@@ -15,7 +15,6 @@ use super::network_clients::NetworkClients;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
-use crate::conn::engine::late_copy::Origin;
 use crate::model::{
     Children, ErrorKind, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms, Reply, Request,
     Result, Session, SessionSender, TreeWatch, Watch, ZkPath, null,
@@ -194,15 +193,11 @@ impl EnsembleState {
             && self.clients.get(&session).is_some_and(|client| !client.is_upgraded)
     }
 
-    /// Returns what the client of `session` knows about it when it sends `request`.
-    pub(crate) fn origin(&self, session: i64, request: &Request) -> Origin {
+    /// Whether `request` names an ephemeral node of `session`.
+    pub(crate) fn names_own_node(&self, session: i64, request: &Request) -> bool {
         let is_own =
             |path| self.tree.get(path).is_some_and(|node| node.lifetime.owner() == session);
-        Origin {
-            session,
-            may_be_upgraded: !self.is_local(session),
-            needs_own_node: request.paths().into_iter().any(is_own),
-        }
+        request.paths().into_iter().any(is_own)
     }
 
     /// Whether the leader accepts a write from a server that `session` has left.

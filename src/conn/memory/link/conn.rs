@@ -34,6 +34,10 @@ use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 /// [`fault_counts`](Self::fault_counts) counts them: assert those numbers, so that a test fails if its fault did
 /// not happen.
 ///
+/// After a lost request or reply, a write has the outcome that it would have on three servers with default settings.
+/// For example, a lost `set` of any version fails with `OutcomeUnknown` once the session has had an ephemeral node,
+/// unless it was opened [`with_local_sessions_disabled`](SessionOptions::with_local_sessions_disabled).
+///
 /// | method | fault | counter |
 /// |---|---|---|
 /// | [`cut`](Self::cut) | the connection breaks and is restored at once | [`cut`](crate::model::fault::FaultCounts::cut) |

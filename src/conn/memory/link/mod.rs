@@ -28,9 +28,9 @@ use super::ensemble::events::EventDelivery;
 use super::ensemble::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
-use crate::conn::engine::zxids::SeenZxids;
-
+use crate::conn::engine::late_copy::Origin;
 use crate::conn::engine::owned_node::{Call, unclaimed};
+use crate::conn::engine::zxids::SeenZxids;
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
     ErrorKind, Moment, MultiOp, Op, Reply, Request, Result, Session, SessionState, largest_request,
@@ -70,6 +70,8 @@ struct LinkState {
     is_timer_running: bool,
     /// The id of the last session whose end was added to `counts`.
     counted_session: i64,
+    /// The id of the last session that has asked for an ephemeral node.
+    upgraded_session: i64,
 }
 
 /// Whether a `MemoryLink` is connected, broken or closed.
@@ -124,6 +126,7 @@ impl MemoryLink {
             zxids: SeenZxids::default(),
             is_timer_running: false,
             counted_session: 0,
+            upgraded_session: 0,
         };
         let link = Arc::new(MemoryLink { ensemble, params, events, state: Mutex::new(state) });
         link.ensemble.add_clock_listener(Arc::downgrade(&link));
@@ -218,7 +221,12 @@ impl MemoryLink {
                 state.zxids = SeenZxids::default();
             }
             job.zxid_before = state.zxids.bound(&job.request.path);
-            job.origin = self.ensemble.state().origin(state.session.id(), &job.request);
+            let session = state.session.id();
+            job.origin = Origin {
+                session,
+                may_be_upgraded: state.upgraded_session == session,
+                needs_own_node: self.ensemble.state().names_own_node(session, &job.request),
+            };
             if take_fault(&mut state.faults.drop) {
                 state.counts.dropped += 1;
                 state.faults.dropped = Some((state.session.id(), job.request.clone()));
@@ -245,6 +253,9 @@ impl MemoryLink {
     fn execute(&self, state: &mut LinkState, request: &Request) -> Result<Reply> {
         loop {
             request.check_session(state.session.id())?;
+            if request.op.creates_ephemeral() {
+                state.upgraded_session = state.session.id();
+            }
             let result =
                 self.ensemble.state().execute(state.session.id(), &request.op, &request.path);
             match result {

@@ -71,8 +71,6 @@ impl MemoryLink {
         }
         let ensemble = self.ensemble.clone();
         let session = state.session.id();
-        let server =
-            if ensemble.has_local_sessions() { ServerKind::Member } else { ServerKind::Standalone };
         // As with `ZkConn`, a new connection knows only the zxids that it has read itself.
         let zxids = Arc::new(Mutex::new(SeenZxids::default()));
         let seen = zxids.clone();
@@ -81,7 +79,9 @@ impl MemoryLink {
             Pending::ready(result.inspect(|reply| seen.lock().observe(&request, reply)))
         }));
         for (seq, job) in unresolved {
-            let late_copy = job.origin.late_copy(&job.request, session, server);
+            let options = &self.params.options;
+            let late_copy =
+                job.origin.late_copy(&job.request, session, ServerKind::Member, options);
             // Never pending: the ensemble answers at once.
             let outcome =
                 outcome::resolve(&reader, &job.request, job.zxid_before, late_copy).now_or_never();

@@ -39,7 +39,8 @@ impl Driver {
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
             let reader = reader(client.clone(), zxids.clone());
-            let late_copy = job.origin.late_copy(&job.request, session.id(), server.kind);
+            let late_copy =
+                job.origin.late_copy(&job.request, session.id(), server.kind, &self.options);
             let resolving = resolve(reader, job.request.clone(), job.zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
