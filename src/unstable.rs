@@ -67,7 +67,9 @@ pub mod tree {
     pub use crate::tree::origin::{
         CellList, Reserved, is_above_cells, is_mount, looks_virtual, scope_without_reserved,
     };
-    pub use crate::tree::read::{BatchReader, NODES_PER_REQUEST, ReadBatch, Window};
+    pub use crate::tree::read::{
+        BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
+    };
     pub use crate::tree::scan::{get_all, scan_all};
     pub use crate::tree::stats::{is_large, stats, stats_by_size};
     pub use crate::tree::sync::overlap::target_inside;

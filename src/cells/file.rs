@@ -30,7 +30,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, local_sessions, allow_read_only, follow_members or may_move_to, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or may_move_to, or for a replicated cell \
                       replicas, require, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -162,6 +162,8 @@ fn read_cell(
     let mut allow_read_only = false;
     let mut follow_members = false;
     let mut local_sessions = true;
+    let mut merge_reads = true;
+    let mut max_read_bytes = None;
     let mut may_move_to = None;
     for (key, value) in fields {
         match key.as_str() {
@@ -209,6 +211,12 @@ fn read_cell(
             "allow_read_only" => allow_read_only = read_bool(&key, &value)?,
             "follow_members" => follow_members = read_bool(&key, &value)?,
             "local_sessions" => local_sessions = read_bool(&key, &value)?,
+            "merge_reads" => merge_reads = read_bool(&key, &value)?,
+            "max_read_bytes" => {
+                let found = value.describe();
+                let why = format!("max_read_bytes: found {found}; expected a number of bytes");
+                max_read_bytes = Some(read_size(&value).ok_or(why)?);
+            }
             "may_move_to" => match Address::read(value, context.directory) {
                 Ok(Address::Zk(hosts)) => may_move_to = Some(hosts),
                 Ok(_) => return Err("may_move_to: expected \"host:port,host:port\"".into()),
@@ -250,6 +258,8 @@ fn read_cell(
         allow_read_only,
         follow_members,
         local_sessions,
+        merge_reads,
+        max_read_bytes,
         may_move_to,
         ..cell
     })

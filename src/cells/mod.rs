@@ -40,6 +40,8 @@
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
 //! * `may_move_to` names the servers to which credentials may follow the cell, if `zk split` moves it.
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
+//! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
+//! * `max_read_bytes` [bounds the replies in flight](crate::SessionOptions::with_max_read_bytes).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -155,6 +157,10 @@ pub struct CellConfig {
     pub follow_members: bool,
     /// Whether the servers may have [local sessions](crate::SessionOptions::with_local_sessions_disabled).
     pub local_sessions: bool,
+    /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
+    pub merge_reads: bool,
+    /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
+    pub max_read_bytes: Option<usize>,
     /// The servers to which credentials may follow the cell, if `zk split` moves it.
     pub may_move_to: Option<Hosts>,
     /// Whether a missing root may be created, whatever else the ensemble has.
@@ -181,6 +187,8 @@ impl CellConfig {
             allow_read_only: false,
             follow_members: false,
             local_sessions: true,
+            merge_reads: true,
+            max_read_bytes: None,
             may_move_to: None,
             is_new: false,
             replica: 0,

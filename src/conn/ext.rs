@@ -246,9 +246,10 @@ pub trait ConnExt: Conn {
     /// Sends many reads in few round trips. They may be in different cells. Results are in the same
     /// order.
     ///
-    /// With multi-read, a server handles about 30 times as many reads as one by one. The reads are
-    /// not one snapshot: writes may happen between them. One multi-read returns the data of at most 32 nodes. It has
-    /// no `exists`, so servers send the data for that read, too.
+    /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
+    /// multi-reads, [32 nodes per round trip](crate::SessionOptions::with_max_read_bytes), and all within one deadline.
+    /// So later calls can overtake all but the first 32. A multi-read has no `exists`, so servers send the data for
+    /// that read, too.
     ///
     /// # Errors
     ///

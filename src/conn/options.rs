@@ -28,6 +28,8 @@ pub struct SessionOptions {
     pub(crate) allow_read_only: bool,
     pub(crate) follows_members: bool,
     pub(crate) may_have_local_sessions: bool,
+    pub(crate) merges_reads: bool,
+    pub(crate) max_read_bytes: Option<usize>,
     /// Whether each handshake allows read-only mode. Only then does a gateway serve the cache of a cell that is down.
     pub(crate) accepts_stale_reads: bool,
 }
@@ -47,6 +49,8 @@ impl Default for SessionOptions {
             allow_read_only: false,
             follows_members: false,
             may_have_local_sessions: true,
+            merges_reads: true,
+            max_read_bytes: None,
             accepts_stale_reads: false,
         }
     }
@@ -225,6 +229,37 @@ impl SessionOptions {
     #[must_use]
     pub fn with_local_sessions_disabled(mut self) -> Self {
         self.may_have_local_sessions = false;
+        self
+    }
+
+    /// Sends each `get` and `children` as a request of its own.
+    ///
+    /// By default, such calls without a watch are merged into one multi-read if they wait to be sent at the same time.
+    /// Each keeps its position, its error and its deadline. Has no effect in memory.
+    ///
+    /// ```
+    /// let options = zkcells::SessionOptions::default().with_read_merging_disabled();
+    /// let conn = zkcells::MemoryEnsemble::new().connect_with(options);
+    /// ```
+    #[must_use]
+    pub fn with_read_merging_disabled(mut self) -> Self {
+        self.merges_reads = false;
+        self
+    }
+
+    /// Sets how many bytes the replies to bulk reads and merged reads in flight may have, in the worst case.
+    ///
+    /// Each node counts with the [largest size](Self::with_max_request). The default is 32 MiB, or 8 nodes if that is
+    /// more. So a scan reads 32 nodes per round trip. Raise it for a distant cell whose servers have the memory for all
+    /// of their readers. At least one node is always read. Has no effect in memory.
+    ///
+    /// ```
+    /// let options = zkcells::SessionOptions::default().with_max_read_bytes(256 << 20);
+    /// let conn = zkcells::MemoryEnsemble::new().connect_with(options);
+    /// ```
+    #[must_use]
+    pub fn with_max_read_bytes(mut self, bytes: usize) -> Self {
+        self.max_read_bytes = Some(bytes);
         self
     }
 

@@ -45,6 +45,8 @@ pub struct Request {
     pub(crate) ack: Option<Ack>,
     /// Whether the reads of an [`Op::ReadMany`] in one cell must be one request to a server.
     pub(crate) is_atomic: bool,
+    /// Whether the timeout of an [`Op::ReadMany`] starts again with each partial reply.
+    pub(crate) has_timeout_per_reply: bool,
     /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,
     /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
@@ -390,6 +392,7 @@ impl Request {
             retryable_prefix: 0,
             ack: None,
             is_atomic: false,
+            has_timeout_per_reply: false,
             is_reorderable: false,
             turn: None,
         }
@@ -397,9 +400,17 @@ impl Request {
 
     /// A request that is part of this one: same deadline, session, order and required confirmations.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
-        let Request { timing, session, ack, is_reorderable, .. } = *self;
+        let Request { timing, session, ack, has_timeout_per_reply, is_reorderable, .. } = *self;
         let turn = self.turn.clone().filter(|_| op.is_write());
-        Request { timing, session, ack, is_reorderable, turn, ..Request::new(op, path) }
+        Request {
+            timing,
+            session,
+            ack,
+            has_timeout_per_reply,
+            is_reorderable,
+            turn,
+            ..Request::new(op, path)
+        }
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.

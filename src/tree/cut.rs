@@ -486,7 +486,7 @@ impl Tracker {
         Ok(sizes)
     }
 
-    /// Reads `paths` with ordinary requests, in one round trip. Returns the same as `with_acls`.
+    /// Reads `paths` with ordinary requests. Returns the same as `with_acls`.
     async fn read(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Option<Value>>> {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;

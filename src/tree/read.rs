@@ -1,18 +1,21 @@
 //! Reads many nodes: `BatchReader` pipelines a list of reads, and `LevelWalk` follows a tree with it.
 //!
-//! A batch is one `read_many`, and has one deadline. The connection may split it into smaller multi-reads.
+//! A batch is one `read_many`. The connection splits it into multi-reads, and bounds how many nodes are in flight. So a
+//! batch can take many round trips, and its timeout starts again with each reply.
 
 use std::vec;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 
-use super::MAX_IN_FLIGHT;
-use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Error, Read, ReadReply, Result, ZkPath};
+use crate::conn::{Conn, Pending};
+use crate::model::{Error, Op, Read, ReadReply, Reply, Request, Result, ZkPath};
 
 /// The number of nodes whose data one multi-read returns.
-pub const NODES_PER_REQUEST: usize = 32;
+pub const NODES_PER_REQUEST: usize = 16;
+
+/// The number of nodes that a connection with default options reads at once.
+pub const NODES_PER_ROUND_TRIP: usize = 32;
 
 /// How many bytes of data may be requested at once. A slow network must deliver them within one deadline.
 pub(super) const MAX_PENDING_BYTES: usize = 4 << 20;
@@ -32,22 +35,18 @@ pub struct Window {
 }
 
 impl Window {
-    /// For any number of reads. The connection adapts its multi-reads to the replies.
-    pub(crate) const BULK: Window = Window { reads: 1000, batches: MAX_IN_FLIGHT };
-
-    /// For a caller that limits the number of nodes itself.
-    pub(crate) const ONE_ROUND_TRIP: Window =
-        Window { reads: NODES_PER_REQUEST, batches: usize::MAX };
+    /// For any number of reads. More batches would only wait in the connection, ahead of other calls.
+    pub const BULK: Window = Window { reads: 1000, batches: 2 };
 
     /// Returns the window for more data, after `nodes` nodes with `bytes` in total. It is small before the first node.
     pub fn for_data(nodes: usize, bytes: usize) -> Window {
         let Some(average) = bytes.checked_div(nodes) else {
-            return Window { reads: NODES_PER_REQUEST, batches: 2 };
+            return Window { reads: NODES_PER_ROUND_TRIP, batches: 2 };
         };
         let fit = nodes_that_fit(average + 1);
         Window {
-            reads: fit.min(NODES_PER_REQUEST),
-            batches: (fit / NODES_PER_REQUEST).clamp(1, 128),
+            reads: fit.min(NODES_PER_ROUND_TRIP),
+            batches: (fit / NODES_PER_ROUND_TRIP).clamp(1, 8),
         }
     }
 }
@@ -56,6 +55,19 @@ type Replies = Vec<Result<ReadReply>>;
 
 /// The path of a read, and its reply.
 type PathReply = (ZkPath, Result<ReadReply>);
+
+/// Like `read_many`, but the timeout starts again with each reply of the server.
+pub fn read_batch(conn: &dyn Conn, reads: Vec<Read>) -> Pending<Replies> {
+    let Some(path) = reads.first().map(|read| read.path().clone()) else {
+        return Pending::ready(Ok(Vec::new()));
+    };
+    let request = Request::new(Op::ReadMany(reads), path.clone());
+    conn.call(Request { has_timeout_per_reply: true, ..request }).and_then(move |reply| match reply
+    {
+        Reply::Many(replies) => Ok(replies),
+        _ => Err(Error::unexpected_reply("read_many", &path)),
+    })
+}
 
 /// The result of one `read_many`.
 #[derive(Debug)]
@@ -88,10 +100,10 @@ pub struct BatchReader<'a> {
 impl<'a> BatchReader<'a> {
     /// Returns a reader of `reads`. Nothing is sent yet.
     pub fn new(conn: &'a dyn Conn, reads: Vec<Read>, window: Window) -> Self {
-        Self::with_sender(|batch| conn.read_many(batch), reads, window)
+        Self::with_sender(|batch| read_batch(conn, batch), reads, window)
     }
 
-    /// Like [`new`](Self::new), with `send` in place of `read_many`.
+    /// Like [`new`](Self::new), with `send` in place of [`read_batch`].
     pub fn with_sender(
         send: impl Fn(Vec<Read>) -> Pending<Replies> + Send + 'a,
         reads: Vec<Read>,
@@ -207,7 +219,7 @@ mod tests {
 
     #[test]
     fn the_window_for_data_shrinks_as_nodes_grow() {
-        assert_eq!(Window::for_data(10, 0), Window { reads: 32, batches: 128 });
+        assert_eq!(Window::for_data(10, 0), Window { reads: 32, batches: 8 });
         assert_eq!(Window::for_data(10, 10_000_000), Window { reads: 4, batches: 1 });
         assert_eq!(Window::for_data(1, 10_000_000), Window { reads: 1, batches: 1 });
     }

@@ -13,7 +13,7 @@ use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use super::MAX_ATTEMPTS;
 use super::openness::is_same_acl_version;
-use super::read::{BatchReader, MAX_PENDING_BYTES, NODES_PER_REQUEST, Window, nodes_that_fit};
+use super::read::{BatchReader, MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, Window, nodes_that_fit};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
@@ -171,7 +171,7 @@ pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entri
 pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
     let roots = roots.into_iter().filter(|root| !options.excludes(root));
     let queue = roots.map(|path| ScanItem::unread(path, 0)).collect();
-    let scan = Scan { conn, options, queue, window: NODES_PER_REQUEST };
+    let scan = Scan { conn, options, queue, window: NODES_PER_ROUND_TRIP };
     Entries::new(stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).fuse())
 }
 
@@ -336,7 +336,7 @@ impl Scan<'_> {
         }
         if !paths.is_empty() {
             let limit =
-                if self.options.is_background { NODES_PER_REQUEST } else { MAX_ROUND_NODES };
+                if self.options.is_background { NODES_PER_ROUND_TRIP } else { MAX_ROUND_NODES };
             let max_window = self.window.max(paths.len() * 4).min(limit);
             self.window = nodes_that_fit(bytes.div_ceil(paths.len())).min(max_window);
         }
@@ -373,10 +373,10 @@ async fn read_acls<'a>(
     chosen
 }
 
-/// Reads `paths` in one round trip, without ACLs.
+/// Reads `paths`, without ACLs.
 pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry>> {
     let reads = paths.iter().cloned().map(Read::Get).collect();
-    let mut reader = BatchReader::new(conn, reads, Window::ONE_ROUND_TRIP);
+    let mut reader = BatchReader::new(conn, reads, Window::BULK);
     let mut entries = Vec::with_capacity(paths.len());
     while let Some(batch) = reader.next().await {
         entries.extend(batch.into_replies().map(|(path, reply)| match reply? {

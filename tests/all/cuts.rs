@@ -11,6 +11,7 @@ use zkcells::conn::plumbing::Op;
 use zkcells::tree::{
     Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
 };
+use zkcells::unstable::tree::NODES_PER_REQUEST;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
@@ -458,11 +459,16 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         let last_dir = last_dir.clone();
         let mut random = fastrand::Rng::with_seed(1);
         let reader = busy(&conn, move |op, writer| {
-            counted.fetch_add(1, Ordering::Relaxed);
+            // A real connection would split a `read_many`.
+            let requests = match op {
+                Op::ReadMany(reads) => reads.len().div_ceil(NODES_PER_REQUEST),
+                _ => 1,
+            };
+            counted.fetch_add(requests, Ordering::Relaxed);
             if load == Load::Idle || !matches!(op, Op::ReadMany(_)) {
                 return;
             }
-            for _ in 0..5 {
+            for _ in 0..5 * requests.div_ceil(2) {
                 let path = partition(random.usize(..1500));
                 now(writer.set(&path, "", Version::Any)).unwrap();
                 if load == Load::NeverSettles {

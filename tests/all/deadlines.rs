@@ -126,7 +126,8 @@ async fn at_most_256_requests_are_in_flight() {
     let (proxy, conn, _, root) = through(Duration::from_secs(60)).await;
     proxy.black_hole(Direction::ToClient);
     proxy.clear_log();
-    let calls: Vec<_> = (0..2000).map(|_| conn.get(&root)).collect();
+    // Unlike gets, these are neither merged nor held back by the bound on replies.
+    let calls: Vec<_> = (0..2000).map(|_| conn.exists(&root)).collect();
     // The connection may also read the root, as a check that it works.
     let is_ours = |entry: &LogEntry| {
         entry.kind == Some(OpKind::Read) && entry.paths.iter().all(|path| *path == root)

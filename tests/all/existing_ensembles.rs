@@ -234,14 +234,14 @@ fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
 }
 
 #[tokio::test]
-async fn a_multi_read_asks_for_the_data_of_at_most_32_nodes() {
+async fn a_multi_read_asks_for_the_data_of_at_most_16_nodes() {
     let server = in_use().await;
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     for read in [Read::Get, Read::Exists] {
         conn.read_many(vec![read(ZkPath::new("/kafka").unwrap()); 1000]).await.unwrap();
     }
-    assert_eq!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(32));
+    assert_eq!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(16));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -255,7 +255,8 @@ async fn the_data_of_a_directory_of_files_is_not_read_for_its_stats() {
         proxy.clear_log();
         assert_eq!(work.run(&[&["--server", &proxy.addr()], command].concat()).0, Some(0));
         let paths = multi_reads(&proxy).concat();
-        let reads = paths.iter().filter(|path| path.starts_with("/app/files/")).count();
+        let names = paths.iter().filter_map(|path| path.strip_prefix("/app/files/"));
+        let reads = names.filter(|name| name.parse::<usize>().is_ok()).count();
         assert_eq!(reads, 40, "{command:?}");
     }
 }

@@ -44,6 +44,15 @@ async fn missing_operations_are_named_and_never_sent() {
 }
 
 #[tokio::test]
+async fn reads_are_not_merged_without_multi_read() {
+    let keeper = Keeper::start(&[]).await;
+    // The calls wait together for the dial.
+    let conn = zkcells::ZkConn::new(&keeper.address().to_string(), Default::default()).unwrap();
+    futures::future::try_join_all((0..8).map(|_| conn.get("/"))).await.unwrap();
+    assert_eq!(keeper.refused(), []);
+}
+
+#[tokio::test]
 async fn reads_need_neither_multi_read_nor_persistent_watches() {
     let keeper = Keeper::start(&[]).await;
     tree::create_all(&keeper.direct(), "/a/b/c", "1", Mode::Persistent).await.unwrap();

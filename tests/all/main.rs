@@ -11,6 +11,7 @@ mod authentication;
 mod backups;
 mod barriers;
 mod blocked_log;
+mod bulk_reads;
 mod certificates;
 mod cli;
 mod cli_cells;

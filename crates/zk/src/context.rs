@@ -20,8 +20,10 @@ use super::term::names::is_cell_list;
 use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
 
+/// `read_all` shows its progress if it has more reads than this.
+const MAX_READS_WITHOUT_PROGRESS: usize = 4000;
 /// The batches of `read_all`, which are also the steps of its progress.
-const WINDOW: Window = Window { reads: 250, batches: 16 };
+const WINDOW: Window = Window { reads: 250, ..Window::BULK };
 
 /// Whether a missing node is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -339,7 +341,7 @@ impl Context {
         extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         let progress =
-            (reads.len() > WINDOW.reads * WINDOW.batches).then(|| Progress::new("nodes read"));
+            (reads.len() > MAX_READS_WITHOUT_PROGRESS).then(|| Progress::new("nodes read"));
         progress.iter().for_each(|progress| progress.add_total(reads.len()));
         let operation = reads.first().map_or("", Read::name);
         let mut reader = BatchReader::new(&*self.conn, reads, WINDOW);

@@ -53,6 +53,7 @@ impl CacheState {
             for paths in level.chunks(MAX_NODES_PER_REQUEST) {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
                 let request = Request::new(Op::Session, paths[0].clone());
+                let request = Request { has_timeout_per_reply: true, ..request };
                 // After an error, the next round reads them.
                 let Ok(Reply::Many(found)) = self.read_many(&request, reads, max_age).await else {
                     return;

@@ -310,6 +310,8 @@ pub fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOpt
         allow_read_only: cell.allow_read_only,
         follows_members: cell.follow_members,
         may_have_local_sessions: cell.local_sessions,
+        merges_reads: cell.merge_reads,
+        max_read_bytes: cell.max_read_bytes,
         acl: cell.acl.clone().unwrap_or(options.acl),
         ..options
     }

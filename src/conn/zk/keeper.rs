@@ -45,6 +45,10 @@ impl Keeper {
         self.has(PERSISTENT_WATCHES)
     }
 
+    pub(super) fn has_multi_read(&self) -> bool {
+        self.has(MULTI_READ)
+    }
+
     /// Fails with `Unsupported` if the server lacks an operation of `request`.
     pub(super) fn check(&self, request: &Request) -> Result<()> {
         let missing = match &request.op {

@@ -13,6 +13,7 @@ pub(crate) mod dial;
 mod driver;
 mod keeper;
 mod queue;
+mod read_limits;
 mod read_many;
 mod report;
 pub(crate) mod server_session;
@@ -39,6 +40,7 @@ use crate::runtime::background::SESSION_IO;
 use dial::resolve::Lookup;
 use driver::Driver;
 use queue::CallQueue;
+use read_limits::ReadLimits;
 use report::SessionReporter;
 use shared_session::CellMembership;
 
@@ -67,6 +69,7 @@ pub struct ZkConn {
     /// The default ACL of created nodes.
     acl: Arc<[Acl]>,
     queue: CallQueue,
+    reads: Arc<ReadLimits>,
     /// Each cell of a shared session has its own order.
     order: WriteOrder,
     /// This cell's membership in a shared session; `None` if the connection has its own session.
@@ -113,14 +116,15 @@ impl ZkConn {
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
         let meters = Arc::new(Meters::new(&cell));
         let (queue, commands) = CallQueue::new(meters.clone());
+        let reads = ReadLimits::new(&options);
         let report = SessionReporter::new(cell, meters);
-        let driver = Driver::new(hosts.clone(), lookup, options, report);
+        let driver = Driver::new(hosts.clone(), lookup, options, reads.clone(), report);
         SESSION_IO
             .spawn(driver.run(commands))
             .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
         let hosts = Arc::new(Mutex::new(hosts));
         let order = WriteOrder::default();
-        Ok(ZkConn { hosts, chroot, max_request, acl, queue, order, member: None })
+        Ok(ZkConn { hosts, chroot, max_request, acl, queue, reads, order, member: None })
     }
 
     /// A connection for one of the cells that share this session.
@@ -136,6 +140,7 @@ impl ZkConn {
             max_request: largest_request(options.max_request),
             acl: options.acl.clone().into(),
             queue: self.queue.with_meters(Arc::new(Meters::new(member.cell()))),
+            reads: self.reads.clone(),
             order: WriteOrder::default(),
             member: Some(Arc::new(member)),
         }
@@ -236,9 +241,10 @@ impl ZkConn {
         if let Err(err) = request.check(self.max_request) {
             return Pending::ready(Err(err));
         }
-        match &request.op {
+        match &mut request.op {
             Op::ReadMany(reads) if !request.is_atomic => {
-                read_many::read_many(self.queue.clone(), reads.clone(), &request, self.max_request)
+                let reads = std::mem::take(reads);
+                read_many::read_many(self.queue.clone(), self.reads.clone(), reads, request)
             }
             _ => self.order.call(request, |request| self.queue.push(request)),
         }

@@ -55,6 +55,8 @@ pub(super) struct Sending {
     pub(super) slot: Option<QueueSlot>,
     /// Whether the server sets a watch for the call.
     pub(super) watched: bool,
+    /// How many nodes the call counts as while it is in flight; see `ReadLimits`.
+    pub(super) nodes: usize,
     /// How often the read was repeated because its node changed meanwhile.
     pub(super) rereads: u32,
     /// Whether the read was sent over a connection that was then left as silent.
@@ -198,6 +200,10 @@ impl UnsentCalls {
 
     pub(super) fn first(&self) -> Option<&Job> {
         self.calls.values().next()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Job> {
+        self.calls.values()
     }
 
     /// The calls before position `seq`.

@@ -1,190 +1,197 @@
-//! Implements `read_many` for `ZkConn`: batches reads into multi-reads whose size adapts to the replies.
+//! Implements `read_many` for `ZkConn`: splits the reads into multi-reads within `ReadLimits`.
+//!
+//! A call queues only as many requests as may be in flight, so that other calls do not wait behind a long read.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use super::queue::CallQueue;
+use super::read_limits::ReadLimits;
 use crate::conn::{LARGE_NODE_BYTES, Pending};
-use crate::model::{
-    Error, ErrorKind, MAX_REQUEST, Op, Read, ReadReply, Reply, Request, Result, ZkPath,
-};
+use crate::model::{Error, ErrorKind, Op, Read, ReadReply, Reply, Request, Result};
 
-/// The maximum number of nodes whose data one multi-read returns. A server builds the whole reply in memory, and
-/// any node may have the largest size, however small the earlier ones were.
-const MAX_NODES: usize = 32;
-/// The maximum number of reads in any multi-read, including lists of children.
-const MAX_BATCH: usize = 256;
-/// The maximum number of multi-reads in flight.
-const MAX_BATCHES_IN_FLIGHT: usize = 4;
-/// The same within a directory whose nodes have been small so far.
-const MAX_SMALL_BATCHES_IN_FLIGHT: usize = 32;
-/// A multi-read is full when its paths exceed this size. It is far below `jute.maxbuffer`.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// The reply size that the batch size aims at.
-const TARGET_REPLY_BYTES: usize = 512 * 1024;
-/// The maximum number of single reads in flight.
-const MAX_SINGLES_IN_FLIGHT: usize = 128;
+/// The most requests of one call in flight. It leaves half of the session's window to other calls.
+const MAX_REQUESTS: usize = 128;
+/// The bytes of a read in a multi-read, without its path.
+const READ_OVERHEAD: usize = 16;
 
-/// Answers `reads` in order. `max_request` also bounds the data of one node, and so sizes the batches.
+/// A read, and the index of its result.
+type IndexedRead = (usize, Read);
+
+/// Answers `reads` in order. `request` has their deadline and session.
 pub(super) fn read_many(
     queue: CallQueue,
+    limits: Arc<ReadLimits>,
     reads: Vec<Read>,
-    template: &Request,
-    max_request: usize,
+    mut request: Request,
 ) -> Pending<Reply> {
-    let unanswered =
-        reads.iter().map(|read| Err(Error::new(read.name(), read.path(), ErrorKind::Unexpected)));
-    let mut replies: Vec<Result<ReadReply>> = unanswered.collect();
-    let reads = reads.into_iter().enumerate().collect();
-    // In the worst case, a reply is as large as with the default limit.
-    let max_nodes = (MAX_NODES * MAX_REQUEST / max_request.max(1)).clamp(1, MAX_NODES);
-    let mut batches = Batches {
-        queue,
-        template: template.subrequest(Op::Session, template.path.clone()),
-        reads,
-        size: max_nodes,
-        max_nodes,
-        small_directory: None,
+    let mut results = vec![Err(request.error(ErrorKind::Unexpected)); reads.len()];
+    let timeout = request.deadline().remaining();
+    let mut unsent = UnsentReads {
+        is_long: reads.len() > limits.nodes(),
+        batched: reads.into_iter().enumerate().collect(),
+        singles: VecDeque::new(),
         has_large_nodes: false,
-        singles: Vec::new(),
+        limits,
     };
+    let mut sent = SentReads { queue, requests: FuturesOrdered::new(), nodes: 0 };
     // Requests must be queued before this function returns.
-    let mut in_flight = FuturesUnordered::new();
-    in_flight.extend(batches.next());
+    sent.fill(&mut unsent, &request);
     Pending::new(async move {
-        while let Some((reads, result)) = in_flight.next().await {
-            match result {
-                Ok(Reply::Many(found)) => {
-                    batches.adapt_size(&reads, &found);
-                    for ((index, read), reply) in reads.into_iter().zip(found) {
-                        // In a multi-read, `exists` reads the data and so needs `READ`. Older servers allow
-                        // a single `exists` without it.
-                        match &reply {
-                            Err(err) if is_exists(&read) && err.kind() == ErrorKind::NoAuth => {
-                                batches.singles.push((index, read));
-                            }
-                            _ => put(&mut replies, index, reply),
-                        }
-                    }
-                }
-                // Servers before 3.6 have no multi-read.
-                Err(err) if err.kind() == ErrorKind::Unsupported => batches.singles.extend(reads),
-                Err(err) => {
-                    for (index, read) in reads {
-                        let err = err.clone().with_op(read.name()).at(read.path());
-                        put(&mut replies, index, Err(err));
-                    }
-                }
-                Ok(_) => {}
+        while let Some((part, reply)) = sent.next().await {
+            if request.has_timeout_per_reply && reply.is_ok() {
+                request = request.with_timeout(timeout);
             }
-            while in_flight.len() < batches.max_in_flight()
-                && let Some(batch) = batches.next()
-            {
-                in_flight.push(batch);
+            for (index, result) in unsent.results_of(part, reply) {
+                if let Some(place) = results.get_mut(index) {
+                    *place = result;
+                }
             }
+            sent.fill(&mut unsent, &request);
         }
-        let singles = std::mem::take(&mut batches.singles);
-        let found = futures::stream::iter(singles)
-            .map(|(index, read)| {
-                let one = batches.template.subrequest(read.op(), read.path().clone());
-                let one = batches.queue.push(one);
-                async move { (index, one.await.and_then(|reply| read.reply(reply))) }
-            })
-            .buffer_unordered(MAX_SINGLES_IN_FLIGHT);
-        futures::pin_mut!(found);
-        while let Some((index, reply)) = found.next().await {
-            put(&mut replies, index, reply);
-        }
-        Ok(Reply::Many(replies))
+        Ok(Reply::Many(results))
     })
 }
 
-fn put(replies: &mut [Result<ReadReply>], index: usize, reply: Result<ReadReply>) {
-    if let Some(place) = replies.get_mut(index) {
-        *place = reply;
+/// The reads of one request.
+enum Part {
+    Single(IndexedRead),
+    Batch(Vec<IndexedRead>),
+}
+
+impl Part {
+    /// How many nodes its reply can contain.
+    fn nodes(&self) -> usize {
+        match self {
+            Part::Single((_, read)) => usize::from(!is_exists(read)),
+            Part::Batch(reads) => reads.len(),
+        }
     }
 }
 
-fn returns_data(read: &Read) -> bool {
-    !matches!(read, Read::Children(_))
+/// The requests of one call that have no reply yet.
+struct SentReads {
+    queue: CallQueue,
+    requests: FuturesOrdered<BoxFuture<'static, (Part, Result<Reply>)>>,
+    nodes: usize,
+}
+
+impl SentReads {
+    /// Queues requests while there is room for another multi-read.
+    fn fill(&mut self, unsent: &mut UnsentReads, template: &Request) {
+        while self.requests.len() < MAX_REQUESTS
+            && self.nodes + unsent.limits.nodes_per_request() <= unsent.limits.nodes()
+            && let Some(part) = unsent.next_part()
+        {
+            let request = match &part {
+                Part::Single((_, read)) => template.subrequest(read.op(), read.path().clone()),
+                Part::Batch(batch) => {
+                    let reads: Vec<_> = batch.iter().map(|(_, read)| read.clone()).collect();
+                    let path = reads.first().map_or(&template.path, Read::path).clone();
+                    template.subrequest(Op::ReadMany(reads), path)
+                }
+            };
+            self.nodes += part.nodes();
+            let reply = self.queue.push(request);
+            self.requests.push_back(reply.map(|reply| (part, reply)).boxed());
+        }
+    }
+
+    async fn next(&mut self) -> Option<(Part, Result<Reply>)> {
+        self.requests.next().await.inspect(|(part, _)| self.nodes -= part.nodes())
+    }
+}
+
+/// The reads of one call that are not sent yet.
+struct UnsentReads {
+    limits: Arc<ReadLimits>,
+    batched: VecDeque<IndexedRead>,
+    /// Reads that must be sent alone.
+    singles: VecDeque<IndexedRead>,
+    /// Whether the call has more reads than the bound allows at once.
+    is_long: bool,
+    /// Whether the nodes in the last multi-read had much data.
+    has_large_nodes: bool,
+}
+
+impl UnsentReads {
+    fn next_part(&mut self) -> Option<Part> {
+        if let Some(read) = self.singles.pop_front() {
+            return Some(Part::Single(read));
+        }
+        // In a multi-read, `exists` reads the data. Alone it does not, so the bound does not hold it back.
+        let avoids_data = self.has_large_nodes || (self.is_long && self.limits.is_distant());
+        let first = self.batched.pop_front()?;
+        if avoids_data && is_exists(&first.1) {
+            return Some(Part::Single(first));
+        }
+        let size = |(_, read): &IndexedRead| read.path().as_str().len() + READ_OVERHEAD;
+        let mut bytes = size(&first);
+        let mut batch = vec![first];
+        while batch.len() < self.limits.nodes_per_request()
+            && let Some(next) = self.batched.front()
+            && bytes + size(next) <= self.limits.request_bytes()
+            && !(self.has_large_nodes && is_exists(&next.1))
+        {
+            bytes += size(next);
+            batch.extend(self.batched.pop_front());
+        }
+        Some(Part::Batch(batch))
+    }
+
+    /// Returns the results in the `reply` to `part`. Reads that need another attempt are unsent again.
+    fn results_of(&mut self, part: Part, reply: Result<Reply>) -> Vec<(usize, Result<ReadReply>)> {
+        let batch = match part {
+            Part::Single((index, read)) => {
+                return vec![(index, reply.and_then(|it| read.reply(it)))];
+            }
+            Part::Batch(batch) => batch,
+        };
+        let mut results = Vec::with_capacity(batch.len());
+        match reply {
+            Ok(Reply::Many(found)) => {
+                let bytes: usize = found.iter().flatten().map(size_of_result).sum();
+                self.has_large_nodes = bytes > LARGE_NODE_BYTES * found.len();
+                for ((index, read), result) in batch.into_iter().zip(found) {
+                    // In a multi-read, `exists` needs `READ`. Older servers allow a single `exists` without it.
+                    if is_exists(&read) && result.as_ref().is_err_and(is_denial) {
+                        self.singles.push_back((index, read));
+                    } else {
+                        results.push((index, result));
+                    }
+                }
+            }
+            // Servers before 3.6 have no multi-read.
+            Err(err) if err.kind() == ErrorKind::Unsupported => {
+                self.singles.extend(batch);
+                self.singles.append(&mut self.batched);
+            }
+            Err(err) => {
+                for (index, read) in batch {
+                    results.push((index, Err(err.clone().with_op(read.name()).at(read.path()))));
+                }
+            }
+            Ok(_) => {}
+        }
+        results
+    }
 }
 
 fn is_exists(read: &Read) -> bool {
     matches!(read, Read::Exists(_))
 }
 
-/// The unsent reads of one `read_many` call, and the current batch size.
-struct Batches {
-    queue: CallQueue,
-    /// The template for requests: their deadline and session.
-    template: Request,
-    /// Reads that were not sent yet, with their indexes in the reply.
-    reads: VecDeque<(usize, Read)>,
-    size: usize,
-    /// The maximum number of reads in a batch that return data.
-    max_nodes: usize,
-    /// The parent of the first node in the last reply, if that reply had the data of small nodes.
-    small_directory: Option<ZkPath>,
-    /// Whether nodes have so much data that `exists` is sent alone.
-    has_large_nodes: bool,
-    /// Reads that must be sent alone.
-    singles: Vec<(usize, Read)>,
+fn is_denial(err: &Error) -> bool {
+    err.kind() == ErrorKind::NoAuth
 }
 
-type Batch = BoxFuture<'static, (Vec<(usize, Read)>, Result<Reply>)>;
-
-impl Batches {
-    fn max_in_flight(&self) -> usize {
-        let directory = self.reads.front().and_then(|(_, read)| read.path().parent());
-        if directory.is_some() && directory == self.small_directory {
-            MAX_SMALL_BATCHES_IN_FLIGHT
-        } else {
-            MAX_BATCHES_IN_FLIGHT
-        }
-    }
-
-    /// Queues the next multi-read.
-    fn next(&mut self) -> Option<Batch> {
-        let mut bytes = 0;
-        let mut batch = Vec::new();
-        let mut nodes = 0;
-        while batch.len() < self.size
-            && nodes < self.max_nodes
-            && let Some((index, read)) = self.reads.pop_front()
-        {
-            if self.has_large_nodes && is_exists(&read) {
-                self.singles.push((index, read));
-                continue;
-            }
-            nodes += usize::from(returns_data(&read));
-            bytes += read.path().as_str().len() + 32;
-            batch.push((index, read));
-            if bytes > MAX_BATCH_BYTES {
-                break;
-            }
-        }
-        let path = batch.first()?.1.path().clone();
-        let reads = batch.iter().map(|(_, read)| read.clone()).collect();
-        let result = self.queue.push(self.template.subrequest(Op::ReadMany(reads), path));
-        Some(async move { (batch, result.await) }.boxed())
-    }
-
-    /// Adapts the size of the next multi-reads to the last reply.
-    fn adapt_size(&mut self, reads: &[(usize, Read)], found: &[Result<ReadReply>]) {
-        let bytes: usize = found.iter().map(|reply| reply.as_ref().map_or(0, size)).sum();
-        let each = bytes / found.len().max(1) + 1;
-        self.has_large_nodes = each > LARGE_NODE_BYTES;
-        let small = reads.first().filter(|(_, read)| returns_data(read) && !self.has_large_nodes);
-        self.small_directory = small.and_then(|(_, read)| read.path().parent());
-        self.size = (TARGET_REPLY_BYTES / each).clamp(1, MAX_BATCH).min(self.size * 4);
-    }
-}
-
-fn size(reply: &ReadReply) -> usize {
-    match reply {
+/// The bytes of data or names that a multi-read has transferred for `result`.
+pub(super) fn size_of_result(result: &ReadReply) -> usize {
+    match result {
         ReadReply::Node(node) => node.data.len(),
         ReadReply::Children(names) => names.iter().map(|name| name.len() + 4).sum(),
         // The data was read and discarded.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt};
 use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
+use crate::tree::read::read_batch;
 
 /// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
 #[derive(Clone, Debug)]
@@ -48,7 +49,7 @@ impl NodeRead {
 ///
 /// The errors of `read_many` and of each read, except `NoNode` and `NoAuth`.
 pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<NodeRead>> {
-    let read = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    let read = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
     let mut nodes = Vec::with_capacity(paths.len());
     for read in read {
         nodes.push(match read {

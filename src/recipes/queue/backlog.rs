@@ -453,7 +453,7 @@ impl Lane {
     }
 }
 
-/// Like `read_many`, which starts with a small request in case the replies are large. These replies are small.
+/// Like `read_many`, which sends small requests in case the replies are large. These replies are small.
 async fn read_at_once(
     conn: &dyn Conn,
     path: &ZkPath,

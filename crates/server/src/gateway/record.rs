@@ -91,11 +91,11 @@ impl Password {
         [&self.secret[..], &self.ticket.0].concat()
     }
 
-    /// Returns the session id. It is positive, and never as small as ClickHouse Keeper's session ids.
+    /// Returns the session id. Its top bytes tell a `ZkConn` not to merge reads, which would bypass the cache.
     pub(super) fn session_id(&self) -> i64 {
         let hash = self.derive("session", 0);
         let bits = hash.as_ref().first_chunk().map_or(0, |bytes| i64::from_be_bytes(*bytes));
-        (bits & i64::MAX) | (1 << 62)
+        zkcells_wire::rules::gateway_session(bits)
     }
 
     /// Returns the path of a record in `cell`, relative to the chroot. Cells on one ensemble share the directory.

@@ -91,7 +91,7 @@ impl Interceptor {
     /// Decides what to do with a frame of the client.
     pub(super) fn client(&self, payload: &Bytes) -> FrameAction {
         let mut state = self.state.lock();
-        let mut entry = self.entry(Direction::ToServer);
+        let mut entry = self.entry(Direction::ToServer, payload);
         let action = match state.dialogue.client(payload.clone()) {
             Ok(ClientFrame::Connect(connect)) => {
                 let expire = connect.session_id != 0
@@ -151,7 +151,7 @@ impl Interceptor {
     /// Decides what to do with a frame of the server.
     pub(super) fn server(&self, payload: &Bytes) -> FrameAction {
         let mut state = self.state.lock();
-        let mut entry = self.entry(Direction::ToClient);
+        let mut entry = self.entry(Direction::ToClient, payload);
         let action = match state.dialogue.server(payload.clone()) {
             Ok(ServerFrame::Connected(connected)) => {
                 if connected.session_id != 0 && connected.timeout != 0 {
@@ -195,11 +195,12 @@ impl Interceptor {
         self.enter(entry, action)
     }
 
-    fn entry(&self, direction: Direction) -> LogEntry {
+    fn entry(&self, direction: Direction, payload: &Bytes) -> LogEntry {
         LogEntry {
             at: Instant::now(),
             connection: self.number,
             direction,
+            bytes: payload.len(),
             xid: 0,
             op: None,
             kind: None,

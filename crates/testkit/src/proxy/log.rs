@@ -21,6 +21,8 @@ pub struct LogEntry {
     pub connection: u64,
     /// Its direction: `ToServer` or `ToClient`.
     pub direction: Direction,
+    /// The size of its payload in bytes.
+    pub bytes: usize,
     /// The number of the request or reply; 0 for the handshake, -1 for a watch event.
     pub xid: i32,
     /// The operation of a request or reply. `None` for the handshake, a watch event, and unreadable

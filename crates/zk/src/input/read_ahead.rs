@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinSet;
-use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Pending, Read, ReadReply, ZkPath};
+use zkcells::unstable::tree::{BatchReader, Window, read_batch};
+use zkcells::{Conn, Error, ErrorKind, Node, Pending, Read, ReadReply, ZkPath};
 
 /// How many bytes may wait for the output. A reply beyond that is dropped and requested again.
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
@@ -35,7 +35,7 @@ impl ReadAhead {
         let send = {
             let conn = conn.clone();
             let buffered = buffered.clone();
-            move |reads: Vec<Read>| buffer(conn.read_many(reads), buffered.clone())
+            move |reads: Vec<Read>| buffer(read_batch(&*conn, reads), buffered.clone())
         };
         let reads = paths.into_iter().map(Read::Get).collect();
         let reader = BatchReader::with_sender(send, reads, Window::for_data(0, 0));
@@ -62,7 +62,8 @@ impl ReadAhead {
         self.buffered.fetch_sub(batch.replies.as_ref().map_or(0, size), Ordering::Relaxed);
         if batch.replies.as_ref().is_err_and(|err| err.kind() == DROPPED) {
             // These replies are returned at once, so they need no room in the buffer.
-            batch.replies = self.conn.read_many(batch.paths.iter().cloned().map(Read::Get)).await;
+            batch.replies =
+                read_batch(&*self.conn, batch.paths.iter().cloned().map(Read::Get).collect()).await;
         }
         self.nodes_read += batch.paths.len();
         self.bytes_read += batch.replies.as_ref().map_or(0, size);
@@ -110,7 +111,7 @@ mod tests {
     use zkcells::{MemoryConn, Mode, tree};
 
     use super::*;
-    use zkcells::unstable::tree::NODES_PER_REQUEST;
+    use zkcells::unstable::tree::NODES_PER_ROUND_TRIP;
 
     const INITIAL_IN_FLIGHT: usize = 2;
 
@@ -125,17 +126,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_nodes_are_read_in_two_round_trips() {
+    async fn the_window_grows_after_the_first_small_nodes() {
         let (conn, paths) = nodes((0..2000).map(|n| n % 7)).await;
         let spy = Arc::new(Spy::new(conn));
         let mut ahead = ReadAhead::new(spy.clone(), paths);
-        assert_eq!(ahead.next_replies().await.unwrap().len(), NODES_PER_REQUEST);
+        assert_eq!(ahead.next_replies().await.unwrap().len(), NODES_PER_ROUND_TRIP);
         assert_eq!(spy.take().len(), INITIAL_IN_FLIGHT);
-        let mut sizes: Vec<usize> = (0..NODES_PER_REQUEST).map(|n| n % 7).collect();
+        let mut sizes: Vec<usize> = (0..NODES_PER_ROUND_TRIP).map(|n| n % 7).collect();
         sizes.extend(
             ahead.next_replies().await.unwrap().iter().flatten().map(|node| node.data.len()),
         );
-        assert_eq!(spy.take().len(), 2000_usize.div_ceil(NODES_PER_REQUEST) - INITIAL_IN_FLIGHT);
+        assert_eq!(spy.take().len(), Window::for_data(1, 1).batches - 1);
         while let Some(replies) = ahead.next_replies().await {
             sizes.extend(replies.iter().flatten().map(|node| node.data.len()));
         }

@@ -58,6 +58,8 @@ impl Driver {
             None => self.open_session(client, &server.host, sent),
         }
         self.sessions.set_keeper(keeper);
+        let has_cache = zkcells_wire::rules::is_gateway_session(client.session_id());
+        self.reads.connected(self.sessions.has_multi_read() && !has_cache);
         self.dials.attached(client.resume_token(), server);
         if let Some(sender) = self.sessions.sender() {
             let resolver = self.dials.resolver();

@@ -48,6 +48,7 @@ use self::state::ephemerals::Ephemerals;
 use self::state::leases::Leases;
 use self::state::link::Link;
 use self::state::own_requests::OwnRequests;
+use self::state::reads::Reads;
 use self::state::sessions::Sessions;
 use self::state::silence::Silence;
 use self::state::tasks::Tasks;
@@ -55,6 +56,7 @@ use self::state::timer::Timer;
 use super::client::{ServerReply, TrafficMark};
 use super::dial::resolve::Lookup;
 use super::queue::Command;
+use super::read_limits::ReadLimits;
 use super::report::SessionReporter;
 use super::watches::{OneShotId, SessionWatches};
 use crate::conn::options::SessionOptions;
@@ -77,6 +79,7 @@ pub(super) struct Driver {
     options: Arc<SessionOptions>,
     report: SessionReporter,
     calls: Calls,
+    reads: Reads,
     dials: Dials,
     closing: Closing,
     timer: Timer,
@@ -100,9 +103,11 @@ impl Driver {
         hosts: Arc<Hosts>,
         lookup: Lookup,
         options: SessionOptions,
+        limits: Arc<ReadLimits>,
         report: SessionReporter,
     ) -> Self {
         Driver {
+            reads: Reads::new(limits, options.merges_reads),
             options: Arc::new(options),
             calls: Calls::default(),
             dials: Dials::new(hosts, lookup),

@@ -1,6 +1,7 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::Driver;
+use super::state::reads::unmerge;
 use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
@@ -14,7 +15,51 @@ const MAX_REREADS: u32 = 3;
 impl Driver {
     /// Answers the call `seq`, which was sent at `sent`, or queues it again.
     pub(super) fn on_reply(&mut self, seq: u64, sent: Moment, result: Result<ServerReply>) {
-        let Some(mut job) = self.calls.replied(seq) else { return };
+        if let Ok(result) = &result {
+            self.reads.replied(&result.reply, || sent.elapsed());
+        }
+        if let Some(job) = self.calls.replied(seq) {
+            self.complete(seq, job, sent, result);
+        }
+    }
+
+    /// Like `on_reply`, for the calls `merged` of one multi-read.
+    pub(super) fn on_merged_reply(
+        &mut self,
+        merged: &[u64],
+        sent: Moment,
+        result: Result<ServerReply>,
+    ) {
+        let mut results = result.and_then(|ServerReply { reply, .. }| {
+            self.reads.replied(&reply, || sent.elapsed());
+            match reply {
+                Reply::Many(results) => Ok(results.into_iter()),
+                _ => Err(ErrorKind::Unexpected.into()),
+            }
+        });
+        for &seq in merged {
+            let Some(job) = self.calls.replied(seq) else { continue };
+            match &mut results {
+                Ok(results) => {
+                    let result = unmerge(&job.request, results);
+                    if let Ok(Reply::Children(children, _)) = &result {
+                        self.reads.listed(&children.stat);
+                    }
+                    self.complete(seq, job, sent, result.map(ServerReply::from));
+                }
+                Err(err) if is_throttled(err) || err.kind() == ErrorKind::ConnectionLoss => {
+                    self.complete(seq, job, sent, Err(err.clone()));
+                }
+                // The server does not support multi-reads. Each read gets its own result alone.
+                Err(_) => {
+                    self.reads.stop_merging();
+                    self.repeat_in_order(seq, job);
+                }
+            }
+        }
+    }
+
+    fn complete(&mut self, seq: u64, mut job: Job, sent: Moment, result: Result<ServerReply>) {
         self.silence.replied();
         self.closing.replied();
         self.ephemerals.unreserve(&job.request);

@@ -1,9 +1,13 @@
 //! Takes a call from its caller to the client crate, or fails it on the way. Also sends the driver's own requests.
 
+use std::sync::Arc;
+
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 
 use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
+use super::state::reads::{self, NextRequest};
 use super::{Driver, Signal, callback};
 use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
@@ -51,37 +55,71 @@ impl Driver {
                 SendTurn::NotYet => return,
             }
             let Some(client) = self.link.client().cloned() else { return };
-            if let Some((seq, job)) = self.calls.pop_unsent() {
-                self.start(&client, seq, job, now);
+            match self.reads.next(self.calls.unsent(), self.calls.nodes_in_flight()) {
+                NextRequest::Alone => self.start(&client, now),
+                NextRequest::Merged(count) => self.start_merged(&client, count, now),
+                NextRequest::NotYet => return,
             }
         }
     }
 
-    /// Sends the call `seq`, whose turn has come, if it still needs the server and is within the session's limits.
-    fn start(&mut self, client: &ClientHandle, seq: u64, mut job: Job, now: Moment) {
+    /// Removes the first unsent call. Returns it if it still needs the server.
+    fn take_next(&mut self, now: Moment) -> Option<(u64, Job)> {
+        let (seq, mut job) = self.calls.pop_unsent()?;
         job.state.slot = None;
         if job.is_withdrawn() {
-            return;
+            return None;
         }
         if job.request.deadline() <= now {
-            return self.fail_unsent(job);
+            self.fail_unsent(job);
+            return None;
         }
+        if let Some(result) = self.local_reply(&job.request) {
+            job.answer(result);
+            return None;
+        }
+        Some((seq, job))
+    }
+
+    /// Sends the first unsent call, if it is within the session's limits.
+    fn start(&mut self, client: &ClientHandle, now: Moment) {
+        let Some((seq, job)) = self.take_next(now) else { return };
         let request = job.request.clone();
-        if let Some(result) = self.local_reply(&request) {
-            return job.answer(result);
-        }
         let Some(mut job) = self.reserve_ephemerals(seq, job) else { return };
         job.state.watched = match self.reserve_watch(seq, &request) {
             Ok(watched) => watched,
             Err(err) => return job.answer(Err(err)),
         };
-
+        job.state.nodes = self.reads.nodes_of(&request);
         self.timer.schedule(request.deadline());
-        self.postpone_keep_alive(now);
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         let reply = client.send(request, job.state.watched, on_reply);
         // The reply may be ready at once, so the call must be in flight before its task starts.
         self.calls.sent(seq, job);
+        self.await_reply(reply, now);
+    }
+
+    /// Sends the first `count` unsent calls, which are plain reads, as one multi-read.
+    fn start_merged(&mut self, client: &ClientHandle, count: usize, now: Moment) {
+        let mut merged = Vec::with_capacity(count);
+        let mut reads = Vec::with_capacity(count);
+        for _ in 0..count {
+            let Some((seq, mut job)) = self.take_next(now) else { continue };
+            reads::merge(&job.request, &mut reads);
+            job.state.nodes = reads::merged_nodes(&job.request.op);
+            self.timer.schedule(job.request.deadline());
+            self.calls.sent(seq, job);
+            merged.push(seq);
+        }
+        let Some(path) = reads.first().map(|read| read.path().clone()) else { return };
+        let request = Arc::new(Request::new(Op::ReadMany(reads), path));
+        let on_reply =
+            move |result| callback(move |driver| driver.on_merged_reply(&merged, now, result));
+        self.await_reply(client.send(request, false, on_reply), now);
+    }
+
+    fn await_reply(&mut self, reply: BoxFuture<'static, Signal>, now: Moment) {
+        self.postpone_keep_alive(now);
         self.expect_reply();
         self.start_task(reply);
     }

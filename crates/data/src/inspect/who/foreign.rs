@@ -2,7 +2,7 @@
 
 use zkcells::recipes::Owner;
 use zkcells::recipes::inspect::{NodeData, is_group, member_id};
-use zkcells::unstable::tree::stats;
+use zkcells::unstable::tree::{read_batch, stats};
 use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
 
 use super::{Holder, systems};
@@ -127,7 +127,7 @@ pub(super) async fn read_members(
     conn: &dyn Conn,
     paths: Vec<ZkPath>,
 ) -> Result<Vec<Holder>, Error> {
-    let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    let replies = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
     // The search of the subtree reports unreadable children.
     let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
         Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => Some(Holder::new(path, node)),

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::recipes::inspect::{NodeData, is_contender, recipe_of};
-use zkcells::unstable::tree::stats;
+use zkcells::unstable::tree::{read_batch, stats};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
 };
@@ -289,7 +289,7 @@ impl Search {
 
     /// Sends `batches` concurrently, notes one error for each path that fails, and returns the other replies.
     async fn read(&mut self, conn: &dyn Conn, batches: Vec<Vec<Read>>) -> Vec<(ZkPath, ReadReply)> {
-        let pending: Vec<_> = batches.iter().map(|reads| conn.read_many(reads.clone())).collect();
+        let pending: Vec<_> = batches.iter().map(|reads| read_batch(conn, reads.clone())).collect();
         let mut found = Vec::new();
         let mut errors = BTreeMap::new();
         for (reads, replies) in batches.into_iter().zip(join_all(pending).await) {

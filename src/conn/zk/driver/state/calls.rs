@@ -25,6 +25,8 @@ use crate::model::{ErrorKind, Moment, Reply, Request};
 pub(crate) struct Calls {
     unsent: UnsentCalls,
     in_flight: BTreeMap<u64, Job>,
+    /// The nodes that the calls in flight read.
+    nodes_in_flight: usize,
     /// Writes whose replies were lost, until their outcomes are resolved.
     unresolved: BTreeMap<u64, Job>,
     last_seq: u64,
@@ -76,6 +78,11 @@ impl Calls {
         if may_overtake { SendTurn::NotYet } else { SendTurn::Now }
     }
 
+    /// The requests of the unsent calls, in order.
+    pub(crate) fn unsent(&self) -> impl Iterator<Item = &Request> {
+        self.unsent.iter().map(|job| &*job.request)
+    }
+
     pub(crate) fn pop_unsent(&mut self) -> Option<(u64, Job)> {
         self.unsent.pop()
     }
@@ -96,12 +103,17 @@ impl Calls {
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
         }
+        self.nodes_in_flight += job.state.nodes;
         self.in_flight.insert(seq, job);
+    }
+
+    pub(crate) fn nodes_in_flight(&self) -> usize {
+        self.nodes_in_flight
     }
 
     /// Removes a call in flight. The caller answers it, or gives it back.
     pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
-        self.in_flight.remove(&seq)
+        self.in_flight.remove(&seq).inspect(|job| self.nodes_in_flight -= job.state.nodes)
     }
 
     /// Records that the call `seq` has succeeded.
@@ -131,6 +143,7 @@ impl Calls {
     /// Removes the calls in flight, whose replies are lost. Forgets all zxids: the next server may have another history.
     pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
         self.zxids = Arc::default();
+        self.nodes_in_flight = 0;
         std::mem::take(&mut self.in_flight)
     }
 

@@ -3,6 +3,7 @@
 //! | part | decides | starts afresh with each |
 //! |---|---|---|
 //! | `Calls`, with `Throttle` | which call is sent next, and which has timed out | `ZkConn` |
+//! | `Reads` | which reads are merged, and which wait for the bound on replies | `ZkConn` |
 //! | `Dials` | where and when to dial, and when to give up | `ZkConn` |
 //! | `Closing` | how long `close` waits | `ZkConn` |
 //! | `Timer` | when the driver wakes up | `ZkConn` |
@@ -21,6 +22,7 @@ pub(super) mod ephemerals;
 pub(super) mod leases;
 pub(super) mod link;
 pub(super) mod own_requests;
+pub(super) mod reads;
 pub(super) mod sessions;
 pub(super) mod silence;
 pub(super) mod tasks;

@@ -119,6 +119,11 @@ impl Sessions {
         keeper.as_ref().map_or(Ok(()), |keeper| keeper.check(request))
     }
 
+    /// Whether the server is not known to lack multi-reads.
+    pub(crate) fn has_multi_read(&self) -> bool {
+        self.live.as_ref().and_then(|live| live.keeper.as_ref()).is_none_or(Keeper::has_multi_read)
+    }
+
     /// Whether a watcher of the client crate may be dropped before it has fired.
     pub(crate) fn can_remove_watches(&self) -> bool {
         self.live.as_ref().and_then(|live| live.keeper.as_ref()).is_none_or(Keeper::removes_watches)
