@@ -3,6 +3,7 @@
 pub(crate) mod job;
 pub(crate) mod late_copy;
 pub(crate) mod meters;
+mod node_batch;
 pub(crate) mod outcome;
 pub(crate) mod owned_node;
 pub(crate) mod zxids;

@@ -10,14 +10,16 @@
 //! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
-use bytes::Bytes;
-
 use super::late_copy::LateCopy;
+use super::node_batch::NodeBatch;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CreateOptions, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Result, Stat, Version,
     ZkPath,
 };
+
+/// How many operations of a multi, or candidates for a sequential node, are read together.
+const BATCH_LEN: usize = 32;
 
 /// The outcome of a write, or of one operation.
 #[derive(Debug)]
@@ -118,7 +120,8 @@ async fn resolve_so_far(
     };
     let owner = request.session.filter(|_| request.delete_if_abandoned);
     let retryable_prefix = request.retryable_prefix;
-    let resolver = Resolver { conn, zxid_before, is_single_write, retryable_prefix, owner };
+    let nodes = NodeBatch::new(conn);
+    let mut resolver = Resolver { nodes, zxid_before, is_single_write, retryable_prefix, owner };
     let path = &request.path;
     let step = match &request.op {
         Op::Create { data, options } => resolver.create(path, data, options).await?,
@@ -136,9 +139,9 @@ async fn resolve_so_far(
     })
 }
 
-/// The context for resolving one write: the connection to read from, and the last zxid before the write.
+/// The context for resolving one write: the nodes as they are now, and the last zxid before the write.
 struct Resolver<'a> {
-    conn: &'a dyn Conn,
+    nodes: NodeBatch<'a>,
     zxid_before: i64,
     /// Whether the write has one operation only, so that repeating it cannot repeat another one.
     is_single_write: bool,
@@ -148,14 +151,46 @@ struct Resolver<'a> {
     owner: Option<i64>,
 }
 
+/// The siblings with the prefix of a sequential node.
+struct Candidates {
+    /// Those with the id of the create in their names.
+    named: Vec<ZkPath>,
+    others: Vec<ZkPath>,
+}
+
 impl Resolver<'_> {
-    /// Data and stat of a node, if it exists and is readable.
-    async fn data(&self, path: &ZkPath) -> Result<Option<(Bytes, Stat)>> {
-        match self.conn.get(path).await {
-            Ok(node) => Ok(Some((node.data, node.stat))),
-            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
-            Err(err) => Err(err),
+    /// Reads together what the checks of `ops` will ask for.
+    async fn read_ahead(&mut self, ops: &[MultiOp]) {
+        let mut paths = Vec::new();
+        for op in ops {
+            match op {
+                MultiOp::Create { path, options, .. } if options.mode.is_sequential() => {
+                    paths.push(parent_of(path));
+                    // The check of this operation reports an error.
+                    if let Some(id) = &options.id
+                        && let Ok(candidates) = self.candidates(path, id).await
+                    {
+                        paths.extend(candidates.named);
+                    }
+                }
+                MultiOp::Create { path, .. } | MultiOp::Delete { path, .. } => {
+                    paths.extend([parent_of(path), path.clone()]);
+                }
+                MultiOp::Set { path, .. } => paths.push(path.clone()),
+                MultiOp::Check { .. } => {}
+            }
         }
+        self.nodes.read(paths).await;
+    }
+
+    /// Lists the nodes that a sequential create of `prefix` with `id` may have made.
+    async fn candidates(&mut self, prefix: &ZkPath, id: &str) -> Result<Candidates> {
+        let parent = parent_of(prefix);
+        let names = self.nodes.children(&parent).await?;
+        let paths = names.iter().filter(|name| name.starts_with(prefix.name()));
+        let (named, others) =
+            paths.map(|name| parent.child(name)).partition(|path| path.name().contains(id));
+        Ok(Candidates { named, others })
     }
 
     /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
@@ -165,12 +200,12 @@ impl Resolver<'_> {
         if parent == "/zk" {
             return Ok(false);
         }
-        let stat = self.conn.exists(parent).await?;
+        let stat = self.nodes.stat(&parent).await?;
         Ok(stat.is_some_and(|stat| stat.pzxid <= self.zxid_before && stat.sequences_left() > 0))
     }
 
     async fn create(
-        &self,
+        &mut self,
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
@@ -181,7 +216,7 @@ impl Resolver<'_> {
         if options.mode.is_sequential() {
             return self.create_sequential(path, data, options).await;
         }
-        let Some(stat) = self.conn.exists(path).await? else {
+        let Some(stat) = self.nodes.stat(path).await? else {
             return Ok(match &options.id {
                 // The node may have been created and deleted since. Sending again is still what the caller
                 // wants.
@@ -200,7 +235,7 @@ impl Resolver<'_> {
         if options.id.as_ref().is_some_and(|id| path.name().contains(&**id)) {
             return Ok(OpOutcome::Applied((path.clone(), at_creation(&stat, data))));
         }
-        let Some((found, stat)) = self.data(path).await? else {
+        let Some((found, stat)) = self.nodes.data(path).await? else {
             return Ok(OpOutcome::Unknown("the node cannot be read".into()));
         };
         Ok(match &options.id {
@@ -220,7 +255,7 @@ impl Resolver<'_> {
     }
 
     async fn create_sequential(
-        &self,
+        &mut self,
         path: &ZkPath,
         data: &[u8],
         options: &CreateOptions,
@@ -228,38 +263,35 @@ impl Resolver<'_> {
         let Some(id) = &options.id else {
             return Ok(OpOutcome::Unknown("its sequence number is not known".into()));
         };
-        let parent = parent_of(path);
-        let names = match self.conn.children(&parent).await {
-            Ok(children) => children.names,
+        let candidates = match self.candidates(path, id).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
                 return Ok(OpOutcome::Unknown("the parent is gone".into()));
             }
-            Err(err) => return Err(err),
+            candidates => candidates?,
         };
-        let stem = path.name();
-        let (named, rest): (Vec<_>, Vec<_>) = names
-            .iter()
-            .filter(|name| name.starts_with(stem))
-            .partition(|name| name.contains(&**id));
         // The id in the name is enough, even if the node is unreadable.
-        for found in named.into_iter().map(|name| parent.child(name)) {
-            if let Some(stat) = self.conn.exists(&found).await? {
+        for found in candidates.named {
+            if let Some(stat) = self.nodes.stat(&found).await? {
                 return Ok(OpOutcome::Applied((found, at_creation(&stat, data))));
             }
         }
         let mut may_be_ours = false;
-        for found in rest.into_iter().map(|name| parent.child(name)) {
-            match self.data(&found).await? {
-                Some((text, stat)) if contains(&text, id) => {
-                    return Ok(OpOutcome::Applied((found, at_creation(&stat, data))));
-                }
-                // The data may have had the id before it was changed.
-                Some((_, stat)) => {
-                    may_be_ours |= stat.czxid > self.zxid_before && stat.mzxid != stat.czxid;
-                }
-                None => {
-                    let stat = self.conn.exists(&found).await?;
-                    may_be_ours |= stat.is_some_and(|stat| stat.czxid > self.zxid_before);
+        // Our node is probably among the newest.
+        for batch in candidates.others.rchunks(BATCH_LEN) {
+            self.nodes.read(batch.to_vec()).await;
+            for found in batch {
+                match self.nodes.data(found).await? {
+                    Some((text, stat)) if contains(&text, id) => {
+                        return Ok(OpOutcome::Applied((found.clone(), at_creation(&stat, data))));
+                    }
+                    // The data may have had the id before it was changed.
+                    Some((_, stat)) => {
+                        may_be_ours |= stat.czxid > self.zxid_before && stat.mzxid != stat.czxid;
+                    }
+                    None => {
+                        let stat = self.nodes.stat(found).await?;
+                        may_be_ours |= stat.is_some_and(|stat| stat.czxid > self.zxid_before);
+                    }
                 }
             }
         }
@@ -273,7 +305,7 @@ impl Resolver<'_> {
     }
 
     async fn set(&self, path: &ZkPath, data: &[u8], version: Version) -> Result<OpOutcome> {
-        let Some((found, stat)) = self.data(path).await? else {
+        let Some((found, stat)) = self.nodes.data(path).await? else {
             return Ok(OpOutcome::Unknown("the node is gone, or cannot be read".into()));
         };
         if stat.mzxid <= self.zxid_before {
@@ -298,7 +330,7 @@ impl Resolver<'_> {
     }
 
     async fn delete(&self, path: &ZkPath) -> Result<OpOutcome> {
-        Ok(match self.conn.exists(path).await? {
+        Ok(match self.nodes.stat(path).await? {
             Some(stat) if stat.czxid <= self.zxid_before => OpOutcome::NotApplied,
             Some(_) => OpOutcome::Unknown("there is a node, which may be a new one".into()),
             None if self.is_parent_unchanged(path).await? => OpOutcome::NotApplied,
@@ -307,7 +339,7 @@ impl Resolver<'_> {
     }
 
     async fn set_acl(&self, path: &ZkPath, version: Version) -> Result<OpOutcome> {
-        let stat = self.conn.exists(path).await?;
+        let stat = self.nodes.stat(path).await?;
         Ok(match (stat, version) {
             (Some(stat), Version::Exact(expected))
                 if stat.czxid <= self.zxid_before && stat.aversion == expected =>
@@ -320,9 +352,10 @@ impl Resolver<'_> {
     }
 
     /// The outcome of a transaction. If it is known for one operation, it is known for all.
-    async fn multi(&self, ops: &[MultiOp]) -> Result<WriteOutcome> {
+    async fn multi(&mut self, ops: &[MultiOp]) -> Result<WriteOutcome> {
         let mut seen = String::new();
-        for op in ops {
+        for (index, op) in ops.iter().enumerate() {
+            self.read_ahead(batch_starting_at(ops, index)).await;
             let step = match op {
                 MultiOp::Create { path, data, options } => self.create(path, data, options).await?,
                 MultiOp::Set { path, data, version } => self.set(path, data, *version).await?,
@@ -340,9 +373,10 @@ impl Resolver<'_> {
     }
 
     /// The reply to a multi that transaction `zxid` applied, as far as the servers still show it.
-    async fn applied_multi(&self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome> {
+    async fn applied_multi(&mut self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome> {
         let mut replies = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
+            self.read_ahead(batch_starting_at(ops, index)).await;
             replies.push(match op {
                 MultiOp::Create { path, data, options } => {
                     match self.create(path, data, options).await? {
@@ -357,7 +391,7 @@ impl Resolver<'_> {
                         _ => MultiReply::Created { path: path.clone(), stat: None },
                     }
                 }
-                MultiOp::Set { path, .. } => match self.conn.exists(path).await? {
+                MultiOp::Set { path, .. } => match self.nodes.stat(path).await? {
                     // Another client's version is not ours: a caller who used it would overwrite
                     // that client's data.
                     Some(stat) if stat.mzxid == zxid && is_set_once(ops, path) => {
@@ -377,6 +411,12 @@ impl Resolver<'_> {
         }
         Ok(WriteOutcome::Applied(Reply::Multi(replies)))
     }
+}
+
+/// Returns the batch of `ops` that starts at `index`; it is empty if `index` is inside a batch.
+fn batch_starting_at(ops: &[MultiOp], index: usize) -> &[MultiOp] {
+    let batch = ops.chunks(BATCH_LEN).nth(index / BATCH_LEN);
+    batch.filter(|_| index.is_multiple_of(BATCH_LEN)).unwrap_or_default()
 }
 
 /// Whether a multi sets `path` once and does not delete it.

@@ -5,7 +5,10 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::{Driver, callback};
 use crate::conn::engine::late_copy::LateCopy;
@@ -14,8 +17,9 @@ use crate::conn::engine::owned_node::CallbackConn;
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
+use crate::conn::zk::read_limits::ReadLimits;
 use crate::conn::{ConnExt as _, Pending};
-use crate::model::{ErrorKind, Request, Result};
+use crate::model::{ErrorKind, Op, Reply, Request, Result};
 
 const UNKNOWN: &str = "unknown";
 
@@ -35,13 +39,19 @@ impl Driver {
         let Some(Transport { client, .. }) = self.link.transport() else { return };
         let Some(session) = self.sessions.current() else { return };
         let Some(server) = self.dials.server() else { return };
-        let zxids = self.calls.zxids();
+        let reader = Arc::new(Reader {
+            client: client.clone(),
+            zxids: self.calls.zxids(),
+            limits: self.reads.limits().clone(),
+            has_multi_read: self.sessions.has_multi_read(),
+            multi_reads: Semaphore::new(self.reads.limits().requests()),
+        });
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
-            let reader = reader(client.clone(), zxids.clone());
             let late_copy =
                 job.origin.late_copy(&job.request, session.id(), server.kind, &self.options);
-            let resolving = resolve(reader, job.request.clone(), job.zxid_before, late_copy);
+            let resolving =
+                resolve(reader.clone(), job.request.clone(), job.zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
             );
@@ -84,26 +94,59 @@ impl Driver {
     }
 }
 
-/// Returns a connection that bypasses the driver's queue.
-fn reader(client: ClientHandle, zxids: Arc<Mutex<SeenZxids>>) -> CallbackConn {
-    CallbackConn(Arc::new(move |read: Request| {
-        let sending = client.clone().send_until_admitted(read.clone());
-        let zxids = zxids.clone();
-        Pending::new(async move {
-            let reply = sending.await?.reply;
-            zxids.lock().observe(&read, &reply);
-            Ok(reply)
-        })
-    }))
+/// Sends the reads that resolve outcomes. They bypass the driver's queue, which waits for them.
+struct Reader {
+    client: ClientHandle,
+    zxids: Arc<Mutex<SeenZxids>>,
+    limits: Arc<ReadLimits>,
+    has_multi_read: bool,
+    /// Keeps the multi-reads of all writes within `limits`.
+    multi_reads: Semaphore,
+}
+
+impl Reader {
+    async fn call(self: Arc<Self>, request: Request) -> Result<Reply> {
+        let Op::ReadMany(reads) = &request.op else { return self.send(request).await };
+        if !self.has_multi_read {
+            return Err(request.error(ErrorKind::Unsupported));
+        }
+        let parts = reads.chunks(self.limits.nodes_per_request()).map(|reads| async {
+            let _permit = self.multi_reads.acquire().await;
+            self.send(request.subrequest(Op::ReadMany(reads.to_vec()), request.path.clone())).await
+        });
+        let mut all = Vec::with_capacity(reads.len());
+        for reply in try_join_all(parts).await? {
+            let Reply::Many(found) = reply else {
+                return Err(request.error(ErrorKind::Unexpected));
+            };
+            all.extend(found);
+        }
+        Ok(Reply::Many(all))
+    }
+
+    async fn send(&self, request: Request) -> Result<Reply> {
+        let reply = self.client.clone().send_until_admitted(request.clone()).await?.reply;
+        self.zxids.lock().observe(&request, &reply);
+        Ok(reply)
+    }
 }
 
 /// Waits for a commit, which follows the write if the leader has received it, and then reads its nodes.
 async fn resolve(
-    reader: CallbackConn,
+    reader: Arc<Reader>,
     write: Arc<Request>,
     zxid_before: i64,
     late_copy: LateCopy,
 ) -> Result<WriteOutcome> {
-    reader.sync("/").await?;
-    outcome::resolve(&reader, &write, zxid_before, late_copy).await
+    let conn = CallbackConn(Arc::new(move |read| Pending::new(reader.clone().call(read))));
+    let resolving = async {
+        conn.sync("/").await?;
+        outcome::resolve(&conn, &write, zxid_before, late_copy).await
+    };
+    // An abandoned node must be found even after its caller has got an error, or it would block other clients.
+    if write.delete_if_abandoned {
+        return resolving.await;
+    }
+    let outcome = timeout(write.deadline().remaining(), resolving).await;
+    outcome.unwrap_or_else(|_| Err(write.error(ErrorKind::Timeout)))
 }
