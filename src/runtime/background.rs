@@ -1,4 +1,4 @@
-//! Background threads of this process: sessions and timers, cleanup, log reports.
+//! Background threads of this process: timers, cleanup, log reports.
 //!
 //! Each thread has its own current-thread runtime. So its timers use real time even if the caller's
 //! runtime has a paused clock, and its tasks continue after the caller's runtime has ended. The
@@ -18,18 +18,31 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::model::paused_clock;
 
-/// Runs all sessions and timers. A blocked call here stops every ping of the process.
+/// Runs the timers, dials and tunnels of all [sessions](super::sessions). A blocked call here stops their deadlines and
+/// lease renewals.
 ///
 /// Therefore log subscribers do not run on this thread: `tracing` events from it are discarded,
-/// even from the client crate. Use [`reports`](crate::runtime::reports) instead. Metrics recorders
-/// do run here.
-///
-/// A current-thread runtime takes half the CPU time per request of a multi-threaded one.
+/// even from the client crate. Use [`reports`](crate::runtime::reports) instead.
 pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 
 /// Runs cleanup of recipes and replication. It calls connections, which may be user code.
 pub(crate) static BACKGROUND: Background =
     Background::new("zkcells-keeper", || {}).or_paused_runtime();
+
+/// The process that has started the threads.
+static OWNER: OnceLock<u32> = OnceLock::new();
+
+/// Fails in the child of a `fork`, which has the handles of its parent's threads, but not the threads.
+///
+/// New threads would not help: the reactor of the client crate exists once, and is shared with the parent.
+pub(crate) fn check_not_forked() -> Result<(), &'static str> {
+    match OWNER.get() {
+        Some(owner) if *owner != std::process::id() => {
+            Err("this process was forked after it had used zkcells; fork earlier, or call exec")
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Sleeps on any runtime, by the same clock as `Moment`.
 pub async fn sleep(wait: Duration) {
@@ -77,7 +90,7 @@ impl Background {
     /// # Errors
     ///
     /// The reason if the thread could not be started: the process may not start threads or open
-    /// files.
+    /// files, or it was forked.
     pub(crate) fn spawn(
         &self,
         task: impl Future<Output = ()> + Send + 'static,
@@ -96,11 +109,13 @@ impl Background {
         Ok(tokio::time::sleep(wait))
     }
 
-    fn handle(&self) -> Result<&Handle, String> {
+    pub(super) fn handle(&self) -> Result<&Handle, String> {
+        check_not_forked()?;
         self.handle.get_or_init(|| self.start()).as_ref().map_err(Clone::clone)
     }
 
     fn start(&self) -> Result<Handle, String> {
+        OWNER.get_or_init(std::process::id);
         let runtime = Builder::new_current_thread()
             .enable_all()
             .on_thread_unpark(self.on_wake)

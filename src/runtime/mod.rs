@@ -3,3 +3,4 @@
 pub(crate) mod background;
 pub(crate) mod backoff;
 pub(crate) mod reports;
+pub(crate) mod sessions;

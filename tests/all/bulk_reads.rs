@@ -7,15 +7,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, ErrorKind, MetaConn, Mode, Perms, Read,
-    SessionOptions, Version, WithTimeout, ZkConn, ZkPath, tree,
+    Acl, Cells, ConnExt as _, CreateOptions, MetaConn, Mode, Perms, Read, SessionOptions, Version,
+    WithTimeout, ZkConn, ZkPath, tree,
 };
 use zkcells_server::{Gateway, Server};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpCode, OpKind};
 
 use crate::support::clients::{PATIENT, connect};
-use crate::support::{LIMIT, disconnect};
+use crate::support::{LIMIT, disconnect, until};
 
 const MIB: usize = 1 << 20;
 
@@ -155,20 +155,19 @@ async fn reads_are_not_merged_across_a_write_or_a_watch() {
 #[tokio::test]
 async fn each_merged_read_keeps_its_deadline() {
     let (proxy, conn) = real().await;
-    disconnect(&proxy, &conn).await;
     let patient = WithTimeout::new(conn.clone(), LIMIT);
-    let first = patient.get("/");
-    let hasty = WithTimeout::new(conn.clone(), Duration::from_secs(5)).get("/");
-    // The read is merged, loses its reply, and finds no server until the earlier deadline has passed.
-    proxy.swallow_reply(OpKind::Read);
-    proxy.accept();
-    proxy.until(|counts| counts.swallowed == 1).await;
-    proxy.down();
-    if let Err(err) = hasty.await {
-        assert!(matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout), "{err}");
-    }
-    proxy.accept();
-    first.await.unwrap();
+    let hasty = WithTimeout::new(conn, Duration::from_millis(200));
+    // Chance decides whether the calls wait together.
+    until("a merged read", || async {
+        proxy.black_hole(Direction::ToClient);
+        let calls = [(); 8].map(|()| [patient.get("/"), hasty.get("/")]);
+        let (patient, hasty): (Vec<_>, Vec<_>) = calls.into_iter().map(Into::into).unzip();
+        assert!(join_all(hasty).await.iter().all(Result::is_err));
+        proxy.heal();
+        assert!(join_all(patient).await.iter().all(Result::is_ok));
+        requests(&proxy, OpCode::MultiRead) > 0
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -29,6 +29,8 @@ mod example;
 mod existing_ensembles;
 mod failover;
 mod faults;
+#[cfg(unix)]
+mod fork;
 mod fresh;
 mod gateway;
 mod gateway_operations;

@@ -63,7 +63,7 @@ use self::status::Report;
 use self::witness::Witnesses;
 use super::{Conn, Pending};
 use crate::model::{Error, ErrorKind, Reply, Request, Result, WriteOrder, WriteTurn};
-use crate::runtime::background::Background;
+use crate::runtime::background::{Background, check_not_forked};
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
 static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_runtime();
@@ -208,6 +208,9 @@ fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'stat
 
 impl Conn for GlobalConn {
     fn call(&self, request: Request) -> Pending<Reply> {
+        if let Err(why) = check_not_forked() {
+            return Pending::ready(Err(request.error(ErrorKind::Closed).with_detail(why)));
+        }
         self.0.order.call(request, |request| self.0.call(request, None))
     }
 

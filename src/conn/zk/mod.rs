@@ -36,7 +36,8 @@ use crate::model::{
     Acl, Error, ErrorKind, Hosts, Op, Reply, Request, Result, WriteOrder, largest_request,
     paused_clock,
 };
-use crate::runtime::background::SESSION_IO;
+use crate::runtime::background::check_not_forked;
+use crate::runtime::sessions;
 use dial::resolve::Lookup;
 use driver::Driver;
 use queue::CallQueue;
@@ -49,6 +50,8 @@ use shared_session::CellMembership;
 /// It dials on first use, and again when a session has ended. Sessions run on a background thread
 /// of this process, so callers may use any runtime. Dropping the last clone ends the session in the
 /// background; [`close`](Conn::close) waits for that.
+///
+/// The child of a `fork` lacks that thread. If the parent has used zkcells before, the child's calls fail with `Closed`.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -107,6 +110,9 @@ impl ZkConn {
                 err.with_detail("this build has no TLS; enable the feature `tls` of zkcells")
             );
         }
+        check_not_forked().map_err(|why| {
+            Error::new("dial", hosts.to_string(), ErrorKind::Closed).with_detail(why)
+        })?;
         paused_clock::never_follow();
         let shown = hosts.to_string();
         let max_request = largest_request(options.max_request);
@@ -119,9 +125,9 @@ impl ZkConn {
         let reads = ReadLimits::new(&options);
         let report = SessionReporter::new(cell, meters);
         let driver = Driver::new(hosts.clone(), lookup, options, reads.clone(), report);
-        SESSION_IO
-            .spawn(driver.run(commands))
-            .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?;
+        sessions::spawn(driver.run(commands))
+            .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?
+            .detach();
         let hosts = Arc::new(Mutex::new(hosts));
         let order = WriteOrder::default();
         Ok(ZkConn { hosts, chroot, max_request, acl, queue, reads, order, member: None })
@@ -211,6 +217,9 @@ impl ZkConn {
 
 impl Conn for ZkConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
+        if let Err(why) = check_not_forked() {
+            return Pending::ready(Err(request.error(ErrorKind::Closed).with_detail(why)));
+        }
         let deadline = paused_clock::to_real_time(request.deadline());
         request = request.with_deadline(deadline);
         if let Some(Err(err)) = self.member.as_ref().map(|member| member.check(&request)) {
@@ -229,6 +238,8 @@ impl Conn for ZkConn {
 
     fn close(&self) -> Pending<()> {
         match &self.member {
+            // The session belongs to the parent process.
+            _ if check_not_forked().is_err() => Pending::ready(Ok(())),
             None => self.queue.close(),
             Some(member) => member.close(),
         }

@@ -1,7 +1,7 @@
 //! `Traffic`: distinguishes a slow connection, on which bytes still arrive, from a silent one.
 //!
-//! The client crate reports complete replies only, and does not expose its socket. But its task is woken from
-//! another thread for two reasons only: bytes on the socket, and a timer with a known period. So more wake-ups
+//! The client crate reports complete replies only, and does not expose its socket. But the reactor wakes its
+//! task for two reasons only: bytes on the socket, and a timer with a known period. So more wake-ups
 //! than timer ticks mean that bytes have arrived.
 
 use std::future::poll_fn;
@@ -9,12 +9,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Wake, Waker};
-use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
 
 use crate::model::Moment;
+use crate::runtime::sessions;
 
 /// How often the timer of the client crate ticks within one session timeout.
 const TICKS_PER_TIMEOUT: u32 = 20;
@@ -23,8 +23,6 @@ const TICKS_PER_TIMEOUT: u32 = 20;
 pub(crate) struct Traffic {
     wakeups: AtomicU64,
     task: AtomicWaker,
-    /// The thread of the driver. Its wake-ups announce requests, not bytes from the server.
-    driver: ThreadId,
 }
 
 /// The state of a `Traffic` at one moment.
@@ -35,11 +33,8 @@ pub(crate) struct TrafficMark {
 }
 
 impl Traffic {
-    /// Call this on the thread of the driver.
     pub(super) fn new() -> Arc<Self> {
-        let wakeups = AtomicU64::new(0);
-        let task = AtomicWaker::new();
-        Arc::new(Traffic { wakeups, task, driver: thread::current().id() })
+        Arc::new(Traffic { wakeups: AtomicU64::new(0), task: AtomicWaker::new() })
     }
 
     /// Runs the task of the client crate, and counts its wake-ups.
@@ -76,7 +71,8 @@ impl Wake for Traffic {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if thread::current().id() != self.driver {
+        // A wake-up by the driver announces a request, not bytes from the server.
+        if !sessions::is_in_task() {
             self.record();
         }
         self.task.wake();

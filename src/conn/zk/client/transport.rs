@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use async_executor::Task;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 use zkcells_os::net::NextSocket;
 use zookeeper_client as zk;
@@ -27,6 +27,7 @@ use super::tunnel::Tunnel;
 use crate::conn::options::SessionOptions;
 use crate::runtime::background::mute;
 use crate::runtime::backoff::Backoff;
+use crate::runtime::sessions;
 
 /// A connection of a session. Dropping it breaks the connection but does not end the session.
 pub(crate) struct Transport {
@@ -36,7 +37,8 @@ pub(crate) struct Transport {
     states: zk::StateWatcher,
     /// Lets the task continue after the connection breaks.
     allow_reconnect: oneshot::Sender<()>,
-    _task: ClientTask,
+    /// The task of the client crate, cancelled on drop.
+    _task: Task<()>,
     _tunnel: Option<Tunnel>,
 }
 
@@ -56,15 +58,6 @@ pub(crate) enum BreakCause {
     /// The session may still be alive.
     Disconnected,
     SessionExpired,
-}
-
-/// The task of the client crate, aborted on drop.
-struct ClientTask(AbortHandle);
-
-impl Drop for ClientTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// Catches the task that the client crate spawns.
@@ -147,13 +140,13 @@ impl Transport {
         let (allow_reconnect, allowed) = oneshot::channel();
         let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
         let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());
-        let task = tokio::spawn(task);
+        let task = sessions::spawn(task).map_err(local_error)?;
         Ok(Transport {
             traffic,
             states: client.state_watcher(),
             client: ClientHandle { client: Arc::new(client), has_null_data: options.null_data },
             allow_reconnect,
-            _task: ClientTask(task.abort_handle()),
+            _task: task,
             _tunnel: tunnel,
         })
     }

@@ -62,6 +62,9 @@ use super::watches::{OneShotId, SessionWatches};
 use crate::conn::options::SessionOptions;
 use crate::model::{Hosts, Moment, Result};
 
+/// How many events the driver handles before it lets other tasks run.
+const TURNS_PER_YIELD: u64 = 64;
+
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
     /// The reply to a call has arrived.
@@ -128,7 +131,11 @@ impl Driver {
     /// Runs until the connection is closed or its last clone is dropped.
     pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut is_dropped = false;
-        loop {
+        for turn in 1_u64.. {
+            // A driver that always has work must not keep its own socket and the other sessions waiting.
+            if turn.is_multiple_of(TURNS_PER_YIELD) {
+                tokio::task::yield_now().await;
+            }
             while let Ok(command) = commands.try_recv() {
                 self.handle_command(command);
             }

@@ -1,17 +1,12 @@
-//! `Tasks`: futures that one Tokio task polls together, in the order of their wake-ups.
+//! `Tasks`: futures that one task polls together, in the order of their wake-ups.
 
 use std::future::pending;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use tokio::task::coop::{cooperative, unconstrained};
 
 /// A set of futures. Dropping it cancels them.
-///
-/// They are exempt from Tokio's budget of 128 operations per turn. Beyond that budget, a ready channel claims to be
-/// pending, and the set would go on to poll all other woken futures in vain, in every turn. That takes quadratic time
-/// when many watches or leases end at once.
 pub(crate) struct Tasks<T>(FuturesUnordered<BoxFuture<'static, T>>);
 
 impl<T> Default for Tasks<T> {
@@ -26,10 +21,8 @@ impl<T> Tasks<T> {
     }
 
     /// Waits for the next result, or forever if the set is empty. Cancel-safe.
-    ///
-    /// Each result counts against the budget, so a loop over this function lets other sessions run.
     pub(crate) async fn next(&mut self) -> T {
-        match cooperative(unconstrained(self.0.next())).await {
+        match self.0.next().await {
             Some(result) => result,
             None => pending().await,
         }
@@ -37,7 +30,7 @@ impl<T> Tasks<T> {
 
     /// Returns a result that is available now.
     pub(crate) fn next_ready(&mut self) -> Option<T> {
-        unconstrained(self.0.next()).now_or_never().flatten()
+        self.0.next().now_or_never().flatten()
     }
 }
 
@@ -69,20 +62,10 @@ mod tests {
         (tasks, polls)
     }
 
-    #[tokio::test]
-    async fn tasks_that_end_together_are_polled_once_and_let_others_run() {
+    #[test]
+    fn tasks_that_end_together_are_polled_once_and_in_order() {
         let (mut tasks, polls) = ready_tasks();
-        let other_session = tokio::spawn(async {});
-        for _ in 0..COUNT {
-            tasks.next().await;
-        }
-        assert_eq!(polls.load(Ordering::Relaxed), COUNT);
-        assert!(other_session.is_finished());
-    }
-
-    #[tokio::test]
-    async fn all_ready_results_are_available_in_order() {
-        let (mut tasks, _) = ready_tasks();
         assert!(std::iter::from_fn(|| tasks.next_ready()).eq(0..COUNT));
+        assert_eq!(polls.load(Ordering::Relaxed), COUNT);
     }
 }
