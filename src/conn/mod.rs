@@ -61,10 +61,10 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
 ///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has
 ///   overtaken fails with `NotSent`.
-/// - **Prefix.** Once a write fails with `OutcomeUnknown` or `NotSent`, no write of its cell that is queued behind it
-///   is sent or resent. That includes writes that are called before the error is awaited or dropped, for one second.
-///   They fail with `NotSent`, or with `OutcomeUnknown` if they may have been applied. Reads and
-///   [`Reorderable`](crate::Reorderable) writes are exempt.
+/// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes of its
+///   cell that are queued behind it are not sent or resent. Neither are new writes of their tasks, until a task has
+///   awaited or dropped one of the failed writes. These writes fail with `NotSent`, or with `OutcomeUnknown` if they
+///   may have been applied. Reads and [`Reorderable`](crate::Reorderable) writes are exempt.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its

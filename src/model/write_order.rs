@@ -5,20 +5,16 @@
 //! stopped write. If it is in flight already, it follows the lost write on the same network connection, so its reply
 //! still counts.
 //!
-//! A write can be lost between two calls that a caller makes in a row. So new writes are stopped, too, until the
-//! caller has seen the error.
+//! A write can be lost or stopped between two calls that a task makes in a row. So the new writes of that task are
+//! stopped, too, until it has seen one of the errors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 
 use super::error::ErrorKind;
-use super::moment::Moment;
-
-/// How long an error that its caller has not seen stops new writes. A forgotten future must not stop them for good.
-const UNSEEN_ERROR_LIMIT: Duration = Duration::from_secs(1);
 
 /// The unfinished writes of one cell. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -28,9 +24,25 @@ pub(crate) struct WriteOrder(Arc<Mutex<Turns>>);
 struct Turns {
     last: u64,
     /// The writes that are not stopped, and whose callers have not seen a result.
-    open: BTreeSet<u64>,
-    /// The last lost write if its caller has not seen the error, and until when it stops new writes.
-    unseen: Option<(u64, Moment)>,
+    open: BTreeMap<u64, Caller>,
+    /// The callers that have a lost or stopped write, and have not seen the result of any such write since.
+    unaware: HashSet<Caller>,
+}
+
+/// The Tokio task that has called a write, or else its thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Caller {
+    Task(tokio::task::Id),
+    Thread(ThreadId),
+}
+
+impl Caller {
+    fn current() -> Self {
+        match tokio::task::try_id() {
+            Some(task) => Caller::Task(task),
+            None => Caller::Thread(std::thread::current().id()),
+        }
+    }
 }
 
 /// The position of a write in its `WriteOrder`.
@@ -38,18 +50,20 @@ struct Turns {
 pub(crate) struct WriteTurn {
     order: WriteOrder,
     number: u64,
+    caller: Caller,
 }
 
 impl WriteOrder {
     /// Returns the position after all earlier ones. The caller must [`finish`](WriteTurn::finish) it.
     pub(crate) fn next_turn(&self) -> WriteTurn {
+        let caller = Caller::current();
         let mut turns = self.0.lock();
         turns.last += 1;
         let number = turns.last;
-        if turns.unseen.is_none_or(|(_, until)| until.is_past()) {
-            turns.open.insert(number);
+        if !turns.unaware.contains(&caller) {
+            turns.open.insert(number, caller);
         }
-        WriteTurn { order: self.clone(), number }
+        WriteTurn { order: self.clone(), number, caller }
     }
 }
 
@@ -59,38 +73,32 @@ impl WriteTurn {
         send it again unless it depends on that write";
 
     pub(crate) fn is_stopped(&self) -> bool {
-        !self.order.0.lock().open.contains(&self.number)
+        !self.order.0.lock().open.contains_key(&self.number)
     }
 
-    /// Whether a write before this one is unfinished, among those up to `last`.
+    /// Whether there is an unfinished write that was called before this one, and no later than `last`.
     pub(crate) fn follows_unfinished(&self, last: &WriteTurn) -> bool {
         let turns = self.order.0.lock();
-        turns.open.first().is_some_and(|first| *first < self.number && *first <= last.number)
-    }
-
-    /// Stops this write and all later ones so far.
-    pub(crate) fn stop(&self) {
-        self.order.0.lock().open.split_off(&self.number);
+        turns.open.keys().next().is_some_and(|first| *first < self.number && *first <= last.number)
     }
 
     /// Stops the later writes if an error of this `kind` means that this write is lost.
     pub(crate) fn failed(&self, kind: ErrorKind) {
         let mut turns = self.order.0.lock();
-        let is_open = turns.open.contains(&self.number);
-        // A stopped write that was never applied adds nothing to the error of the write that has stopped it.
+        // If a stopped write stopped others by failing with `NotSent`, busy tasks would stop each other for good.
+        let is_open = turns.open.contains_key(&self.number);
         if kind == ErrorKind::OutcomeUnknown || (kind == ErrorKind::NotSent && is_open) {
-            turns.open.split_off(&self.number);
-            if is_open {
-                turns.unseen = Some((self.number, Moment::after(UNSEEN_ERROR_LIMIT)));
-            }
+            let stopped = turns.open.split_off(&self.number);
+            turns.unaware.extend(stopped.into_values());
         }
     }
 
     /// Notes that the caller has seen the result, or has dropped its future.
     pub(crate) fn finish(&self) {
         let mut turns = self.order.0.lock();
-        turns.open.remove(&self.number);
-        turns.unseen.take_if(|(lost, _)| *lost == self.number);
+        if turns.open.remove(&self.number).is_none() {
+            turns.unaware.remove(&self.caller);
+        }
     }
 }
 
@@ -98,17 +106,32 @@ impl WriteTurn {
 mod tests {
     use super::*;
 
+    fn of_another_thread(order: &WriteOrder) -> WriteTurn {
+        std::thread::scope(|scope| scope.spawn(|| order.next_turn()).join().unwrap())
+    }
+
     #[test]
     fn a_lost_write_stops_later_ones_until_its_caller_has_seen_the_error() {
         let order = WriteOrder::default();
         let [earlier, lost, queued] = [(); 3].map(|()| order.next_turn());
         lost.failed(ErrorKind::OutcomeUnknown);
         let unaware = order.next_turn();
+        let unrelated = of_another_thread(&order);
         lost.finish();
         let aware = order.next_turn();
         queued.failed(ErrorKind::NotSent);
-        let stopped = [earlier, queued, unaware, aware].map(|turn| turn.is_stopped());
-        assert_eq!(stopped, [false, true, true, false]);
+        let stopped = [earlier, queued, unaware, unrelated, aware].map(|turn| turn.is_stopped());
+        assert_eq!(stopped, [false, true, true, false, false]);
+    }
+
+    #[test]
+    fn a_caller_does_not_continue_behind_its_write_that_another_caller_has_stopped() {
+        let order = WriteOrder::default();
+        let lost = of_another_thread(&order);
+        let _data = order.next_turn();
+        lost.failed(ErrorKind::NotSent);
+        lost.finish();
+        assert!(order.next_turn().is_stopped());
     }
 
     #[test]

@@ -9,8 +9,9 @@ use serde_json::json;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Lock, Released};
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, GlobalOptions, Intercept, MemoryConn,
-    MetaConn, Mode, Multi, MultiOp, Reorderable, Result, Version, WithTimeout, ZkConn, tree,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
+    MemoryConn, MetaConn, Mode, Multi, MultiOp, Reorderable, Result, Version, WithTimeout, ZkConn,
+    tree,
 };
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -24,12 +25,20 @@ use crate::support::{LIMIT, disconnect, soon, until};
 ///
 /// Its session has an ephemeral node, so a lost `set` of any version has an unknown outcome.
 async fn relayed() -> (FaultProxy, Arc<ZkConn>) {
-    let servers = LocalCells::up().unwrap().addrs("global").unwrap();
-    let proxy = FaultProxy::start(servers.split(',').next().unwrap()).await.unwrap();
+    let proxy = FaultProxy::start(&first_server()).await.unwrap();
     let conn = connect(&format!("{}/{}", proxy.addr(), fresh_root()), PATIENT).await;
     conn.create("/", "", Mode::Persistent).await.unwrap();
     prepare(&conn).await;
     (proxy, conn)
+}
+
+fn first_server() -> String {
+    LocalCells::up().unwrap().addrs("global").unwrap().split(',').next().unwrap().to_string()
+}
+
+/// The connect string of `conn`, with its chroot.
+fn address_of(conn: &ZkConn) -> String {
+    conn.to_string().replace("zk(", "").replace(')', "")
 }
 
 async fn prepare(conn: &dyn Conn) {
@@ -108,13 +117,33 @@ async fn a_lost_write_stops_those_behind_it_even_if_its_caller_is_gone() {
     assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_error_that_is_never_awaited_does_not_stop_writes_for_long() {
+#[tokio::test]
+async fn an_error_that_is_never_awaited_stops_only_one_write_of_its_own_task() {
     let conn = in_memory().await;
     conn.drop_request(OpKind::Set);
     let _forgotten = conn.set("/data", "new", Version::Any);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    conn.set("/ready", "new", Version::Any).await.unwrap();
+    let set = |conn: Arc<MemoryConn>| async move { conn.set("/ready", "", Version::Any).await };
+    tokio::spawn(set(conn.clone())).await.unwrap().unwrap();
+    assert_eq!(failure(set(conn.clone()).await), Some(ErrorKind::NotSent));
+    set(conn).await.unwrap();
+}
+
+#[tokio::test]
+async fn writes_that_are_proved_applied_stop_nothing() {
+    let (proxy, conn) = relayed().await;
+    let witness =
+        connect(&address_of(&conn).replace(&proxy.addr(), &first_server()), PATIENT).await;
+    proxy.black_hole(Direction::ToClient);
+    // The check of the first needs one round trip more, because its id is in its data.
+    let with_id = CreateOptions::from(Mode::Persistent).with_id("mine");
+    let parent = conn.create("/parent", "mine", with_id.clone());
+    let child = conn.create("/parent/mine", "", with_id);
+    until("the writes", || async { witness.exists("/parent/mine").await.unwrap().is_some() }).await;
+    disconnect(&proxy, &conn).await;
+    let ready = conn.set("/ready", "new", Version::Any);
+    proxy.heal();
+    proxy.accept();
+    tokio::try_join!(parent, child, ready).unwrap();
 }
 
 #[tokio::test]
@@ -259,8 +288,7 @@ async fn memory_and_three_real_servers_resend_the_same_writes() {
 #[tokio::test]
 async fn a_cell_without_local_sessions_resends_a_write_that_shows_no_effect() {
     let (proxy, direct) = relayed().await;
-    let address = direct.to_string().replace("zk(", "").replace(')', "");
-    let cell = json!({"addrs": address, "root": "/", "local_sessions": false});
+    let cell = json!({"addrs": address_of(&direct), "root": "/", "local_sessions": false});
     let cells = Cells::builder().config_json(json!({"nyc": cell}).to_string()).local_cell("nyc");
     let conn = MetaConn::new(cells.build().unwrap());
     conn.create("/zk/nyc/other-member", "", Mode::Ephemeral).await.unwrap();

@@ -38,6 +38,8 @@ pub(crate) struct Job<S = ()> {
     may_be_applied: bool,
     /// Whether a connection broke while this write was in flight.
     was_cut: bool,
+    /// Whether a later write that may have been applied forbids a second attempt.
+    is_overtaken: bool,
 }
 
 impl<S: Default> Job<S> {
@@ -56,6 +58,7 @@ impl<S: Default> Job<S> {
             abandon,
             may_be_applied: false,
             was_cut: false,
+            is_overtaken: false,
         };
         (job, pending)
     }
@@ -117,7 +120,7 @@ impl<S> Job<S> {
     pub(crate) fn resolved<'a>(
         mut self,
         outcome: Result<WriteOutcome>,
-        earlier: impl Iterator<Item = &'a Self>,
+        earlier: impl Iterator<Item = &'a mut Self>,
     ) -> Option<Self>
     where
         S: 'a,
@@ -126,29 +129,27 @@ impl<S> Job<S> {
         let broke = "the connection broke";
         match outcome {
             Ok(WriteOutcome::Applied(reply)) => self.answer(Ok(reply)),
-            Ok(WriteOutcome::NotApplied) => return Some(self),
-            Ok(WriteOutcome::Absent) => {
-                self.may_be_applied = true;
-                return Some(self);
+            Ok(outcome @ (WriteOutcome::NotApplied | WriteOutcome::Absent)) => {
+                self.may_be_applied |= matches!(outcome, WriteOutcome::Absent);
+                return self.keep_if_needed().then_some(self);
             }
             Ok(WriteOutcome::Unknown(seen)) => {
                 self.fail(ErrorKind::OutcomeUnknown, format!("{broke}; {seen}"));
             }
             Err(_) => self.fail(ErrorKind::OutcomeUnknown, broke),
         }
-        self.stop_overtaken(earlier);
+        if self.request.turn.is_some() {
+            self.mark_overtaken(earlier);
+        }
         None
     }
 
-    /// Stops the `earlier` writes whose result this write may have changed. A server may have rejected one of them
+    /// Marks the `earlier` writes whose result this write may have changed. A server may have rejected one of them
     /// before it applied this write, and a second attempt could now succeed, out of order.
-    fn stop_overtaken<'a>(&self, earlier: impl Iterator<Item = &'a Self>)
+    fn mark_overtaken<'a>(&self, earlier: impl Iterator<Item = &'a mut Self>)
     where
         S: 'a,
     {
-        if self.request.turn.is_none() {
-            return;
-        }
         let written: HashSet<ZkPath> = self.request.paths().into_iter().cloned().collect();
         let parents: HashSet<ZkPath> = written.iter().filter_map(ZkPath::parent).collect();
         let is_affected = |path: &ZkPath| {
@@ -156,13 +157,19 @@ impl<S> Job<S> {
                 || parents.contains(path)
                 || path.parent().is_some_and(|parent| written.contains(&parent))
         };
-        for job in earlier {
-            if let Some(turn) = &job.request.turn
-                && job.request.paths().into_iter().any(is_affected)
-            {
-                turn.stop();
-            }
+        for job in earlier.filter(|job| job.request.turn.is_some()) {
+            job.is_overtaken |= job.request.paths().into_iter().any(is_affected);
         }
+    }
+
+    /// Fails with `NotSent` if sending this write now would break the order of the writes.
+    pub(crate) fn check_order(&self) -> Result<()> {
+        if self.is_overtaken {
+            let why =
+                "the connection broke, and a later write to a related node may have been applied";
+            return Err(self.request.error(ErrorKind::NotSent).with_detail(why));
+        }
+        self.request.check_turn()
     }
 
     /// Whether no caller waits for the reply: it was dropped, or the call was answered already.

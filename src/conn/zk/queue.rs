@@ -207,8 +207,8 @@ impl UnsentCalls {
     }
 
     /// The calls before position `seq`.
-    pub(super) fn before(&self, seq: u64) -> impl Iterator<Item = &Job> {
-        self.calls.range(..seq).map(|(_, job)| job)
+    pub(super) fn before(&mut self, seq: u64) -> impl Iterator<Item = &mut Job> {
+        self.calls.range_mut(..seq).map(|(_, job)| job)
     }
 
     /// Removes the call at position `seq`, if there is one and it matches.

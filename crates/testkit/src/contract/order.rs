@@ -2,7 +2,7 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zkcells::{Acl, ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version, WithTimeout};
 
@@ -126,20 +126,10 @@ pub async fn a_write_behind_one_that_was_not_sent_is_not_sent(b: Bench) {
     b.make("/data", "old").await;
     b.make("/ready", "old").await;
     let impatient = WithTimeout::new(b.conn.clone(), Duration::ZERO);
-    loop {
-        let start = Instant::now();
-        let data = impatient.set(b.at("/data"), "new", Version::Any);
-        let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
-        // A busy machine may have stopped this thread between the calls.
-        let are_queued_together = start.elapsed() < Duration::from_millis(900);
-        let ready = ready.await;
-        b.refused(data.await, ErrorKind::NotSent);
-        if are_queued_together {
-            b.refused(ready, ErrorKind::NotSent);
-            break;
-        }
-        b.set("/ready", "old").await;
-    }
+    let data = impatient.set(b.at("/data"), "new", Version::Any);
+    let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
+    b.refused(ready.await, ErrorKind::NotSent);
+    b.refused(data.await, ErrorKind::NotSent);
     assert_eq!(b.data("/ready").await, "old", "{b}");
     b.set("/ready", "later").await;
 }

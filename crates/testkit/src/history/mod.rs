@@ -31,8 +31,8 @@
 //!   with every reply. After `OutcomeUnknown`, or without a reply, the write may have been applied
 //!   at any later time, or never. Any other error means that it was not applied.
 //! - **Queued writes take effect as a prefix** ([`Fault::NotAPrefix`]). If a write succeeds, then each write that
-//!   was pending on its connection when it was called has been executed. So all nodes must be in one cell, and
-//!   replies must be awaited promptly.
+//!   was pending on its connection when it was called has been executed. So all nodes must be in one cell, each
+//!   connection must be used by one task, and servers must not throttle writes.
 //! - **Reads right after a `sync`** of the same node on the same connection are part of that order.
 //!   Other reads may be stale, as with ZooKeeper.
 //! - **Reads never go back** ([`Fault::WentBack`]) on one connection: they are never older than an

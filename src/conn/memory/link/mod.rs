@@ -206,7 +206,7 @@ impl MemoryLink {
                 job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
                 continue;
             }
-            if let Err(err) = job.request.check_turn() {
+            if let Err(err) = job.check_order() {
                 job.answer(Err(err));
                 continue;
             }

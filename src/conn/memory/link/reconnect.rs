@@ -87,7 +87,7 @@ impl MemoryLink {
                 outcome::resolve(&reader, &job.request, job.zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
-            let earlier = state.waiting.range(..seq).map(|(_, job)| job);
+            let earlier = state.waiting.range_mut(..seq).map(|(_, job)| job);
             if let Some(job) = job.resolved(outcome, earlier) {
                 state.waiting.insert(seq, job);
             }

@@ -74,7 +74,8 @@ impl Driver {
             self.fail_unsent(job);
             return None;
         }
-        if let Some(result) = self.local_reply(&job.request) {
+        let refusal = job.check_order().err().map(Err);
+        if let Some(result) = refusal.or_else(|| self.local_reply(&job.request)) {
             job.answer(result);
             return None;
         }
@@ -126,7 +127,7 @@ impl Driver {
 
     /// The reply to a request that needs no server.
     fn local_reply(&mut self, request: &Request) -> Option<Result<Reply>> {
-        if let Err(err) = request.check_turn().and_then(|()| self.sessions.check(request)) {
+        if let Err(err) = self.sessions.check(request) {
             return Some(Err(err));
         }
         match request.op {

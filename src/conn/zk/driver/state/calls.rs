@@ -208,8 +208,8 @@ impl Calls {
     }
 
     /// The calls before the call `seq` that may be sent again.
-    pub(crate) fn waiting_before(&self, seq: u64) -> impl Iterator<Item = &Job> {
-        self.unresolved.range(..seq).map(|(_, job)| job).chain(self.unsent.before(seq))
+    pub(crate) fn waiting_before(&mut self, seq: u64) -> impl Iterator<Item = &mut Job> {
+        self.unresolved.range_mut(..seq).map(|(_, job)| job).chain(self.unsent.before(seq))
     }
 
     pub(crate) fn take_unresolved(&mut self) -> BTreeMap<u64, Job> {
