@@ -490,6 +490,7 @@ impl Request {
     /// Keeps the deadline at or before `limit`, whatever the default timeout becomes.
     pub(crate) fn no_later_than(mut self, limit: Option<Moment>) -> Self {
         self.timing.limit = self.timing.limit.into_iter().chain(limit).min();
+        self.has_timeout_per_reply &= limit.is_none();
         self
     }
 

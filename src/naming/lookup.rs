@@ -8,6 +8,7 @@ use crate::model::{
 };
 use crate::recipes::{PidGuard, PidNode};
 use crate::tree;
+use crate::tree::read::read_batch;
 
 /// Where a service can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,12 +109,16 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>> {
         let listed = if_exists(conn.children(&path).await)?;
         let names = listed.map(|children| children.names).unwrap_or_default();
         let reads = names.iter().map(|name| Read::Get(path.child(name)));
-        for read in conn.read_many(reads).await? {
-            // A child that was just deleted, or may not be read, is skipped.
-            if let Ok(ReadReply::Node(node)) = read
-                && is_member(&node)
-            {
-                entries.extend(Service::parse(&node.data).0.entries);
+        for read in read_batch(conn, reads.collect()).await? {
+            match read {
+                Ok(ReadReply::Node(node)) if is_member(&node) => {
+                    entries.extend(Service::parse(&node.data).0.entries);
+                }
+                // A child that was just deleted, or may not be read, is skipped.
+                Err(err) if !matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
+                    return Err(err);
+                }
+                _ => {}
             }
         }
     }

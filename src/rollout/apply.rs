@@ -28,7 +28,7 @@ pub(super) async fn read(conn: &dyn Conn, edits: &[&Edit]) -> Result<Vec<Result<
     let is_acl = |edit: &Edit| matches!(edit, Edit::SetAcl { .. });
     let paths =
         |acl| edits.iter().filter(move |edit| is_acl(edit) == acl).map(|edit| edit.path().clone());
-    // The reads are queued behind the sync, so that all take one round trip.
+    // The reads are queued behind the sync, so that it costs no round trip of its own.
     let synced = conn.sync(first.path());
     let with_data: Vec<_> = paths(false).collect();
     let with_acl: Vec<_> = paths(true).map(|path| read_acl(conn, path)).collect();

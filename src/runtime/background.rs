@@ -18,7 +18,7 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::model::paused_clock;
 
-/// Runs the timers, dials and tunnels of all [sessions](super::sessions). A blocked call here stops their deadlines and
+/// Drives the timers, Tokio sockets and tunnels of all [sessions](super::sessions). A blocked call here stops their deadlines and
 /// lease renewals.
 ///
 /// Therefore log subscribers do not run on this thread: `tracing` events from it are discarded,

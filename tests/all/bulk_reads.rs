@@ -76,6 +76,7 @@ async fn all_readers_of_a_session_share_the_bound() {
     let (_server, proxy, paths) = serve(0, 12).await;
     let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, LIMIT * 3);
     proxy.round_trip(Duration::from_millis(40));
+    // Large replies do not make a server look distant, so the plain reads are bounded, too.
     let bulk: Vec<_> =
         (0..3).map(|_| conn.read_many(paths.iter().cloned().map(Read::Get))).collect();
     let plain: Vec<_> = paths.iter().cycle().take(36).map(|path| conn.get(path)).collect();
@@ -98,6 +99,25 @@ async fn a_scan_of_a_distant_cell_may_take_longer_than_one_deadline() {
         count += 1;
     }
     assert_eq!(count, 3001);
+}
+
+#[tokio::test]
+async fn plain_reads_of_a_distant_cell_do_not_wait_for_the_bound() {
+    let (_server, proxy, paths) = serve(200, 0).await;
+    proxy.round_trip(Duration::from_millis(20));
+    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, LIMIT);
+    conn.exists("/d").await.unwrap();
+    proxy.black_hole(Direction::ToClient);
+    proxy.clear_log();
+    let gets = join_all(paths.iter().map(|path| conn.get(path)));
+    let requested = || {
+        let log = proxy.log();
+        let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read));
+        reads.map(|entry| entry.paths.len()).sum::<usize>()
+    };
+    until("all requests", || async { requested() >= paths.len() }).await;
+    proxy.heal();
+    assert!(gets.await.iter().all(Result::is_ok));
 }
 
 /// Makes the calls of `queue` while `conn` is disconnected, so that they wait together.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::conn::options::SessionOptions;
-use crate::model::largest_request;
+use crate::model::{Op, Request, largest_request};
 
 /// The default bound.
 const DEFAULT_BYTES: usize = 32 << 20;
@@ -16,6 +16,8 @@ const DEFAULT_BYTES: usize = 32 << 20;
 const MIN_DEFAULT_NODES: usize = 8;
 /// The most nodes in one multi-read. A server needs several times the size of a reply while it builds it.
 const MAX_NODES_PER_REQUEST: usize = 16;
+/// More nodes than this do not fit the requests that a session may have in flight.
+const MAX_NODES: usize = 256 * MAX_NODES_PER_REQUEST;
 /// The most bytes of a multi-read that has several nodes. It is far below any usual `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
 /// Beyond this round-trip time, 256 single reads in flight are faster than the multi-reads that the bound allows.
@@ -33,7 +35,7 @@ impl ReadLimits {
     pub(super) fn new(options: &SessionOptions) -> Arc<Self> {
         let node_bytes = largest_request(options.max_request).max(1);
         let nodes = match options.max_read_bytes {
-            Some(bytes) => (bytes / node_bytes).max(1),
+            Some(bytes) => (bytes / node_bytes).clamp(1, MAX_NODES),
             None => (DEFAULT_BYTES / node_bytes).max(MIN_DEFAULT_NODES),
         };
         let request_bytes = (node_bytes / 2).min(MAX_REQUEST_BYTES);
@@ -50,9 +52,14 @@ impl ReadLimits {
         (self.nodes / 2).clamp(1, MAX_NODES_PER_REQUEST)
     }
 
-    /// How many full requests may be in flight.
-    pub(super) fn requests(&self) -> usize {
-        self.nodes / self.nodes_per_request()
+    /// How many nodes `request` counts as.
+    pub(super) fn nodes_of(&self, request: &Request) -> usize {
+        match &request.op {
+            Op::Get(_) | Op::Children(_) => 1,
+            // Only an atomic multi-read is longer. It cannot be split, so its caller must keep its reply small.
+            Op::ReadMany(reads) => reads.len().min(self.nodes_per_request()),
+            _ => 0,
+        }
     }
 
     /// The most bytes of a multi-read that has several nodes.

@@ -143,7 +143,7 @@ impl UnsentReads {
         Some(Part::Batch(batch))
     }
 
-    /// Returns the results in the `reply` to `part`. Reads that need another attempt are unsent again.
+    /// Returns the results in the `reply` to `part`. Reads that need another attempt are queued again.
     fn results_of(&mut self, part: Part, reply: Result<Reply>) -> Vec<(usize, Result<ReadReply>)> {
         let batch = match part {
             Part::Single((index, read)) => {

@@ -1,4 +1,4 @@
-//! Reads many nodes in one round trip, for listings of contenders. `PartyInfo` is a row of such a listing.
+//! Reads many nodes together, for listings of contenders. `PartyInfo` is a row of such a listing.
 
 use bytes::Bytes;
 

@@ -9,6 +9,7 @@ use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::{
     CURATOR_LEASES, Directory, SemaphoreLayout, curator_lease_number,
 };
+use crate::tree::read::read_batch;
 
 /// The state of a semaphore.
 #[derive(Debug)]
@@ -131,7 +132,7 @@ async fn read_holders<'a>(
     names: impl Iterator<Item = &'a str>,
 ) -> Result<Vec<PermitContender>> {
     let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
-    let replies = conn.read_many(paths.iter().cloned().map(Read::Get)).await?;
+    let replies = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
     let mut holders = Vec::new();
     for (path, reply) in paths.into_iter().zip(replies) {
         if let Some(ReadReply::Node(node)) = if_exists(reply)? {

@@ -15,6 +15,7 @@ use crate::recipes::common::sequence_reset::expect_creations;
 use crate::recipes::common::{PrimaryAckConn, retry_pause};
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::tree::read::read_batch;
 
 use super::list::decode;
 use super::sequence_numbers::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
@@ -159,7 +160,7 @@ impl GroupsView {
         // the children has left.
         let reads =
             paths.iter().flat_map(|path| [Read::Get(path.clone()), Read::Children(path.clone())]);
-        let found = conn.read_many(reads).await?;
+        let found = read_batch(conn, reads.collect()).await?;
         let mut groups = Vec::with_capacity(paths.len());
         for (path, found) in paths.into_iter().zip(found.chunks(2)) {
             match found {

@@ -91,7 +91,7 @@ impl Driver {
             Ok(watched) => watched,
             Err(err) => return job.answer(Err(err)),
         };
-        job.state.nodes = self.reads.nodes_of(&request);
+        job.state.nodes = self.reads.limits().nodes_of(&request);
         self.timer.schedule(request.deadline());
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         let reply = client.send(request, job.state.watched, on_reply);

@@ -44,7 +44,7 @@ impl Driver {
             zxids: self.calls.zxids(),
             limits: self.reads.limits().clone(),
             has_multi_read: self.sessions.has_multi_read(),
-            multi_reads: Semaphore::new(self.reads.limits().requests()),
+            nodes: Semaphore::new(self.reads.limits().nodes()),
         });
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
@@ -68,7 +68,9 @@ impl Driver {
             return self.link.mark_unhealthy();
         }
         let Some(job) = self.calls.resolved(seq) else { return };
-        self.silence.replied();
+        if !outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::Timeout) {
+            self.silence.replied();
+        }
         let name = match &outcome {
             Ok(WriteOutcome::Applied(_)) => "applied",
             Ok(WriteOutcome::NotApplied) => "not applied",
@@ -100,8 +102,8 @@ struct Reader {
     zxids: Arc<Mutex<SeenZxids>>,
     limits: Arc<ReadLimits>,
     has_multi_read: bool,
-    /// Keeps the multi-reads of all writes within `limits`.
-    multi_reads: Semaphore,
+    /// Keeps the reads for all writes within `limits`.
+    nodes: Semaphore,
 }
 
 impl Reader {
@@ -111,7 +113,6 @@ impl Reader {
             return Err(request.error(ErrorKind::Unsupported));
         }
         let parts = reads.chunks(self.limits.nodes_per_request()).map(|reads| async {
-            let _permit = self.multi_reads.acquire().await;
             self.send(request.subrequest(Op::ReadMany(reads.to_vec()), request.path.clone())).await
         });
         let mut all = Vec::with_capacity(reads.len());
@@ -125,6 +126,8 @@ impl Reader {
     }
 
     async fn send(&self, request: Request) -> Result<Reply> {
+        // Cannot fail: the semaphore is never closed.
+        let _permits = self.nodes.acquire_many(self.limits.nodes_of(&request) as u32).await;
         let reply = self.client.clone().send_until_admitted(request.clone()).await?.reply;
         self.zxids.lock().observe(&request, &reply);
         Ok(reply)

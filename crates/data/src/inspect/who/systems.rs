@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
+use zkcells::unstable::tree::read_batch;
 use zkcells::wildcard::Pattern;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
 
@@ -180,7 +181,7 @@ async fn read_holders(conn: &dyn Conn, path: &ZkPath, pattern: &str) -> Result<V
     if let Some(failed) = found.failed.into_iter().next() {
         return Err(failed.error);
     }
-    let replies = conn.read_many(found.paths.iter().cloned().map(Read::Get)).await?;
+    let replies = read_batch(conn, found.paths.iter().cloned().map(Read::Get).collect()).await?;
     let holders = found.paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
         Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() || is_hive_lock(&path) => {
             Some(Ok(Holder::new(path, node)))

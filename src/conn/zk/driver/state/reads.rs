@@ -30,7 +30,7 @@ pub(crate) struct Reads {
     /// Whether merging suits the current server.
     suits_server: bool,
     has_listed_large_node: bool,
-    /// The fastest small reply of the current server.
+    /// The fastest small reply so far. It outlasts a reconnect, so that an overloaded server does not look distant.
     round_trip: Duration,
 }
 
@@ -62,7 +62,6 @@ impl Reads {
     /// Starts with a new server. `suits_merging` is false if it lacks multi-reads, or if they bypass its cache.
     pub(crate) fn connected(&mut self, suits_merging: bool) {
         self.suits_server = suits_merging;
-        self.round_trip = Duration::MAX;
     }
 
     /// Ends merging for good, because a server has rejected a merged request as a whole.
@@ -84,16 +83,6 @@ impl Reads {
         self.has_listed_large_node |= is_large(stat);
     }
 
-    /// How many nodes `request` counts as if it is sent alone.
-    pub(crate) fn nodes_of(&self, request: &Request) -> usize {
-        match &request.op {
-            Op::Get(_) | Op::Children(_) => 1,
-            // Only an atomic multi-read is longer. Its caller has checked the sizes.
-            Op::ReadMany(reads) => reads.len().min(self.limits.nodes_per_request()),
-            _ => 0,
-        }
-    }
-
     /// Decides about the start of `unsent`, while `in_flight` nodes are requested.
     pub(crate) fn next<'a>(
         &self,
@@ -109,9 +98,10 @@ impl Reads {
         }
         let (request, nodes) = match self.mergeable(unsent) {
             (calls @ 2.., nodes) => (NextRequest::Merged(calls), nodes),
-            _ => (NextRequest::Alone, self.nodes_of(first)),
+            _ => (NextRequest::Alone, self.limits.nodes_of(first)),
         };
-        // A part of the reads may fit. But small requests would free little room, and so stay small.
+        // The whole request waits, even if some of its reads would fit. The reply to a smaller request would free room
+        // only for another small one.
         if nodes == 0 || in_flight + nodes <= self.limits.nodes() {
             request
         } else if !is_bulk && self.limits.is_distant() {
