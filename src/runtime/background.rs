@@ -29,19 +29,20 @@ pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 pub(crate) static BACKGROUND: Background =
     Background::new("zkcells-keeper", || {}).or_paused_runtime();
 
-/// The process that has started the threads.
-static OWNER: OnceLock<u32> = OnceLock::new();
+/// Detects a fork after the first thread has started. Comparing process ids would cost each call a system call.
+static FORKS: OnceLock<forkguard::Guard> = OnceLock::new();
 
 /// Fails in the child of a `fork`, which has the handles of its parent's threads, but not the threads.
 ///
 /// New threads would not help: the reactor of the client crate exists once, and is shared with the parent.
 pub(crate) fn check_not_forked() -> Result<(), &'static str> {
-    match OWNER.get() {
-        Some(owner) if *owner != std::process::id() => {
-            Err("this process was forked after it had used zkcells; fork earlier, or call exec")
-        }
-        _ => Ok(()),
+    // A guard reports each fork once, so the stored guard must stay unchanged.
+    if FORKS.get().is_some_and(|guard| guard.clone().detected_fork()) {
+        return Err(
+            "this process was forked after it had used zkcells; fork earlier, or call exec",
+        );
     }
+    Ok(())
 }
 
 /// Sleeps on any runtime, by the same clock as `Moment`.
@@ -115,7 +116,8 @@ impl Background {
     }
 
     fn start(&self) -> Result<Handle, String> {
-        OWNER.get_or_init(std::process::id);
+        let guard = forkguard::Guard::try_new().map_err(|err| err.to_string())?;
+        FORKS.get_or_init(|| guard);
         let runtime = Builder::new_current_thread()
             .enable_all()
             .on_thread_unpark(self.on_wake)

@@ -37,6 +37,7 @@ mod watching;
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -64,6 +65,8 @@ use crate::model::{Hosts, Moment, Result};
 
 /// How many events the driver handles before it lets other tasks run.
 const TURNS_PER_YIELD: u64 = 64;
+/// How long the driver may leave new commands unread while it cannot send anything.
+const MAX_COMMAND_DELAY: Duration = Duration::from_millis(10);
 
 /// A completion that the driver must handle, such as a reply or a watch event.
 enum Signal {
@@ -131,6 +134,7 @@ impl Driver {
     /// Runs until the connection is closed or its last clone is dropped.
     pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut is_dropped = false;
+        let mut has_recent_reply = false;
         for turn in 1_u64.. {
             // A driver that always has work must not keep its own socket and the other sessions waiting.
             if turn.is_multiple_of(TURNS_PER_YIELD) {
@@ -144,6 +148,12 @@ impl Driver {
             if self.may_end() {
                 return self.end(commands).await;
             }
+            // While reads wait for the next reply, new calls could only wait behind them. Waking up for each of them
+            // would cost more than the calls themselves.
+            let defers_commands = has_recent_reply && self.is_waiting_for_room();
+            if defers_commands {
+                self.timer.schedule(Moment::after(MAX_COMMAND_DELAY));
+            }
             // Any handler may have changed these times.
             let times = [self.calls.unsent_deadline(), self.report.due(), self.closing.deadline()];
             for time in times.into_iter().flatten() {
@@ -153,10 +163,11 @@ impl Driver {
             tokio::select! {
                 biased;
                 signal = self.tasks.next() => {
+                    has_recent_reply = true;
                     self.handle_signal(signal);
                     self.drain();
                 }
-                command = commands.recv(), if !is_dropped => match command {
+                command = commands.recv(), if !is_dropped && !defers_commands => match command {
                     Some(command) => self.handle_command(command),
                     None => {
                         is_dropped = true;
@@ -165,7 +176,10 @@ impl Driver {
                 },
                 event = self.leases.next_event() => self.on_lease_event(event),
                 change = self.link.changed() => self.on_link_change(change),
-                () = self.timer.fired() => self.on_timer(),
+                () = self.timer.fired() => {
+                    has_recent_reply = false;
+                    self.on_timer();
+                }
             }
         }
     }

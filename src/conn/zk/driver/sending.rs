@@ -63,6 +63,11 @@ impl Driver {
         }
     }
 
+    /// Whether the first unsent call waits because the bound on replies is reached.
+    pub(super) fn is_waiting_for_room(&self) -> bool {
+        self.reads.next(self.calls.unsent(), self.calls.nodes_in_flight()) == NextRequest::NotYet
+    }
+
     /// Removes the first unsent call. Returns it if it still needs the server.
     fn take_next(&mut self, now: Moment) -> Option<(u64, Job)> {
         let (seq, mut job) = self.calls.pop_unsent()?;

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 use zkcells::unstable::tree::read_batch;
 use zkcells::wildcard::Pattern;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
+use zkcells::{Conn, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
 
 use crate::decode::Decoded;
 

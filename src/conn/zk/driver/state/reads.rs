@@ -90,7 +90,7 @@ impl Reads {
         in_flight: usize,
     ) -> NextRequest {
         let mut unsent = unsent.peekable();
-        let Some(&first) = unsent.peek() else { return NextRequest::NotYet };
+        let Some(&first) = unsent.peek() else { return NextRequest::Alone };
         let is_bulk = matches!(first.op, Op::ReadMany(_));
         let is_merging = self.is_merging_allowed && self.suits_server;
         if !is_bulk && !is_merging {
