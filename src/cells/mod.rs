@@ -38,10 +38,11 @@
 //!   [`Auth::kerberos_for`]. The scheme `jaas` reads a JAAS file: see [`Auth::from_jaas`].
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
-//! * `may_move_to` names the servers to which credentials may follow the cell, if `zk split` moves it.
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
 //! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
 //! * `max_read_bytes` [bounds the replies in flight](crate::SessionOptions::with_max_read_bytes).
+//! * `may_move_to` names the servers to which `zk split` may move the cell. Without it, no node can pause or redirect
+//!   the cell.
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -161,7 +162,7 @@ pub struct CellConfig {
     pub merge_reads: bool,
     /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
-    /// The servers to which credentials may follow the cell, if `zk split` moves it.
+    /// The servers to which `zk split` may move the cell. Without them, the cell ignores the nodes of a split.
     pub may_move_to: Option<Hosts>,
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,

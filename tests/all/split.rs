@@ -14,8 +14,8 @@ use zkcells_server::{Gateway, Server};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
-use crate::support::command::{Outcome, Workdir, outcome};
-use crate::support::raw::{RawClient, add_auth, create, get};
+use crate::support::command::{Outcome, Workdir, outcome, zk};
+use crate::support::raw::{RawClient, create};
 use crate::support::{LIMIT, soon, until};
 
 const STATE: &str = "/zkcells/splits/app/state";
@@ -46,9 +46,16 @@ impl Pair {
 
     fn cells(&self, address: String, more: serde_json::Value) -> Cells {
         let mut nyc = json!({"addrs": address, "root": "/app", "session_timeout": "60s"});
+        nyc["may_move_to"] = self.new.connect_string().into();
         nyc.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        nyc.as_object_mut().unwrap().retain(|_, value| !value.is_null());
         let other = json!({"addrs": address, "root": "/other", "session_timeout": "60s"});
         Cells::builder().config_json(json!({"nyc": nyc, "sjc": other}).to_string()).build().unwrap()
+    }
+
+    /// Returns the configuration in which the cell cannot move.
+    fn fixed_cells(&self) -> Cells {
+        self.cells(self.old.connect_string(), json!({"may_move_to": null}))
     }
 
     fn conn(&self) -> MetaConn {
@@ -142,40 +149,82 @@ async fn a_copy_that_is_not_committed_is_not_served() {
 }
 
 #[tokio::test]
-async fn credentials_of_the_library_follow_only_where_the_configuration_allows() {
+async fn a_cell_follows_only_to_servers_that_its_configuration_names() {
     let pair = Pair::start().await;
     pair.commit().await;
-    let with_credentials = |more| {
-        let cells = pair.cells(pair.old.connect_string(), more);
-        MetaConn::new(cells.with_security(None, vec![Auth::digest("app", "secret")]).unwrap())
-    };
-    let err = with_credentials(json!({})).get("/zk/nyc/motd").await.unwrap_err();
+    let cells = pair.cells(pair.old.connect_string(), json!({"may_move_to": "127.0.0.1:1"}));
+    let err = MetaConn::new(cells).get("/zk/nyc/motd").await.unwrap_err();
     assert!(err.to_string().contains("may_move_to"), "{err}");
     assert!(pair.on_new.exists(STATE).await.unwrap().is_some());
-    let allowed = with_credentials(json!({"may_move_to": pair.new.connect_string()}));
-    assert_eq!(allowed.get("/zk/nyc/motd").await.unwrap().data, "new");
+}
+
+/// Starts a gateway. Returns it with a client of its port for `nyc`.
+async fn through_gateway(cells: Cells) -> (Gateway, WithTimeout<ZkConn>) {
+    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
+    let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
+    let options = SessionOptions::default().with_session_timeout(LIMIT);
+    let options = options.with_auth(Auth::digest("app", "secret"));
+    (gateway, WithTimeout::new(ZkConn::new(&port.to_string(), options).unwrap(), LIMIT))
 }
 
 #[tokio::test]
-async fn a_gateway_sends_no_credentials_of_clients_to_servers_that_its_configuration_lacks() {
+async fn without_may_move_to_nobody_reads_the_state_of_a_split() {
     let pair = Pair::start().await;
     pair.commit().await;
-    for is_allowed in [false, true] {
-        let more =
-            if is_allowed { json!({"may_move_to": pair.new.connect_string()}) } else { json!({}) };
-        let cells = pair.cells(pair.old.connect_string(), more);
-        let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
-        let port = gateway
-            .bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0")
-            .await
-            .unwrap()
-            .to_string();
-        let anonymous =
-            WithTimeout::new(ZkConn::new(&port, SessionOptions::default()).unwrap(), LIMIT);
-        assert_eq!(anonymous.get("/motd").await.unwrap().data, "new");
-        let mut client = RawClient::connect(&port).await;
-        client.send(&[add_auth("app:secret"), get("/motd")]).await;
-        assert_eq!(client.reply().await.is_some(), is_allowed);
+    let proxy = FaultProxy::start(&pair.old.connect_string()).await.unwrap();
+    let cells = pair.cells(proxy.addr(), json!({"may_move_to": null}));
+    assert_eq!(MetaConn::new(cells.clone()).get("/zk/nyc/motd").await.unwrap().data, "old");
+    let (_gateway, client) = through_gateway(cells).await;
+    client.set("/motd", "mine", Version::Any).await.unwrap();
+    assert_eq!(client.get("/motd").await.unwrap().data, "mine");
+    let server = format!("{}/app", proxy.addr());
+    let cat = move || outcome(zk().args(["--server", &server, "cat", "/motd"]).output().unwrap());
+    assert_eq!(tokio::task::spawn_blocking(cat).await.unwrap().1, "mine");
+    let paths: Vec<_> = proxy.log().into_iter().flat_map(|entry| entry.paths).collect();
+    assert!(paths.iter().all(|path| !path.starts_with("/zkcells/splits")), "{paths:?}");
+}
+
+#[tokio::test]
+async fn a_reload_adds_and_removes_the_fence_without_ending_the_session() {
+    let pair = Pair::start().await;
+    let movable = pair.cells(pair.old.connect_string(), json!({}));
+    let conn = MetaConn::new(pair.fixed_cells());
+    conn.create("/zk/nyc/mine", "", Mode::Ephemeral).await.unwrap();
+    pair.on_old.create(STATE, "no state", Mode::Persistent).await.unwrap();
+    for _ in 0..2 {
+        conn.set("/zk/nyc/mine", "", Version::Any).await.unwrap();
+        conn.replace(movable.clone());
+        let err = conn.set("/zk/nyc/mine", "", Version::Any).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::NotSent);
+        conn.replace(pair.fixed_cells());
+    }
+    assert_eq!(conn.ephemerals("/zk/nyc").await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_gateway_fences_its_clients_after_a_reload_and_keeps_their_sessions() {
+    let pair = Pair::start().await;
+    let mut config = json!({"nyc": {"addrs": pair.old.connect_string(), "root": "/app"}});
+    let workdir = Workdir::new(&config.to_string());
+    let file = workdir.dir.join("cells.json");
+    let (gateway, client) = through_gateway(Cells::load(&file).unwrap()).await;
+    client.create("/mine", "", Mode::Ephemeral).await.unwrap();
+    config["nyc"]["may_move_to"] = pair.new.connect_string().into();
+    std::fs::write(&file, config.to_string()).unwrap();
+    gateway.reload().unwrap();
+    assert_eq!(client.ephemerals("/").await.unwrap().len(), 1);
+    pair.commit().await;
+    let has_followed = || async { client.get("/motd").await.is_ok_and(|node| node.data == "new") };
+    until("the move", has_followed).await;
+}
+
+#[test]
+fn zk_split_refuses_servers_that_may_move_to_lacks() {
+    for key in ["", r#", "may_move_to": "127.0.0.1:3""#] {
+        let workdir = Workdir::new(&format!(r#"{{"nyc": {{"addrs": "127.0.0.1:1"{key}}}}}"#));
+        let words = "split nyc --to 127.0.0.1:2 --data-dir a --to-dir b --start c --stop d";
+        let refused = workdir.run(&words.split(' ').collect::<Vec<_>>());
+        assert_refused(refused, "\"may_move_to\"");
     }
 }
 
@@ -196,8 +245,8 @@ impl Move {
         let start = || Ensemble::start_with(1, TTL_NODES, SETTINGS);
         let (old, new) = tokio::try_join!(start(), start()).unwrap();
         new.kill(1);
-        let workdir =
-            Workdir::new(&json!({"nyc": {"addrs": old.addrs(), "root": "/apps/nyc"}}).to_string());
+        let nyc = json!({"addrs": old.addrs(), "root": "/apps/nyc", "may_move_to": new.addrs()});
+        let workdir = Workdir::new(&json!({"nyc": nyc}).to_string());
         Move { old, new, workdir }
     }
 
@@ -279,6 +328,7 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     assert!(refused.1.contains(&named), "{refused:?}");
     assert_refused(refused, "without a gateway, by 1 session");
     direct.close().await.unwrap();
+    assert_refused(split.run(&["--gateways", "2"]).await, "1 gateway has answered");
     assert_refused(split.run(&["--max-pause", "1ms"]).await, "the limit is 1ms");
     assert!(!split.files().exists());
 

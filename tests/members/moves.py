@@ -47,7 +47,7 @@ class Move:
         prepare(self.old)
         self.old.start()
         self.config = WORK / f"cells-{free_port()}.json"
-        self.cell = {"addrs": self.old.address, "root": ROOT, **dict(cell)}
+        self.cell = {"addrs": self.old.address, "root": ROOT, "may_move_to": self.new.address, **dict(cell)}
         self.write_config()
         self.home = WORK / f"new-{free_port()}"
         self.home.mkdir()

@@ -349,6 +349,25 @@ def the_old_subtree_stays_if_the_new_servers_have_lost_the_cell():
 
 
 @test
+def a_gateway_without_may_move_to_stops_the_move_until_it_is_reloaded():
+    move = Move(old=1, new=1)
+    move.zk("touch", "-p", "/zk/nyc")
+    del move.cell["may_move_to"]
+    move.write_config()
+    move.start_gateways()
+    move.cell["may_move_to"] = move.new.address
+    move.write_config()
+    assert "0 gateways have answered" in move.split(code=1)
+    writer = Writer(move.cell_ports)
+    assert "without a gateway" in move.split("--gateways", "0", code=1)
+    for gateway in move.gateways:
+        gateway.process.send_signal(signal.SIGHUP)
+    until("the reconnect", lambda: "CONNECTED" in writer.states)
+    move.split("--gateways", "2")
+    writer.check(move.new.address)
+
+
+@test
 def an_ensemble_with_local_sessions_is_refused():
     move = started(old=3, new=1, settings={"localSessionsEnabled": "true", "localSessionsUpgradingEnabled": "true"})
     assert "local sessions" in move.split(code=1)
@@ -362,12 +381,15 @@ def a_cell_that_demands_authentication_moves_where_its_configuration_allows():
     enforcing = ["-Dzookeeper.enforce.auth.enabled=true", "-Dzookeeper.enforce.auth.schemes=digest"]
     move = Move(old=1, new=1, properties=enforcing, cell={"auth": [{"scheme": "digest", "file": str(secret)}]})
     move.zk("touch", "/zk/nyc")
+    move.cell["may_move_to"] = "127.0.0.1:1"
+    move.write_config()
     move.start_gateways()
     options = {"auth_data": [("digest", "app:secret")], "default_acl": [make_digest_acl("app", "secret", all=True)]}
     writers = [Writer(move.cell_ports, **options), Writer(move.main_ports, "/zk/nyc", **options)]
     assert "may_move_to" in move.split(code=1)
     move.cell["may_move_to"] = move.new.address
     move.write_config()
+    assert "would not follow" in move.split(code=1)
     for gateway in move.gateways:
         gateway.process.send_signal(signal.SIGHUP)
     move.split()

@@ -31,19 +31,23 @@ pub trait Dialer: Debug + Send + Sync + 'static {
 /// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
 type MoveFn = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
 
+/// Returns a connection in the same session that obeys the fence of `zk split`, if the cell can move now.
+type FenceFn = Box<dyn Fn(&CellConfig) -> Option<CellConnection> + Send + Sync>;
+
 /// A connection to a cell, which may be able to move to another address.
 pub struct CellConnection {
     conn: Arc<dyn Conn>,
     moves: Option<MoveFn>,
     /// Knows where `zk split` has moved the cell.
     pub(super) forwarded: Option<AddressHandle>,
+    fences: Option<FenceFn>,
 }
 
 impl CellConnection {
     /// A connection that cannot move. If the address of the cell changes, a new connection is
     /// created.
     pub fn new(conn: impl Conn) -> Self {
-        CellConnection { conn: Arc::new(conn), moves: None, forwarded: None }
+        CellConnection { conn: Arc::new(conn), moves: None, forwarded: None, fences: None }
     }
 
     /// Sets the function that moves the connection when only the address of the cell has changed.
@@ -60,6 +64,16 @@ impl CellConnection {
 
     pub(crate) fn conn(&self) -> &Arc<dyn Conn> {
         &self.conn
+    }
+
+    /// Takes the `may_move_to` of `cell`, which differs in nothing else. The session stays.
+    pub(super) fn allow_moves(&mut self, cell: &CellConfig) {
+        if let Some(fenced) = self.fences.as_ref().and_then(|fences| fences(cell)) {
+            *self = fenced;
+        }
+        if let Some(handle) = &self.forwarded {
+            handle.allow(cell);
+        }
     }
 
     pub(crate) fn change_address(&self, cell: &CellConfig) -> bool {
@@ -95,13 +109,25 @@ impl CellDialer {
             }
             _ => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)),
         };
-        let Some(paths) = SplitPaths::of(cell) else { return dial(cell).map(movable) };
-        let conn = Forwarding::new(cell, paths, Box::new(dial))?;
-        let handle = conn.address_handle();
-        let dialled =
-            CellConnection { forwarded: Some(handle.clone()), ..CellConnection::new(conn) };
-        Ok(dialled.on_address_change(move |cell| handle.move_to(cell)))
+        let conn = dial(cell)?;
+        if let Some(paths) = SplitPaths::if_movable(cell) {
+            return Ok(forwarding(Forwarding::new(conn, cell, paths, Box::new(dial))));
+        }
+        let plain = movable(conn.clone());
+        let fences = move |cell: &CellConfig| {
+            let paths = SplitPaths::if_movable(cell)?;
+            // `allow` adds the key, and so checks the session that callers already use.
+            let before = CellConfig { may_move_to: None, ..cell.clone() };
+            Some(forwarding(Forwarding::new(conn.clone(), &before, paths, Box::new(dial.clone()))))
+        };
+        Ok(CellConnection { fences: Some(Box::new(fences)), ..plain })
     }
+}
+
+fn forwarding(conn: Forwarding) -> CellConnection {
+    let handle = conn.address_handle();
+    let dialled = CellConnection { forwarded: Some(handle.clone()), ..CellConnection::new(conn) };
+    dialled.on_address_change(move |cell| handle.move_to(cell))
 }
 
 impl Dialer for CellDialer {
@@ -152,7 +178,7 @@ pub fn whole_ensemble(
 ///
 /// `Config` if the forwarding address may not be followed.
 pub async fn locate(mut cell: CellConfig, wait: Duration) -> Result<CellConfig> {
-    let Some(paths) = SplitPaths::of(&cell) else { return Ok(cell) };
+    let Some(paths) = SplitPaths::if_movable(&cell) else { return Ok(cell) };
     for _ in 0..MAX_FORWARDS {
         let (conn, _) = whole_ensemble(&cell, Some(Duration::ZERO))?;
         let state = tokio::time::timeout(wait, split::read_state(&*conn, &paths)).await;

@@ -11,6 +11,9 @@
 //!
 //! The first reads are sent together with the first check, so only a first write costs a round trip. The session does
 //! not move with the cell: it ends, with its watches.
+//!
+//! Only a cell with `may_move_to` has this wrapper. If a reload removes that key, the wrapper stays for the sake of the
+//! session, but checks nothing.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -127,10 +130,10 @@ impl Waiting {
 }
 
 impl Forwarding {
-    /// Returns the connection to the cell `config`, whose nodes are `paths`. Does no I/O.
-    pub(super) fn new(config: &CellConfig, paths: SplitPaths, dial: Dial) -> Result<Forwarding> {
+    /// Wraps `conn`, which leads to the cell `config`, whose nodes are `paths`. Does no I/O.
+    pub(super) fn new(conn: ZkConn, config: &CellConfig, paths: SplitPaths, dial: Dial) -> Self {
         let place = Place {
-            conn: dial(config)?,
+            conn,
             config: config.clone(),
             forwards: 0,
             copy: None,
@@ -142,7 +145,7 @@ impl Forwarding {
             waiting: VecDeque::new(),
             is_closed: false,
         };
-        Ok(Forwarding(Arc::new(Cell { paths, dial, place: Mutex::new(place) })))
+        Forwarding(Arc::new(Cell { paths, dial, place: Mutex::new(place) }))
     }
 
     pub(super) fn address_handle(&self) -> AddressHandle {
@@ -153,7 +156,20 @@ impl Forwarding {
 impl AddressHandle {
     /// Takes the `may_move_to` of `config`.
     pub(super) fn allow(&self, config: &CellConfig) {
-        self.0.place.lock().config.may_move_to = config.may_move_to.clone();
+        let place = &mut *self.0.place.lock();
+        let before = std::mem::replace(&mut place.config.may_move_to, config.may_move_to.clone());
+        match (before, &config.may_move_to) {
+            (None, Some(_)) if !place.is_closed => {
+                // The session is in use without a check, so even calls that are bound to it must wait.
+                place.has_seen_state = true;
+                self.0.start_check(place, Moment::after(DEFAULT_TIMEOUT));
+            }
+            (Some(_), None) => {
+                place.stop_checking();
+                self.0.serve(place, None);
+            }
+            _ => {}
+        }
     }
 
     /// Whether a forwarding address has led to the servers of `config`.
@@ -199,7 +215,9 @@ impl Place {
     /// Callers get only sessions that were checked. So until an event, a request that is bound to a session is either
     /// watched, or fails because that session has ended. After `close`, nothing is sent and nothing can be checked.
     fn admits(&mut self, is_bound: bool) -> bool {
-        self.is_serving() || (!self.has_seen_state && (is_bound || self.is_closed))
+        self.config.may_move_to.is_none()
+            || self.is_serving()
+            || (!self.has_seen_state && (is_bound || self.is_closed))
     }
 
     fn stop_checking(&mut self) {
@@ -327,7 +345,7 @@ impl Cell {
         let expected = self.place.lock().copy.clone();
         let failure = match found {
             Ok(Found::Serving(watch)) => {
-                self.if_current(number, |place| self.serve(place, watch));
+                self.if_current(number, |place| self.serve(place, Some(watch)));
                 self.until_event(number).await;
                 None
             }
@@ -385,8 +403,8 @@ impl Cell {
     }
 
     /// Lets everything that waits go on, in its order.
-    fn serve(self: &Arc<Self>, place: &mut Place, watch: Watch) {
-        place.watch = Some(watch);
+    fn serve(self: &Arc<Self>, place: &mut Place, watch: Option<Watch>) {
+        place.watch = watch;
         place.has_seen_state = false;
         if let Some(check) = &mut place.check {
             check.deadline = None;

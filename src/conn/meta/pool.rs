@@ -68,6 +68,8 @@ pub(crate) struct CellRoute {
 struct Slot {
     cell: CellConfig,
     dialled: CellConnection,
+    /// The first connection of `dialled`, which a reload may wrap. Callers may still have it.
+    first: Arc<dyn Conn>,
     /// The connection of the cell's routes, with the address of the read server that it uses.
     routed: Option<(Option<String>, Arc<dyn Conn>)>,
 }
@@ -110,7 +112,7 @@ impl ConnCache {
             ));
         };
         state.supplied.insert(cell.name.clone(), conn.clone());
-        place.insert(Slot { cell, dialled: CellConnection::new(conn), routed: None });
+        place.insert(Slot::new(cell, CellConnection::new(conn)));
         Ok(())
     }
 
@@ -133,6 +135,7 @@ impl ConnCache {
     /// Returns the connection to `cell`. It takes paths as on the cell's servers.
     ///
     /// Closing the connection closes it for all users; the next call creates a new connection.
+    /// If a reload gives the cell a `may_move_to`, only connections that are requested afterwards obey `zk split`.
     ///
     /// # Errors
     ///
@@ -197,6 +200,10 @@ impl ConnCache {
 }
 
 impl Slot {
+    fn new(cell: CellConfig, dialled: CellConnection) -> Self {
+        Slot { cell, first: dialled.conn().clone(), dialled, routed: None }
+    }
+
     /// Changes the configuration. Returns whether the connection can still be used.
     ///
     /// `may_move` says whether the session may move from one address to another.
@@ -205,9 +212,12 @@ impl Slot {
         cell: CellConfig,
         may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
     ) -> bool {
-        self.cell.may_move_to = cell.may_move_to.clone();
+        if self.cell.may_move_to != cell.may_move_to {
+            self.cell.may_move_to = cell.may_move_to.clone();
+            self.dialled.allow_moves(&self.cell);
+            self.routed = None;
+        }
         let forwarded = self.dialled.forwarded.as_ref();
-        forwarded.inspect(|handle| handle.allow(&cell));
         if self.cell == cell {
             return true;
         }
@@ -268,7 +278,7 @@ impl Pool {
                     Some(conn) => CellConnection::new(conn.clone()),
                     None => self.dial(&cell)?,
                 };
-                place.insert(Slot { cell, dialled, routed: None })
+                place.insert(Slot::new(cell, dialled))
             }
         };
         let conn = slot.dialled.conn().clone();
@@ -317,9 +327,9 @@ impl Conn for PooledConn {
         if let Some(cache) = self.cache.upgrade() {
             let state = &mut *cache.state.lock();
             if let Some(slots) = state.slots.as_mut()
-                && slots
-                    .get(&self.cell)
-                    .is_some_and(|slot| Arc::ptr_eq(slot.dialled.conn(), &self.conn))
+                && slots.get(&self.cell).is_some_and(|slot| {
+                    [&slot.first, slot.dialled.conn()].iter().any(|it| Arc::ptr_eq(it, &self.conn))
+                })
             {
                 slots.remove(&self.cell);
                 state.routes.clear();

@@ -7,6 +7,9 @@
 //!     state                     missing while the cell is served here; otherwise a `State`
 //! ```
 //!
+//! Anyone may be able to write these nodes. So they are read only for a cell with `may_move_to`, and lead only to the
+//! servers in that key.
+//!
 //! # The fence
 //!
 //! **Each connection to the subtree watches `state`, and passes on nothing that arrives after the event.** A server
@@ -44,6 +47,11 @@ pub struct SplitPaths {
 }
 
 impl SplitPaths {
+    /// Returns the nodes that the clients of `cell` obey; `None` unless it has `may_move_to` and can be split.
+    pub fn if_movable(cell: &CellConfig) -> Option<SplitPaths> {
+        cell.may_move_to.as_ref().and_then(|_| SplitPaths::of(cell))
+    }
+
     /// Returns the nodes of `cell`; `None` unless it is an ordinary subtree of one real ensemble.
     pub fn of(cell: &CellConfig) -> Option<SplitPaths> {
         let Address::Zk(hosts) = &cell.address else { return None };
@@ -126,15 +134,15 @@ pub fn is_allowed(cell: &CellConfig, to: &Hosts) -> bool {
 ///
 /// # Errors
 ///
-/// The reason, if `to` is no address, or if credentials would go to servers that the configuration does not name.
+/// The reason, if `to` is no address, or has a server that `may_move_to` lacks.
 pub fn forwarded(cell: &CellConfig, to: &str) -> Result<CellConfig, String> {
     let Address::Zk(old) = &cell.address else { return Err("the cell cannot move".into()) };
     let new = Hosts::parse(to).map_err(|why| format!("its forwarding address is wrong: {why}"))?;
     let new = new.with_chroot(old.chroot());
-    if !cell.auth.is_empty() && !is_allowed(cell, &new) {
+    if !is_allowed(cell, &new) {
         return Err(format!(
-            "the cell has moved to {new}, and credentials go only to servers that the configuration \
-             names; change the address of {} there, or set its may_move_to",
+            "its forwarding address is {new}, which its may_move_to lacks; if the cell has moved there, change the \
+             address of {} in the configuration",
             cell.name
         ));
     }
@@ -174,7 +182,7 @@ pub async fn read_state(conn: &dyn Conn, paths: &SplitPaths) -> Result<Option<St
 mod tests {
     use super::*;
     use crate::cells::Cells;
-    use crate::model::{Auth, CellName};
+    use crate::model::CellName;
 
     fn cell(json: &str) -> CellConfig {
         let cells = Cells::builder().config_json(format!(r#"{{"nyc": {json}}}"#)).build().unwrap();
@@ -193,11 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn credentials_follow_only_to_servers_that_the_configuration_names() {
-        let mut nyc = cell(r#"{"addrs": "a:1/top", "may_move_to": "b:1,c:1"}"#);
-        assert_eq!(forwarded(&nyc, "d:1/other").unwrap().address.to_string(), "d:1/top");
-        nyc.auth.push(Auth::digest("app", "secret"));
-        assert!(forwarded(&nyc, "c:1,b:1").is_ok());
+    fn a_cell_follows_only_to_servers_that_the_configuration_names() {
+        let nyc = cell(r#"{"addrs": "a:1/top", "may_move_to": "b:1,c:1"}"#);
+        assert_eq!(forwarded(&nyc, "c:1,b:1/other").unwrap().address.to_string(), "c:1,b:1/top");
         assert!(forwarded(&nyc, "b:1,d:1").unwrap_err().contains("may_move_to"));
     }
 }

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::dialer;
 use zkcells::unstable::servers::ServerSession;
-use zkcells::unstable::split::{SplitPaths, State};
+use zkcells::unstable::split::{SplitPaths, State, is_allowed};
 use zkcells::{Address, CellConfig, Cells, Conn, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath};
 use zkcells_data::offline::{Extras, LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
@@ -79,6 +79,8 @@ pub struct SplitOptions {
     pub commands: ServerCommands,
     /// The longest pause. Default: a quarter of the shortest session timeout.
     pub max_pause: Option<Duration>,
+    /// How many gateways must answer. A gateway without `may_move_to` is invisible while its clients only read.
+    pub gateways: usize,
 }
 
 /// A session that uses the subtree without a gateway, and so would stay with the old servers.
@@ -169,13 +171,36 @@ struct Copier {
 
 /// Returns the nodes of the cell `config`, or why it cannot be split.
 fn paths_of(config: &CellConfig) -> Result<SplitPaths, SplitError> {
-    SplitPaths::of(config).ok_or_else(|| {
+    let paths = SplitPaths::of(config).ok_or_else(|| {
         SplitError::Invalid(match config.address {
             Address::Replicated(_) => "a replicated cell cannot be split; add a replica, and use zk global promote",
             Address::Zk(_) => "the cell is a whole ensemble; move it with zk member replace, one server at a time",
             _ => "the cell has no servers",
         }.into())
-    })
+    })?;
+    if config.may_move_to.is_none() {
+        return Err(may_not_move("SERVERS"));
+    }
+    Ok(paths)
+}
+
+fn may_not_move(to: impl std::fmt::Display) -> SplitError {
+    SplitError::Invalid(format!(
+        "the configuration does not allow this move; give the cell \"may_move_to\": \"{to}\" for zk and for each \
+         gateway, and reload the gateways"
+    ))
+}
+
+/// Fails unless the cell `config` can be split, and its `may_move_to` has the servers `to`.
+///
+/// # Errors
+///
+/// `Invalid`.
+pub fn check_destination(config: &CellConfig, to: &Hosts) -> Result<(), SplitError> {
+    if SplitPaths::of(config).is_some() && !is_allowed(config, to) {
+        return Err(may_not_move(to.without_chroot()));
+    }
+    paths_of(config).map(drop)
 }
 
 /// Returns the cell `config` at the servers `to`, with the same chroot.
@@ -215,7 +240,7 @@ fn check_neighbours(
         for address in addresses {
             let Address::Zk(hosts) = address else { continue };
             let root = hosts.on_servers(other.mount().to());
-            let follows = root == *subtree && matches!(other.address, Address::Zk(_));
+            let follows = root == *subtree && SplitPaths::if_movable(&other).is_some();
             if follows || !hosts.hosts().iter().any(|host| own.hosts().contains(host)) {
                 continue;
             }
@@ -256,7 +281,8 @@ fn describe_bypassers(bypassers: &BTreeMap<i64, SessionUse>) -> String {
         .map(|(session, uses)| format!("{session:#x} at {}", printable(&uses.example)))
         .take(1);
     format!(
-        "the cell is used without a gateway, by {}, such as {}; give those clients only the addresses of gateways",
+        "the cell is used without a gateway, by {}, such as {}; give those clients only the addresses of gateways, \
+         and each gateway the cell's may_move_to",
         counted(bypassers.len() as u64, "session"),
         listed(first)
     )
@@ -293,8 +319,12 @@ impl Copier {
         Ok(users)
     }
 
-    /// Asks the gateways, and returns the users of the subtree that none of them names.
-    async fn find_bypassers(&mut self, claim: &Claim) -> Result<BTreeMap<i64, SessionUse>, Error> {
+    /// Asks the gateways, of which `gateways` are expected, and returns the users of the subtree that none of them names.
+    async fn find_bypassers(
+        &mut self,
+        claim: &Claim,
+        gateways: usize,
+    ) -> Result<BTreeMap<i64, SessionUse>, Error> {
         let deadline = Moment::after(ANSWER_WAIT.1);
         loop {
             // In this order, each user is older than the answers, unless it has closed its session since.
@@ -302,7 +332,7 @@ impl Copier {
             claim.ask_gateways().await?;
             sleep(ANSWER_WAIT.0).await;
             let unknown = self.unknown_users(claim).await?;
-            if unknown.is_empty() || deadline.is_past() {
+            if unknown.is_empty() && self.gateways.names.len() >= gateways || deadline.is_past() {
                 return Ok(unknown);
             }
         }
@@ -312,16 +342,25 @@ impl Copier {
     fn check_clients(
         &self,
         bypassers: &BTreeMap<i64, SessionUse>,
-        to: &Hosts,
+        SplitOptions { to, gateways, .. }: &SplitOptions,
     ) -> Result<(), SplitError> {
         if !bypassers.is_empty() {
             return Err(SplitError::Refused(describe_bypassers(bypassers)));
+        }
+        let answered = self.gateways.names.len();
+        if answered < *gateways {
+            return Err(SplitError::Refused(format!(
+                "{} {} answered, and --gateways is {gateways}; a gateway without the cell's may_move_to would keep \
+                 serving the old copy, so give it \"may_move_to\": \"{to}\", and reload it",
+                counted(answered as u64, "gateway"),
+                if answered == 1 { "has" } else { "have" }
+            )));
         }
         if self.gateways.refusing.is_empty() {
             return Ok(());
         }
         Err(SplitError::Refused(format!(
-            "the gateway on {} would not send credentials to the new servers; give the cell \"may_move_to\": \"{to}\" \
+            "the gateway on {} would not follow to the new servers; give the cell \"may_move_to\": \"{to}\" \
              in its configuration, and reload it",
             listed(&self.gateways.refusing)
         )))
@@ -415,6 +454,7 @@ impl Split {
         options: SplitOptions,
         shell: Arc<dyn Shell>,
     ) -> Result<Split, SplitError> {
+        check_destination(&config, &options.to)?;
         let subtree = paths_of(&config)?.subtree;
         let mut notes = check_neighbours(cells, &config, &subtree)?;
         let to = options.to.to_string();
@@ -451,7 +491,7 @@ impl Split {
         if copier.servers.check(&claim, bytes.len()).await? {
             notes.push("the new servers have the copy of an earlier attempt, and will be stopped and emptied".into());
         }
-        let bypassers = copier.find_bypassers(&claim).await?;
+        let bypassers = copier.find_bypassers(&claim, options.gateways).await?;
         let clients = clients_of(&members).await;
         notes.push(describe_readers(clients.as_ref(), &copier.gateways));
         let bypasser = |(session, uses)| Bypasser {
@@ -486,7 +526,7 @@ impl Split {
     /// `Refused`.
     pub fn check(&self) -> Result<(), SplitError> {
         let bypassers = self.plan.bypassers.iter().map(|it| (it.session, it.uses.clone()));
-        self.copier.check_clients(&bypassers.collect(), &self.options.to)
+        self.copier.check_clients(&bypassers.collect(), &self.options)
     }
 
     /// Starts the new servers on a copy, compares its stats with theirs, and stops and empties them.
@@ -560,9 +600,9 @@ impl Split {
     pub async fn switch(mut self) -> Result<Moved, SplitError> {
         let claim = self.claim.clone();
         self.reserve().await?;
-        let bypassers = self.copier.find_bypassers(&claim).await?;
+        let bypassers = self.copier.find_bypassers(&claim, self.options.gateways).await?;
         self.plan.count_sessions(&self.copier, self.options.max_pause).await?;
-        let checked = self.copier.check_clients(&bypassers, &self.options.to);
+        let checked = self.copier.check_clients(&bypassers, &self.options);
         self.copier.catch_up(&claim).await?;
         let began = Instant::now();
         let outcome = match checked {

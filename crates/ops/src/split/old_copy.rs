@@ -138,7 +138,7 @@ impl OldEnsemble {
         if !status.has_subtree {
             return Ok(None);
         }
-        // The operator's credentials follow under the same rule as any others.
+        // Anyone may have written that address.
         zkcells::unstable::split::forwarded(&self.config, to).map_err(SplitError::Refused)?;
         self.open_new_servers(to, copy).await?;
         let commit = self.conn.get(&self.paths.state).await?.stat.czxid;

@@ -60,7 +60,7 @@ pub struct GatewayAnswer {
     pub name: String,
     /// The sessions that have had a link through it since the plan began.
     pub sessions: Vec<i64>,
-    /// Whether it would send its own credentials, and its clients' credentials, to the new servers.
+    /// Whether its `may_move_to` has the new servers.
     pub follows: bool,
 }
 

@@ -131,7 +131,7 @@ impl LinkEnd {
         relay: &mut Relay<T>,
         cx: &mut Context<'_>,
     ) -> io::Result<bool> {
-        let released = relay.take_released()?;
+        let released = relay.take_released();
         let has_released = released.is_some();
         if let Some(frames) = released {
             self.released = frames;

@@ -62,9 +62,6 @@ pub(super) struct Fence {
     arrival: Option<Arrival>,
     /// The configuration, with this ensemble's address and the latest `may_move_to`.
     config: Mutex<CellConfig>,
-    /// Whether the configuration names these servers, so that the credentials of clients may go there.
-    is_vetted: AtomicBool,
-    has_seen_credentials: AtomicBool,
     /// Why the cell is not served, while its state node exists.
     closed: Mutex<Option<String>>,
     /// Whether a `zk split` may be running.
@@ -77,18 +74,14 @@ pub(super) struct Fence {
 }
 
 impl Fence {
-    /// Returns the fence of `config`, unless that cell cannot be split.
+    /// Returns the fence of `config`, if that cell may move.
     pub(super) fn new(config: &CellConfig, arrival: Option<Arrival>) -> Option<Arc<Fence>> {
-        let is_allowed =
-            matches!(&config.address, Address::Zk(hosts) if split::is_allowed(config, hosts));
         Some(Arc::new(Fence {
-            paths: SplitPaths::of(config)?,
-            is_vetted: AtomicBool::new(arrival.is_none() || is_allowed),
+            paths: SplitPaths::if_movable(config)?,
             // A copy is not served until its state has been deleted.
             closed: Mutex::new(arrival.as_ref().map(|_| "the cell has just moved".into())),
             arrival,
             config: Mutex::new(config.clone()),
-            has_seen_credentials: AtomicBool::new(false),
             is_planned: AtomicBool::new(false),
             plan_changed: Notify::new(),
             sessions: Mutex::default(),
@@ -97,6 +90,8 @@ impl Fence {
     }
 
     /// Takes `new` from a reload, if it differs from `old` only in what concerns a split. Returns whether it did.
+    ///
+    /// A cell that gains or loses `may_move_to` starts anew, because each of its links has the watch or lacks it.
     pub(super) fn accepts(&self, old: &CellConfig, new: &CellConfig) -> bool {
         let mut config = self.config.lock();
         let mut expected = old.clone();
@@ -106,13 +101,10 @@ impl Fence {
         if has_caught_up {
             expected.address = new.address.clone();
         }
-        if expected != *new {
+        if expected != *new || new.may_move_to.is_none() {
             return false;
         }
         config.may_move_to = new.may_move_to.clone();
-        let is_allowed =
-            matches!(&config.address, Address::Zk(hosts) if split::is_allowed(new, hosts));
-        self.is_vetted.fetch_or(has_caught_up || is_allowed, Ordering::Relaxed);
         true
     }
 
@@ -163,22 +155,6 @@ impl Fence {
                 links.remove();
             }
         }
-    }
-
-    /// Notes that a client sends credentials. Returns whether they may go to these servers.
-    ///
-    /// Whoever may create `/zkcells/splits` can forge a forwarding address, and must not get passwords that way.
-    pub(super) fn admits_credentials(&self, upstream: &Upstream) -> bool {
-        self.has_seen_credentials.store(true, Ordering::Relaxed);
-        let is_vetted = self.is_vetted.load(Ordering::Relaxed);
-        if !is_vetted {
-            upstream.warn(format_args!(
-                "clients with credentials are disconnected, because the configuration does not name {}; \
-                 put that address there, and reload",
-                upstream.config.address
-            ));
-        }
-        is_vetted
     }
 
     /// Returns the connection for a cell that enforces authentication; `None` without credentials.
@@ -266,8 +242,6 @@ impl Fence {
         let Owner { hostname, pid, .. } = Owner::here("");
         let config = self.config.lock().clone();
         let is_allowed = question.to.parse().is_ok_and(|to: Hosts| split::is_allowed(&config, &to));
-        let has_credentials =
-            !config.auth.is_empty() || self.has_seen_credentials.load(Ordering::Relaxed);
         let mut rest = &sessions[..];
         loop {
             let (listed, later) = rest.split_at(rest.len().min(SESSIONS_PER_ANSWER));
@@ -275,7 +249,7 @@ impl Fence {
                 plan: czxid,
                 name: format!("{hostname} (pid {pid})"),
                 sessions: listed.to_vec(),
-                follows: is_allowed || !has_credentials,
+                follows: is_allowed,
             };
             // Strings and numbers always convert.
             let data = serde_json::to_vec(&answer).unwrap_or_default();

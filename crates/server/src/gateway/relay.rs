@@ -72,8 +72,6 @@ enum Guard {
     /// They may pass, before any later frame.
     Releasing(VecDeque<Bytes>),
     Done,
-    /// The client has sent credentials that may not go to these servers.
-    Refused,
 }
 
 /// A request in flight.
@@ -143,21 +141,15 @@ impl<T> Relay<T> {
         raw::put_request(&mut self.output, OWN_XID, request);
     }
 
-    /// Sets the watch of the fence before the first request that needs it. Returns whether `op` may be sent.
-    fn pass_fence(&mut self, op: OpCode) -> bool {
-        let is_credential = matches!(op, OpCode::Auth | OpCode::Sasl);
-        if self.guard == Guard::Done && !is_credential {
-            return true;
-        }
-        let upstream = self.upstream.clone();
-        let Some(fence) = &upstream.fence else { return true };
-        if is_credential && !fence.admits_credentials(&upstream) {
-            self.guard = Guard::Refused;
-        } else if !is_credential && self.guard == Guard::Due {
+    /// Sets the watch of the fence before the first request that needs it.
+    fn guard_before(&mut self, op: OpCode) {
+        if self.guard == Guard::Due
+            && !matches!(op, OpCode::Auth | OpCode::Sasl)
+            && let Some(fence) = self.upstream.fence.clone()
+        {
             self.guard = Guard::Asked;
-            self.watch_state(fence);
+            self.watch_state(&fence);
         }
-        self.guard != Guard::Refused
     }
 
     fn watch_state(&mut self, fence: &Fence) {
@@ -165,17 +157,12 @@ impl<T> Relay<T> {
         raw::put_request(&mut self.output, FENCE_XID, &Request::Exists { path, watch: true });
     }
 
-    /// Returns the frames that must be [received](Self::receive) again, before any other. Fails if the link must close.
-    pub(super) fn take_released(&mut self) -> io::Result<Option<VecDeque<Bytes>>> {
-        match &mut self.guard {
-            Guard::Refused => Err(io::ErrorKind::PermissionDenied.into()),
-            Guard::Releasing(frames) => {
-                let frames = std::mem::take(frames);
-                self.guard = Guard::Done;
-                Ok(Some(frames))
-            }
-            _ => Ok(None),
-        }
+    /// Returns the frames that must be [received](Self::receive) again, before any other.
+    pub(super) fn take_released(&mut self) -> Option<VecDeque<Bytes>> {
+        let Guard::Releasing(frames) = &mut self.guard else { return None };
+        let frames = std::mem::take(frames);
+        self.guard = Guard::Done;
+        Some(frames)
     }
 
     /// Takes a frame while the watch of the fence is being set. Returns it if it may pass.
@@ -226,9 +213,7 @@ impl<T> Relay<T> {
     pub(super) fn send(&mut self, request: Request, paths: Vec<String>, purpose: T, at: Moment) {
         let op = request.op();
         let xid = next_xid(&mut self.last_xid, op);
-        if !self.pass_fence(op) {
-            return;
-        }
+        self.guard_before(op);
         let before = self.output.len();
         if self.auditor.as_mut().is_some_and(|it| it.needs_who_am_i(&request)) && self.has_who_am_i
         {

@@ -14,6 +14,7 @@ use zkcells::{Address, Bytes, CellConfig, Error, ErrorKind, Hosts};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{
     OldEnsemble, Plan, ServerCommands, Shell, Split, SplitError, SplitOptions, at_servers,
+    check_destination,
 };
 
 use crate::context::Context;
@@ -46,7 +47,8 @@ const MAX_NAMED: usize = 20;
 #[command(after_help = "\
 Run it on a member of the old ensemble. It prints a plan, rehearses on the new servers, and then
 closes the cell for about as long as they need to start. Sessions, ephemeral nodes, versions and
-ACLs survive. All clients of the cell must go through gateways.
+ACLs survive. All clients of the cell must go through gateways. The cell needs may_move_to with
+the new servers, in the configuration of zk and of each gateway.
 
 The new servers must be configured, stopped and empty. In the options that describe them, {host},
 {port}, {address} and {n}, the position in --to from 1, stand for each server.
@@ -97,6 +99,9 @@ pub(crate) struct SplitArgs {
     /// The longest time for which the cell may be closed [default: a quarter of the shortest session timeout]
     #[arg(long, value_name = "DURATION", requires = "to", value_parser = humantime::parse_duration)]
     max_pause: Option<Duration>,
+    /// Refuse unless this many gateways answer, which they do only with may_move_to [default: 1]
+    #[arg(long, value_name = "N", requires = "to")]
+    gateways: Option<usize>,
     /// Stop after the rehearsal
     #[arg(long, requires = "to")]
     rehearse: bool,
@@ -211,9 +216,14 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
     let mut config = configured.clone();
     if let Some(from) = &args.from {
         config = at_servers(&configured, from)?;
-        if let Address::Zk(hosts) = configured.address {
+        if let (Address::Zk(hosts), Address::Zk(old)) = (configured.address, &config.address)
+            && !is_same_list(&hosts, old)
+        {
             config.may_move_to = Some(hosts);
         }
+    }
+    if let Some(to) = &args.to {
+        check_destination(&config, to)?;
     }
     let old = OldEnsemble::new(config.clone())?;
     context.close_at_end("old servers", old.conn());
@@ -320,6 +330,7 @@ async fn move_cell(
         log_dir: context.offline_options.log_dir.clone(),
         commands,
         max_pause: args.max_pause,
+        gateways: args.gateways.unwrap_or(1),
     };
     if context.offline_options.at.is_some() {
         return Err(

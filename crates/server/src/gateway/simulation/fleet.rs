@@ -129,7 +129,12 @@ impl Configuration {
         for (index, (name, (chroot, root))) in CELLS.into_iter().zip(ROOTS).enumerate() {
             if self.missing != Some(index) {
                 let addrs = format!("127.0.0.1:{}{chroot}", index + 1);
-                config.insert(name.into(), json!({ "addrs": addrs, "root": root }));
+                let mut cell = json!({ "addrs": addrs, "root": root });
+                // Both kinds of cells are simulated, with the fence of a split and without it.
+                if index == super::split::OLD {
+                    cell["may_move_to"] = format!("127.0.0.1:{}", super::split::NEW + 1).into();
+                }
+                config.insert(name.into(), cell);
             }
         }
         let config = serde_json::Value::Object(config).to_string();

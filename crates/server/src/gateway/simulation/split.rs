@@ -26,9 +26,9 @@ use crate::gateway::link::handshake;
 use crate::socket::Socket;
 
 /// The cell that moves, which is also the host of its old servers.
-const OLD: usize = 1;
+pub(super) const OLD: usize = 1;
 const ROOT: &str = "/zk/sjc";
-const NEW: HostId = 30;
+pub(super) const NEW: HostId = 30;
 const MOVER: HostId = 31;
 
 const CLIENTS: usize = 4;
