@@ -263,6 +263,7 @@ fn add_entry(
         ctime: stat.ctime,
         mtime: stat.mtime,
         owner: mode.map_or(stat.ephemeral_owner, |mode| Meta::owner_of(mode, 0)),
+        is_ephemeral: stat.ephemeral_owner != 0,
         version: stat.version,
         creates: stat.next_sequence().cast_signed(),
         aversion: stat.aversion,

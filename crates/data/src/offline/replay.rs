@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::path::Path;
 
-use zkcells::{Error, ZkPath};
+use zkcells::{Error, Mode, ZkPath};
 
 use super::commits::{describe_doubt, doubtful_after, epoch_of};
 use super::files::{NumberedFile, files_directory};
@@ -303,10 +303,13 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
     last
 }
 
-/// Returns the session and id of each ephemeral node.
+/// Returns the owner and id of each node that may be ephemeral.
+///
+/// That includes TTL nodes, because a session of server 255 that was being closed is missing from its snapshot.
 pub(super) fn ephemerals_of(store: &Store) -> BTreeSet<(i64, NodeId)> {
     let present = store.ids().filter(|id| store.parent(*id).is_some());
-    present.filter_map(|id| Some((store.meta(id).session()?, id))).collect()
+    let owned = present.filter(|id| store.meta(*id).mode() != Some(Mode::Container));
+    owned.map(|id| (store.meta(id).owner, id)).filter(|(owner, _)| *owner != 0).collect()
 }
 
 /// Applies changes to a tree that may already have them, or later ones.
@@ -334,6 +337,7 @@ impl Replay<'_> {
                     ctime: time,
                     mtime: time,
                     owner: Meta::owner_of(*mode, session),
+                    is_ephemeral: mode.is_ephemeral(),
                     acl: self.store.acl_id(acl),
                     ..Meta::default()
                 };

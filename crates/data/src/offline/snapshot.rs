@@ -142,7 +142,7 @@ impl Snapshot {
     ) -> io::Result<i64> {
         let offset = input.offset();
         let acl_id = input.long()?;
-        let meta = Meta {
+        let mut meta = Meta {
             acl: acls.get(&acl_id).copied().unwrap_or(UNKNOWN_ACL),
             czxid: input.long()?,
             mzxid: input.long()?,
@@ -153,7 +153,9 @@ impl Snapshot {
             aversion: input.int()?,
             owner: input.long()?,
             pzxid: input.long()?,
+            is_ephemeral: false,
         };
+        meta.is_ephemeral = meta.owner != 0 && self.sessions.contains_key(&meta.owner);
         if meta.acl == UNKNOWN_ACL {
             self.missing_acls.push((id, input.place(offset), acl_id));
         }

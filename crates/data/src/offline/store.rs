@@ -44,6 +44,8 @@ pub(super) struct Meta {
     pub(super) mtime: i64,
     /// A session, or the mark of a container or TTL node.
     pub(super) owner: i64,
+    /// Whether `owner` is known to be a session. The sessions of server 255 can look like the mark of a TTL node.
+    pub(super) is_ephemeral: bool,
     pub(super) version: i32,
     /// How many children were ever created. Clients see a `cversion` that is derived from it.
     pub(super) creates: i32,
@@ -64,6 +66,9 @@ impl Meta {
 
     /// Returns `Container` or `Ttl` for such nodes.
     pub(super) fn mode(&self) -> Option<Mode> {
+        if self.is_ephemeral {
+            return None;
+        }
         if self.owner & !TTL_MILLIS == TTL {
             return Some(Mode::Ttl(Duration::from_millis(
                 (self.owner & TTL_MILLIS).unsigned_abs(),

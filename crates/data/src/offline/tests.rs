@@ -177,6 +177,29 @@ fn a_closed_session_loses_its_nodes_with_or_without_a_list() {
     }
 }
 
+/// The sessions of server 255 begin like the owners of TTL nodes.
+#[test]
+fn an_ephemeral_node_of_server_255_is_no_ttl_node() {
+    const OWNER: i64 = 0xff << 56 | 0x1234_0000;
+    let snapshot = |sessions: Out| {
+        let header = Out::default().raw(b"ZKSN").int(2).long(-1).raw(&sessions.0).int(0);
+        let node = |out: Out, (path, owner)| {
+            out.text(path).text("").long(-1).raw(&[0; 44]).long(owner).long(0)
+        };
+        let nodes = [("", 0), ("/a", OWNER), ("/ttl", OWNER + 1)];
+        Dir::new().file("snapshot.1", &nodes.into_iter().fold(header, node).text("/").seal().0)
+    };
+    let log = |op: Op| log_of([Out::default().long(OWNER).raw(&body(2, &op)[8..]).0]);
+    let dir = snapshot(Out::default().int(1).long(OWNER).int(4000));
+    let nodes = entries(&dir.file("log.2", &log(ephemeral("/b"))).open().unwrap());
+    let owners: Vec<_> = nodes.iter().map(|node| node.stat.ephemeral_owner).collect();
+    assert_eq!(owners, [0, OWNER, OWNER, 0]);
+    assert!(matches!(nodes[3].mode, Some(Mode::Ttl(_))) && nodes[1].mode.is_none());
+    // A session that is being closed has left the table before its nodes leave the tree.
+    let closing = snapshot(Out::default().int(0)).file("log.2", &log((-11, Out::default())));
+    assert_eq!(listing(closing.open()), "/ttl=");
+}
+
 #[test]
 fn a_gap_is_an_error_but_a_new_epoch_is_not() {
     let first = || Dir::new().snapshot(0, &[]).log(1, &[with_digest(create("/a", 1), 5)]);
