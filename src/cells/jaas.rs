@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::model::{Auth, Error, ErrorKind, Result, Secret};
+use crate::model::{Auth, AuthFile, Error, ErrorKind, Result, Secret};
 
 const MALFORMED: &str =
     "the JAAS file is malformed; expected Client { MODULE required name=\"value\"; };";
@@ -21,6 +21,8 @@ impl Auth {
     ///
     /// A `username` with a `password` gives the scheme `sasl`. `Krb5LoginModule` gives [`Auth::kerberos`], which
     /// uses the tickets of this process: a warning is logged if the section names a keytab, principal or cache.
+    ///
+    /// A connection reads the file again if a server rejects the credentials.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,14 +40,31 @@ impl Auth {
     /// `Config` if the file cannot be read, other users may write it, or it has no usable section `Client`.
     pub fn from_jaas(file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
-        let read = Secret::from_file(file).and_then(|text| credentials(text.expose()));
-        read.map_err(|why| {
+        Auth::from_file("jaas", file).map_err(|why| {
             Error::new("config", file.display().to_string(), ErrorKind::Config).with_detail(why)
         })
     }
 
-    /// Like [`with_secret`](Self::with_secret), but the secret of the scheme `jaas` is a JAAS file.
+    /// Reads the secret of `scheme` from `file`, and remembers that file. The error is one line.
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
+    pub(crate) fn from_file(scheme: &str, file: &Path) -> Result<Auth, String> {
+        let auth = Auth::configured(scheme, Secret::from_file(file)?)?;
+        // The process may change its working directory.
+        let path = std::path::absolute(file).unwrap_or_else(|_| file.into());
+        Ok(Auth { file: Some(AuthFile { scheme: scheme.into(), path }), ..auth })
+    }
+
+    /// Takes the current content of the file, unless it is unusable, as it may be while it is replaced. Blocks.
+    pub(crate) fn read_again(&mut self) {
+        // Opening a pipe would wait for a writer.
+        if let Some(AuthFile { scheme, path }) = self.file.as_ref().filter(|it| it.path.is_file())
+            && let Ok(newer) = Auth::from_file(scheme, path)
+        {
+            *self = newer;
+        }
+    }
+
+    /// Like [`with_secret`](Self::with_secret), but the secret of the scheme `jaas` is a JAAS file.
     pub(crate) fn configured(scheme: &str, secret: Secret) -> Result<Auth, String> {
         match scheme {
             "jaas" => credentials(secret.expose()),

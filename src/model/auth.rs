@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use zkcells_os::files::others_may_write;
 
@@ -86,12 +86,22 @@ pub struct Auth {
     pub scheme: String,
     /// The secret; for `digest` it is `user:password`. For `kerberos` it is the server principal.
     pub secret: Secret,
+    /// Where the secret can be read again.
+    pub(crate) file: Option<AuthFile>,
+}
+
+/// A file with credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AuthFile {
+    /// The scheme as it was configured, which may be `jaas`.
+    pub(crate) scheme: String,
+    pub(crate) path: PathBuf,
 }
 
 impl Auth {
     /// Credentials for any scheme.
     pub fn new(scheme: impl Into<String>, secret: Secret) -> Self {
-        Auth { scheme: scheme.into(), secret }
+        Auth { scheme: scheme.into(), secret, file: None }
     }
 
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.

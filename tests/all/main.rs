@@ -24,6 +24,7 @@ mod copies;
 mod cuts;
 mod data_directories;
 mod deadlines;
+mod dialling;
 mod dns_srv;
 mod example;
 mod existing_ensembles;

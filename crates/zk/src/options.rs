@@ -274,7 +274,7 @@ impl SecurityOptions {
             None if text == KERBEROS => Ok(Auth::kerberos()),
             Some((KERBEROS, principal)) => Auth::with_secret(KERBEROS, Secret::new(principal)),
             Some((scheme, file)) if Path::new(file).is_file() => {
-                Auth::configured(scheme, Secret::from_file(Path::new(file))?)
+                Auth::from_file(scheme, Path::new(file))
             }
             _ => Err("expected SCHEME:FILE, such as digest:alice.txt, and an existing file".into()),
         };

@@ -3,7 +3,8 @@
 //! Events have the cell, the operation and the session, but never data or secrets. Paths appear at level
 //! debug only. The exception is lost leases, whose owners need the paths to find them.
 //!
-//! At level info an outage is two lines: one when the cell is lost, one when it recovers.
+//! At level info an outage is two lines: one when the cell is lost, one when it recovers. A third one follows
+//! the first if the reason changes to a failure of authentication or TLS.
 
 use std::fmt;
 use std::sync::Arc;
@@ -61,6 +62,8 @@ struct Outage {
     /// Why the last dial failed.
     reason: Option<String>,
     is_reported: bool,
+    /// Whether a failure of authentication or TLS has been the reason.
+    has_credentials_reason: bool,
 }
 
 impl SessionReporter {
@@ -87,7 +90,15 @@ impl SessionReporter {
     }
 
     pub(super) fn dial_failed(&mut self, err: &DialError) {
-        self.outage().reason = Some(err.why.clone());
+        let outage = self.outage();
+        outage.reason = Some(err.why.clone());
+        // Other reasons change often while servers restart, and need nobody's attention.
+        if err.is_about_credentials
+            && !std::mem::replace(&mut outage.has_credentials_reason, true)
+            && outage.is_reported
+        {
+            report!(self, WARN, "cell still unreachable", reason = err.why.clone());
+        }
         report!(self, DEBUG, "dial failed", reason = err.why.clone());
     }
 
@@ -234,6 +245,7 @@ impl SessionReporter {
             since: Moment::now(),
             reason: None,
             is_reported: false,
+            has_credentials_reason: false,
         })
     }
 

@@ -89,7 +89,7 @@ async fn the_only_address_is_not_probed_before_the_first_session() {
             let start = std::time::Instant::now();
             let (conn, _) = connection(vec![address(&server)]);
             let session = conn.session("/").await.unwrap();
-            if start.elapsed() < super::dial::probe::PROBE_INTERVAL {
+            if start.elapsed() < Duration::from_secs(4) {
                 assert_eq!(server.opened(), 1);
                 if let Some(version) = session.server_version().await {
                     break version;

@@ -45,6 +45,8 @@ impl Tunnel {
             while let Ok(client) = accept_same_user(&listener).await {
                 let server = match first.take() {
                     Some(server) => Ok(server),
+                    // It also connects at each break, just before it is stopped. That must cost no TLS handshake.
+                    None if !matches!(client.peek(&mut [0]).await, Ok(1)) => continue,
                     None => connect().await,
                 };
                 if let Ok(server) = server {

@@ -6,9 +6,11 @@
 #[cfg(feature = "tls")]
 #[cfg_attr(not(feature = "key-stores"), path = "no_encrypted.rs")]
 mod encrypted;
+mod handshakes;
 #[cfg(feature = "tls")]
 mod key_store;
 pub(super) mod probe;
+mod probe_result;
 pub(super) mod resolve;
 mod rounds;
 pub(crate) mod servers;
@@ -20,12 +22,10 @@ pub(crate) mod tls;
 #[cfg(feature = "tls")]
 mod verifier;
 
-use std::pin::pin;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -34,21 +34,22 @@ use super::client::{
 };
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
-use crate::model::{ErrorKind, Moment};
+use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
-use probe::{
-    Avoided, Candidate, HostFailures, PROBE_INTERVAL, ProbeResult, ProbeSummary, probe_once, survey,
-};
+use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_address, survey};
+use probe_result::ProbeResult;
 use resolve::HostResolver;
 use rounds::{DialEffort, DialStep, Rounds};
 use tls::Encryption;
 
-/// The longest time for one dial. Callers have their own, usually earlier, deadlines.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many attempts to open a session overlap at one address, which may be a load balancer with a silent server.
-///
-/// At a server that is only slow, each further attempt leaves an unused session, which expires.
-const NEW_SESSION_ATTEMPTS: u32 = 3;
+/// How long a dial waits for a response to its probes. Callers have their own, usually earlier, deadlines.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same limit once most servers have rejected the credentials of a first session.
+const LAST_SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a dial waits for a name lookup outside of a survey, or for a password file.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The first limit for opening a session after a probe. An abandoned attempt may leave an unused session.
+const NEW_SESSION_WAIT: Duration = Duration::from_secs(3);
 /// How long to probe the servers of a silent connection.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time between two searches for a writable server, and the limit for each.
@@ -80,6 +81,8 @@ pub(super) struct DialError {
     pub(super) is_refusal: bool,
     /// Whether a server is in read-only mode.
     pub(super) has_read_only: bool,
+    /// Whether authentication or TLS has failed, so that somebody must act.
+    pub(super) is_about_credentials: bool,
 }
 
 impl DialError {
@@ -90,11 +93,20 @@ impl DialError {
             advice: failures.advice(),
             is_refusal: failures.are_all_refused(),
             has_read_only: failures.has_read_only(),
+            is_about_credentials: failures.are_final(),
         }
     }
 
     fn of_session(kind: ErrorKind, why: String) -> Self {
-        DialError { kind, why, advice: "", is_refusal: false, has_read_only: false }
+        let is_about_credentials = kind == ErrorKind::AuthFailed;
+        DialError {
+            kind,
+            why,
+            advice: "",
+            is_refusal: false,
+            has_read_only: false,
+            is_about_credentials,
+        }
     }
 
     /// Makes a failure of TLS or of a proxy transient, unless this is the first session. The settings have
@@ -132,6 +144,15 @@ impl WantedSession {
     }
 }
 
+/// When a dial probes an ensemble that has only one address. Several addresses are always probed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probing {
+    /// Before the first attempt, because the kind of the server matters, or the last dial has failed.
+    First,
+    /// Only if the first attempt fails. Most succeed, and a probe would double the handshakes of a busy server.
+    AfterFailure,
+}
+
 /// Gets a session from one of the hosts.
 ///
 /// Except for the first session and read-only sessions, it waits for a quorum commit. So later reads never show
@@ -141,141 +162,254 @@ pub(super) async fn dial(
     options: &SessionOptions,
     wanted: WantedSession,
     avoided: &Avoided,
-) -> Result<Dialled, DialError> {
-    timeout(DIAL_TIMEOUT, dial_untimed(resolver, options, wanted, avoided))
-        .await
-        .unwrap_or_else(|_| Err(DialError::not_sent(&HostFailures::all_silent(resolver))))
-}
-
-async fn dial_untimed(
-    resolver: &HostResolver,
-    options: &SessionOptions,
-    wanted: WantedSession,
-    avoided: &Avoided,
+    probing: Probing,
 ) -> Result<Dialled, DialError> {
     let encryption = encryption(options).await.map_err(|why| {
         DialError::of_session(ErrorKind::AuthFailed, why).transient_unless_first(&wanted)
     })?;
-    let encryption = encryption.as_ref();
-    // Most first dials succeed, so a single address is dialled without a probe. The probe follows only after
-    // a failure or silence.
-    let mut unprobed = pin!(
-        async {
-            let only = if let WantedSession::First = wanted {
-                resolver.only_address().await
-            } else {
-                None
-            };
-            let (host, address) = only?;
-            let sasl = Sasl::prepare(&options.auth, &host).await.ok()?;
-            let server = Candidate::new(host, address);
-            open(&server, encryption, sasl.as_ref(), options, &wanted).await.ok()
-        }
-        .fuse()
-    );
-    if let Ok(Some(dialled)) = timeout(PROBE_INTERVAL, &mut unprobed).await {
-        return Ok(dialled);
-    }
-    let ProbeSummary { candidates, mut failures, mut is_serving, .. } = tokio::select! {
-        Some(dialled) = unprobed => return Ok(dialled),
-        survey = survey(resolver, encryption, avoided) => survey,
+    let mut dial = Dial {
+        resolver,
+        options,
+        wanted,
+        avoided,
+        encryption,
+        rejecting: Vec::new(),
+        rejections: HostFailures::default(),
     };
-    let mut rounds = Rounds::new(DialEffort::Brief, avoided.clone(), candidates);
-    while let Some(step) = rounds.next_step() {
-        let DialStep::Attempt { server, wait } = step else {
-            let found = survey(resolver, encryption, avoided).await;
-            failures = found.failures;
-            is_serving = found.is_serving;
-            rounds.surveyed(found.candidates);
-            continue;
+    let mut first_wait = match dial.wanted {
+        WantedSession::Resume(..) => Duration::ZERO,
+        WantedSession::First | WantedSession::Next => NEW_SESSION_WAIT,
+    };
+    if probing == Probing::AfterFailure
+        && let Ok(Some((host, address))) = timeout(LOCAL_TIMEOUT, resolver.only_address()).await
+    {
+        let contact = resolver.handshakes.with(address, &host);
+        let start = Moment::now();
+        let result = match dial.attempt(&Candidate::new(host, address), contact.wait()).await {
+            Ok(dialled) => return Ok(dialled),
+            Err(Failure::OfDial(err)) => return Err(err),
+            Err(Failure::OfServer(result)) => result,
         };
-        let host = &server.host;
-        let sasl = match Sasl::prepare(&options.auth, host).await {
-            Ok(sasl) => sasl,
-            Err(Unprepared::Failed(why)) => {
-                failures.add(host, ProbeResult::Unauthenticated(why));
-                continue;
-            }
-            Err(Unprepared::TimedOut(why)) => {
-                let err = DialError::of_session(ErrorKind::NotSent, why);
-                return Err(DialError { advice: "check that the KDC and DNS respond", ..err });
-            }
-        };
-        let interval = wait + server.round_trips();
-        // Two attempts to resume a session would take it from each other.
-        let attempts = match wanted {
-            WantedSession::Resume(..) => 1,
-            WantedSession::First | WantedSession::Next => NEW_SESSION_ATTEMPTS,
-        };
-        // The client crate would give up later than this, without a reason.
-        let wait = (wait * attempts + server.round_trips()).min(wanted.timeout(options) / 3);
-        let opening = first_of(attempts, interval, || {
-            open(&server, encryption, sasl.as_ref(), options, &wanted)
-        });
-        let result = match timeout(wait, opening).await {
-            Ok(Ok(mut dialled)) => {
-                // The server may have started just after its probe. Its kind decides which writes are sent again.
-                if !is_serving
-                    && !dialled.is_shortened
-                    && !matches!(wanted, WantedSession::First)
-                    && let Ok(ProbeResult::Serves(_, kind)) =
-                        timeout(DIAGNOSIS_TIMEOUT, probe_once(server.address, host, encryption))
-                            .await
-                {
-                    dialled.server.kind = kind;
-                }
-                return Ok(dialled);
-            }
-            Ok(Err(ConnectError::AuthFailed)) => {
-                let why = explain_rejection(host, sasl.as_ref(), options);
-                return Err(DialError::of_session(ErrorKind::AuthFailed, why));
-            }
-            Ok(Err(ConnectError::SessionEnded(why))) => {
-                let why = format!("{host}: {why}");
-                return Err(DialError::of_session(ErrorKind::SessionExpired, why));
-            }
-            Ok(Err(ConnectError::Anonymous)) => ProbeResult::Unauthenticated(
-                "SASL left the session anonymous: the server has no SASL, or it rejected the \
-                 credentials and has allowSaslFailedClients; check its JAAS file and its log"
-                    .into(),
-            ),
-            Ok(Err(ConnectError::HungUp)) if server.is_read_only => ProbeResult::ReadOnly,
-            Ok(Err(ConnectError::HungUp)) => ProbeResult::HungUp,
-            Ok(Err(ConnectError::Other(why))) => ProbeResult::Failed(why),
-            Err(_) => {
-                rounds.timed_out(&server);
-                ProbeResult::Silent
-            }
-        };
-        failures.add(host, result);
+        contact.record(&result, start.elapsed());
+        if result == ProbeResult::Silent {
+            // If the probe is fast, this is a load balancer with a silent server, and the caller has little time left.
+            first_wait = Duration::ZERO;
+        }
     }
-    let mut err = DialError::not_sent(&failures).transient_unless_first(&wanted);
-    if failures.has_unauthenticated() {
-        err.advice = "calls continue when authentication works again";
-    } else if err.has_read_only && options.allow_read_only {
-        err.advice = match wanted {
-            WantedSession::Resume(..) => "reads continue there after the session timeout",
-            _ => "read-only sessions need localSessionsEnabled=true on the servers",
-        };
-    }
-    Err(err)
+    dial.in_rounds(first_wait).await
 }
 
-/// Starts up to `count` attempts, one in each `interval`. Returns the first success, or the error of the first attempt.
-///
-/// Later attempts may fail only because of the first one, for example at `maxClientCnxns`.
-async fn first_of<F>(count: u32, interval: Duration, attempt: impl Fn() -> F) -> F::Output
-where
-    F: Future<Output = Result<Dialled, ConnectError>>,
-{
-    let later: FuturesUnordered<_> =
-        (1..count).map(|number| sleep(interval * number).then(|()| attempt())).collect();
-    let mut successes = later.filter(|result| std::future::ready(result.is_ok()));
-    tokio::select! {
-        biased;
-        result = attempt() => result,
-        Some(success) = successes.next() => success,
+/// One dial, and the servers that have rejected its credentials.
+struct Dial<'a> {
+    resolver: &'a HostResolver,
+    options: &'a SessionOptions,
+    wanted: WantedSession,
+    avoided: &'a Avoided,
+    encryption: Option<Encryption>,
+    /// The rest of the dial treats these servers as if they were down.
+    rejecting: Vec<SocketAddr>,
+    rejections: HostFailures,
+}
+
+/// Why an attempt has failed.
+enum Failure {
+    /// Another server may work.
+    OfServer(ProbeResult),
+    OfDial(DialError),
+}
+
+impl Dial<'_> {
+    /// Tries the servers that answer probes.
+    async fn in_rounds(&mut self, first_wait: Duration) -> Result<Dialled, DialError> {
+        let resolver = self.resolver;
+        let handshakes = &resolver.handshakes;
+        let ProbeSummary { candidates, mut failures, mut is_serving, .. } = self.survey().await;
+        let mut rounds = Rounds::new(DialEffort::Brief, self.avoided.clone(), candidates)
+            .with_first_wait(first_wait.max(handshakes.session_wait()));
+        while let Some(step) = rounds.next_step() {
+            let DialStep::Attempt { server, wait } = step else {
+                let found = self.survey().await;
+                failures = found.failures;
+                is_serving = found.is_serving;
+                rounds.surveyed(found.candidates);
+                continue;
+            };
+            // A short session needs time for other servers, unless attempts have been too short already.
+            let longest = (self.wanted.timeout(self.options) / 3).max(handshakes.session_wait());
+            let wait = (wait + server.round_trips()).min(longest);
+            match self.attempt(&server, wait).await {
+                Ok(dialled) if is_serving => return Ok(dialled),
+                Ok(dialled) => return Ok(self.with_kind(dialled).await),
+                Err(Failure::OfDial(err)) => return Err(err),
+                Err(Failure::OfServer(result)) if result.is_about_credentials() => {
+                    rounds.rejected()
+                }
+                Err(Failure::OfServer(result)) => {
+                    if result == ProbeResult::Silent {
+                        handshakes.session_timed_out(wait);
+                        rounds.timed_out(&server);
+                    }
+                    failures.add(&server.host, result);
+                }
+            }
+        }
+        Err(self.explain(failures).await)
     }
+
+    async fn survey(&self) -> ProbeSummary {
+        let wait = if self.is_rejected().await { LAST_SURVEY_TIMEOUT } else { SURVEY_TIMEOUT };
+        let found = survey(self.resolver, self.encryption.as_ref(), self.avoided, &self.rejecting);
+        timeout(wait, found).await.unwrap_or_else(|_| ProbeSummary {
+            failures: HostFailures::all_silent(self.resolver),
+            ..ProbeSummary::default()
+        })
+    }
+
+    /// Whether the credentials count as wrong if no other server accepts them now.
+    ///
+    /// All servers must have rejected them. For a first session most servers suffice, so that one server that is down
+    /// does not hide a mistyped password.
+    async fn is_rejected(&self) -> bool {
+        if self.rejecting.is_empty() {
+            return false;
+        }
+        let others = timeout(LOCAL_TIMEOUT, self.resolver.count_others(&self.rejecting)).await;
+        let is_first = matches!(self.wanted, WantedSession::First);
+        others.is_ok_and(|others| others == 0 || is_first && others < self.rejecting.len())
+    }
+
+    /// Probes a server that has granted a session without having answered its probe, because it may just have started.
+    /// Its kind decides which writes are sent again.
+    async fn with_kind(&self, mut dialled: Dialled) -> Dialled {
+        if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {
+            return dialled;
+        }
+        let Candidate { address, host, .. } = &dialled.server;
+        let probe = probe_address(self.resolver, *address, host, self.encryption.as_ref());
+        let probed = timeout(DIAGNOSIS_TIMEOUT, probe).await;
+        if let Ok((ProbeResult::Serves(_, kind), _)) = probed {
+            dialled.server.kind = kind;
+        }
+        dialled
+    }
+
+    /// Asks `server` for the session. Credentials from files are brought up to date.
+    async fn attempt(&mut self, server: &Candidate, wait: Duration) -> Result<Dialled, Failure> {
+        let contact = self.resolver.handshakes.with(server.address, &server.host);
+        let _turn = contact.take_turn().await;
+        let accepted = self.resolver.accepted.lock().clone();
+        // Servers accept any digest password, so no rejection would tell that such a file has changed.
+        let known = accepted.unwrap_or_else(|| self.options.auth.clone());
+        let mut auth = read_again(known, |auth| !Sasl::uses(auth)).await;
+        let start = Moment::now();
+        let mut result = self.attempt_with(&auth, server, wait).await;
+        if matches!(&result, Err(Failure::OfServer(why)) if why.is_about_credentials()) {
+            let newer = read_again(auth.clone(), Sasl::uses).await;
+            if newer != auth {
+                auth = newer;
+                result = self.attempt_with(&auth, server, wait).await;
+            }
+        }
+        match &result {
+            Ok(_) => {
+                *self.resolver.accepted.lock() = Some(auth);
+                self.resolver.handshakes.session_opened(start.elapsed());
+                contact.record(&ProbeResult::Listens, start.elapsed());
+                contact.mark_accepting();
+            }
+            Err(Failure::OfServer(why)) if why.is_about_credentials() => {
+                contact.mark_rejecting();
+                self.rejecting.push(server.address);
+                self.rejections.add(&server.host, why.clone());
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    async fn attempt_with(
+        &self,
+        auth: &[Auth],
+        server: &Candidate,
+        wait: Duration,
+    ) -> Result<Dialled, Failure> {
+        let host = &server.host;
+        let options = &SessionOptions { auth: auth.to_vec(), ..self.options.clone() };
+        let sasl = Sasl::prepare(auth, host).await.map_err(|err| match err {
+            Unprepared::Failed(why) => Failure::OfServer(ProbeResult::Unauthenticated(why)),
+            Unprepared::TimedOut(why) => Failure::OfDial(DialError {
+                advice: "check that the KDC and DNS respond",
+                ..DialError::of_session(ErrorKind::NotSent, why)
+            }),
+        })?;
+        let start = Moment::now();
+        let opening = open(server, self.encryption.as_ref(), sasl.as_ref(), options, &self.wanted);
+        let Ok(opened) = timeout(wait, opening).await else {
+            return Err(Failure::OfServer(ProbeResult::Silent));
+        };
+        // The client crate gives up after two fifths of the session timeout, without a reason.
+        let is_late = start.elapsed() >= self.wanted.timeout(options) * 2 / 5;
+        opened.map_err(|err| {
+            Failure::OfServer(match err {
+                ConnectError::SessionEnded(why) => {
+                    let why = format!("{host}: {why}");
+                    return Failure::OfDial(DialError::of_session(ErrorKind::SessionExpired, why));
+                }
+                ConnectError::AuthFailed => {
+                    ProbeResult::Rejected(explain_rejection(host, sasl.as_ref(), options))
+                }
+                ConnectError::Anonymous => ProbeResult::Unauthenticated(
+                    "SASL left the session anonymous: the server has no SASL, or it rejected the \
+                     credentials and has allowSaslFailedClients; check its JAAS file and its log"
+                        .into(),
+                ),
+                ConnectError::HungUp | ConnectError::Other(_) if is_late => ProbeResult::Silent,
+                ConnectError::HungUp if server.is_read_only => ProbeResult::ReadOnly,
+                ConnectError::HungUp => ProbeResult::HungUp,
+                ConnectError::Other(why) => ProbeResult::Failed(why),
+            })
+        })
+    }
+
+    /// Returns the error of the dial, given the `failures` of its last round.
+    async fn explain(&self, mut failures: HostFailures) -> DialError {
+        if self.is_rejected().await {
+            let err = DialError::of_session(ErrorKind::AuthFailed, self.rejections.to_string());
+            if self.rejections.has_rejected() {
+                return err;
+            }
+            let advice = "calls continue when authentication works again";
+            return DialError { advice, ..err.transient_unless_first(&self.wanted) };
+        }
+        failures.add_rejections(&self.rejections);
+        let mut err = DialError::not_sent(&failures).transient_unless_first(&self.wanted);
+        if !self.rejecting.is_empty() {
+            err.is_about_credentials = true;
+            err.advice = "check the credentials, and that the other servers run";
+        } else if err.has_read_only && self.options.allow_read_only {
+            err.advice = match self.wanted {
+                WantedSession::Resume(..) => "reads continue there after the session timeout",
+                _ => "read-only sessions need localSessionsEnabled=true on the servers",
+            };
+        }
+        err
+    }
+}
+
+/// Returns `credentials` with the current content of the files of those that are `chosen`.
+async fn read_again(credentials: Vec<Auth>, chosen: fn(&Auth) -> bool) -> Vec<Auth> {
+    if !credentials.iter().any(|auth| auth.file.is_some() && chosen(auth)) {
+        return credentials;
+    }
+    let mut newer = credentials.clone();
+    // File systems can hang, and this thread serves all sessions.
+    let reading = tokio::task::spawn_blocking(move || {
+        for auth in newer.iter_mut().filter(|auth| chosen(auth)) {
+            auth.read_again();
+        }
+        newer
+    });
+    timeout(LOCAL_TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or(credentials)
 }
 
 /// Returns the message for a server that has closed the connection for lack of valid credentials.
@@ -306,7 +440,8 @@ pub(super) async fn until_writable(resolver: &HostResolver, options: &SessionOpt
         sleep(pause).await;
         if let Ok(encryption) = encryption(options).await
             && let Ok(found) =
-                timeout(limit, survey(resolver, encryption.as_ref(), &Avoided::default())).await
+                timeout(limit, survey(resolver, encryption.as_ref(), &Avoided::default(), &[]))
+                    .await
             && found.is_serving
         {
             return;
@@ -333,7 +468,8 @@ pub(super) async fn diagnose(
 ) -> Diagnosis {
     let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
     let responds = async {
-        let result = probe_once(server.address, &server.host, encryption.as_ref()).await;
+        let (result, _) =
+            probe_address(resolver, server.address, &server.host, encryption.as_ref()).await;
         // The host is down or unreachable.
         if let ProbeResult::Refused(_) = result {
             std::future::pending().await
@@ -343,7 +479,7 @@ pub(super) async fn diagnose(
         if resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
             return None;
         }
-        let found = survey(resolver, encryption.as_ref(), &Avoided::default()).await;
+        let found = survey(resolver, encryption.as_ref(), &Avoided::default(), &[]).await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
         sleep(grace + other.round_trips()).await;
         Some(())
@@ -366,7 +502,7 @@ pub(super) async fn version(
         if let Ok(encryption) = encryption(&options).await
             && let Ok(found) = timeout(
                 VERSION_TIMEOUT,
-                survey(&resolver, encryption.as_ref(), &Avoided::default()),
+                survey(&resolver, encryption.as_ref(), &Avoided::default(), &[]),
             )
             .await
         {

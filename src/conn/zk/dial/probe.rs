@@ -5,10 +5,9 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -17,6 +16,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells_wire::SrvrReply;
 
+use super::handshakes::Contact;
+use super::probe_result::ProbeResult;
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use crate::conn::engine::late_copy::ServerKind;
@@ -27,61 +28,16 @@ const SERVING_GRACE: Duration = Duration::from_millis(100);
 /// How long to wait for further addresses after a response from an address that is avoided or does not confirm
 /// that it serves.
 const LISTENING_GRACE: Duration = Duration::from_secs(1);
-/// How long an address may be silent before it is probed again on a new connection.
-///
-/// A connection made while its server started, or through a host that died, may stay silent forever.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between the probes of an address that refuses connections or has no quorum.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// After this time without a TCP connection, a probe starts again, because retransmissions become rare. That costs a
+/// server nothing.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a silent server gets for each request in another protocol.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a server that may hold a write is avoided. A leader drops a silent follower after `syncLimit`,
 /// usually 10 s.
 const AVOID_FOR: Duration = Duration::from_secs(60);
-
-/// The result of a probe.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ProbeResult {
-    /// Serves clients. With its version, if known.
-    Serves(Option<String>, ServerKind),
-    /// Accepts connections but does not answer the probe. It may be a proxy.
-    Listens,
-    /// Closes connections without sending anything.
-    HungUp,
-    /// Accepts connections and sends nothing.
-    Silent,
-    /// A ZooKeeper server without a quorum.
-    NoQuorum,
-    /// A server in read-only mode, or a gateway that serves from its cache only.
-    ReadOnly,
-    /// SASL cannot begin, or has left the session anonymous.
-    Unauthenticated(String),
-    /// The encrypted connection failed: a certificate, or another protocol.
-    TlsFailed(String),
-    /// Speaks another protocol. The text says which.
-    Foreign(&'static str),
-    /// Cannot be connected to.
-    Refused(String),
-    /// The name has no address.
-    Unresolved(String),
-    /// Another error.
-    Failed(String),
-}
-
-impl fmt::Display for ProbeResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ProbeResult::Serves(..) => f.write_str("serves"),
-            ProbeResult::Listens => f.write_str("listens"),
-            ProbeResult::HungUp => f.write_str("hung up at once"),
-            ProbeResult::Silent => f.write_str("no response"),
-            ProbeResult::NoQuorum => f.write_str("has no quorum"),
-            ProbeResult::ReadOnly => f.write_str("has no quorum, and is in read-only mode"),
-            ProbeResult::Unauthenticated(why) => f.write_str(why),
-            ProbeResult::Foreign(what) => f.write_str(what),
-            ProbeResult::TlsFailed(why) => f.write_str(why),
-            ProbeResult::Refused(why) | ProbeResult::Unresolved(why) | ProbeResult::Failed(why) => {
-                f.write_str(why)
-            }
-        }
-    }
-}
 
 /// The hosts that could not be used, each with the reason.
 #[derive(Clone, Debug, Default)]
@@ -100,6 +56,14 @@ impl HostFailures {
         }
     }
 
+    /// Adds `rejections`. A survey that has timed out lists their hosts as silent, although it has skipped them.
+    pub(super) fn add_rejections(&mut self, rejections: &HostFailures) {
+        for (host, result) in &rejections.0 {
+            self.0.retain(|(other, result)| other != host || *result != ProbeResult::Silent);
+            self.add(host, result.clone());
+        }
+    }
+
     /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
     /// are down.
     pub(super) fn are_all_refused(&self) -> bool {
@@ -109,17 +73,16 @@ impl HostFailures {
     }
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
-    /// protocol. Or whether authentication has failed. A retry would fail in the same way.
+    /// protocol. A retry would fail in the same way.
     pub(super) fn are_final(&self) -> bool {
         let is_final = |result: &ProbeResult| {
             matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
         };
-        self.has_unauthenticated()
-            || !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
+        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
     }
 
-    pub(super) fn has_unauthenticated(&self) -> bool {
-        self.0.iter().any(|(_, result)| matches!(result, ProbeResult::Unauthenticated(_)))
+    pub(super) fn has_rejected(&self) -> bool {
+        self.0.iter().any(|(_, result)| matches!(result, ProbeResult::Rejected(_)))
     }
 
     pub(super) fn has_read_only(&self) -> bool {
@@ -148,7 +111,11 @@ impl HostFailures {
 impl fmt::Display for HostFailures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (host, result)) in self.0.iter().enumerate() {
-            write!(f, "{}{host}: {result}", if index > 0 { "; " } else { "" })?;
+            let separator = if index > 0 { "; " } else { "" };
+            match result {
+                ProbeResult::Rejected(why) => write!(f, "{separator}{why}")?,
+                _ => write!(f, "{separator}{host}: {result}")?,
+            }
         }
         Ok(())
     }
@@ -226,15 +193,19 @@ pub(super) struct ProbeSummary {
     pub(super) version: Option<String>,
 }
 
-/// Probes every address of every host at once.
+/// Probes every address of every host at once, except those in `skipped`.
 ///
 /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
-/// It waits longer for others if an `avoided` server responds, and lists that server last.
+/// It waits longer for others if a server responds that is `avoided` or has rejected the credentials, and lists
+/// that server last.
 pub(super) async fn survey(
     resolver: &HostResolver,
     encryption: Option<&Encryption>,
     avoided: &Avoided,
+    skipped: &[SocketAddr],
 ) -> ProbeSummary {
+    let has_rejected =
+        |server: &Candidate| resolver.handshakes.with(server.address, &server.host).has_rejected();
     resolver.survey_started();
     let mut looked_up: FuturesUnordered<_> = resolver.addresses().await.collect();
     let start = Instant::now();
@@ -250,11 +221,11 @@ pub(super) async fn survey(
             Some((host, found)) = looked_up.next() => match found {
                 // Several names may have the same address, but not the same certificate.
                 Ok(addresses) => for address in addresses.into_iter().filter(|at| {
-                    known.insert((*at, encryption.map(|_| host.clone())))
+                    !skipped.contains(at) && known.insert((*at, encryption.map(|_| host.clone())))
                 }) {
                     let host = host.clone();
                     probes.push(async move {
-                        let (result, took) = probe_address(address, &host, encryption).await;
+                        let (result, took) = probe_address(resolver, address, &host, encryption).await;
                         (Candidate { took, ..Candidate::new(host, address) }, result)
                     });
                 },
@@ -265,7 +236,7 @@ pub(super) async fn survey(
                     resolver.responded(&found.host);
                 }
                 match result {
-                    ProbeResult::Serves(..) if avoided.contains(&found) => {
+                    ProbeResult::Serves(..) if avoided.contains(&found) || has_rejected(&found) => {
                         is_serving = true;
                         stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
                     }
@@ -277,7 +248,7 @@ pub(super) async fn survey(
                         stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
                     }
                     ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                        recovering.push(probe_until_up(found.clone(), encryption));
+                        recovering.push(probe_until_up(resolver, found.clone(), encryption));
                     }
                     _ => {}
                 }
@@ -313,7 +284,7 @@ pub(super) async fn survey(
         }
     }
     fastrand::shuffle(&mut candidates);
-    candidates.sort_by_key(|found| avoided.rank(found));
+    candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
     versions.sort_unstable();
     versions.dedup();
     ProbeSummary {
@@ -327,54 +298,69 @@ pub(super) async fn survey(
 
 /// Probes an address until its server has started, or has joined a quorum.
 async fn probe_until_up(
+    resolver: &HostResolver,
     found: Candidate,
     encryption: Option<&Encryption>,
 ) -> (Candidate, ProbeResult) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        let (result, _) = probe_address(found.address, &found.host, encryption).await;
+        let (result, took) = probe_address(resolver, found.address, &found.host, encryption).await;
         if matches!(result, ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly)
         {
-            return (found, result);
+            return (Candidate { took, ..found }, result);
         }
     }
 }
 
-/// Probes one address, repeatedly while it is silent. Never returns if it stays silent; the caller
-/// has a deadline. Also returns how long the probe took that was answered.
-async fn probe_address(
+/// Probes one address, on one connection after another while it is silent. Never returns if it stays silent; the
+/// caller has a deadline. Also returns how long the probe took that was answered.
+///
+/// Callers share the probe that is pending.
+pub(super) async fn probe_address(
+    resolver: &HostResolver,
     address: SocketAddr,
     host: &str,
     encryption: Option<&Encryption>,
 ) -> (ProbeResult, Duration) {
-    let mut probes = FuturesUnordered::new();
-    let mut foreign = pin!(async {
-        sleep(PROBE_INTERVAL).await;
-        match encryption {
-            None => identify(address).await,
-            Some(_) => pending().await,
-        }
-    });
     loop {
-        let start = Instant::now();
-        probes.push(async move { (probe_once(address, host, encryption).await, start.elapsed()) });
-        tokio::select! {
-            answered = timeout(PROBE_INTERVAL, probes.next()) => {
-                if let Ok(Some(result)) = answered {
-                    return result;
-                }
-            }
-            result = &mut foreign => return (result, start.elapsed()),
+        let contact = resolver.handshakes.with(address, host);
+        let probe = timed_probe(contact.clone(), address, host.to_string(), encryption.cloned());
+        match contact.join_probe(probe).await {
+            None | Some((ProbeResult::Silent, _)) => {}
+            Some(answered) => return answered,
         }
     }
 }
 
-pub(super) async fn probe_once(
+/// Probes an address for as long as its `contact` allows.
+async fn timed_probe(
+    contact: Arc<Contact>,
+    address: SocketAddr,
+    host: String,
+    encryption: Option<Encryption>,
+) -> (ProbeResult, Duration) {
+    if encryption.is_none() && contact.may_be_foreign() {
+        if let Some(what) = identify(address).await {
+            return (ProbeResult::Foreign(what), Duration::ZERO);
+        }
+        contact.mark_not_foreign();
+    }
+    let start = Instant::now();
+    let result = timeout(contact.wait(), probe_once(address, &host, encryption.as_ref())).await;
+    (result.unwrap_or(ProbeResult::Silent), start.elapsed())
+}
+
+async fn probe_once(
     address: SocketAddr,
     host: &str,
     encryption: Option<&Encryption>,
 ) -> ProbeResult {
-    let stream = match TcpStream::connect(address).await {
+    let connected = loop {
+        if let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            break connected;
+        }
+    };
+    let stream = match connected {
         Ok(stream) => stream,
         // The connection was accepted, and closed at once. A reset after a half-close is a broken pipe.
         Err(err)
@@ -455,19 +441,19 @@ fn protocol(reply: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Detects the protocol of a silent server. Never returns if it is not known.
+/// Names the protocol of a silent server, if it is a known one.
 ///
-/// HTTP servers wait for a whole request, and TLS servers for a handshake.
-async fn identify(address: SocketAddr) -> ProbeResult {
+/// HTTP servers wait for a whole request, and TLS servers for a handshake. Both react to the first request, so a
+/// server that ignores it gets no second connection.
+async fn identify(address: SocketAddr) -> Option<&'static str> {
     for request in [&b"GET / HTTP/1.0\r\n\r\n"[..], &client_hello()] {
-        let Ok(stream) = TcpStream::connect(address).await else { continue };
-        if let Ok((reply, _)) = timeout(PROBE_INTERVAL, exchange(stream, request)).await
-            && let Some(what) = protocol(reply.as_bytes())
-        {
-            return ProbeResult::Foreign(what);
+        let ask = async { Some(exchange(TcpStream::connect(address).await.ok()?, request).await) };
+        let (reply, _) = timeout(IDENTIFY_TIMEOUT, ask).await.ok()??;
+        if let Some(what) = protocol(reply.as_bytes()) {
+            return Some(what);
         }
     }
-    pending().await
+    None
 }
 
 /// A TLS `ClientHello` that every TLS server answers, if only with an alert.
@@ -492,6 +478,8 @@ fn server_kind(srvr: &SrvrReply<'_>) -> ServerKind {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use super::*;
 
     /// ZooKeeper 3.8.0 closes connections like this at `maxCnxns`.

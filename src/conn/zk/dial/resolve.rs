@@ -13,8 +13,9 @@ use tokio::time::timeout;
 use zkcells_os::net::is_temporary_lookup_error;
 use zkcells_wire::membership::{Membership, Transport, is_loopback};
 
+use super::handshakes::Handshakes;
 use super::srv;
-use crate::model::{Hosts, SrvName, Tls};
+use crate::model::{Auth, Hosts, SrvName, Tls};
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ pub(crate) fn system() -> Lookup {
     Arc::new(|host| async move { Ok(tokio::net::lookup_host(host).await?.collect()) }.boxed())
 }
 
-/// The hosts of one ensemble, and the function that resolves them.
+/// The hosts of one ensemble, the function that resolves them, and what earlier dials have learned about them.
 pub(crate) struct HostResolver {
     /// The listed hosts, or the targets of the SRV records at the last lookup.
     hosts: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
@@ -41,6 +42,9 @@ pub(crate) struct HostResolver {
     /// How many surveys have started since one of `members` has responded.
     unanswered: AtomicU32,
     lookup: Lookup,
+    pub(super) handshakes: Handshakes,
+    /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
+    pub(super) accepted: Mutex<Option<Vec<Auth>>>,
 }
 
 /// A host, and its addresses or a message for the user.
@@ -57,6 +61,8 @@ impl HostResolver {
             members: Mutex::default(),
             unanswered: AtomicU32::new(0),
             lookup,
+            handshakes: Handshakes::default(),
+            accepted: Mutex::default(),
         })
     }
 
@@ -146,6 +152,22 @@ impl HostResolver {
             Ok([address]) => Some((host.name.clone(), *address)),
             _ => None,
         }
+    }
+
+    /// Counts the servers that are not among `these`. A host's addresses of the other IP version are the same servers.
+    pub(super) async fn count_others(&self, these: &[SocketAddr]) -> usize {
+        let mut others = 0;
+        for (_, found) in futures::future::join_all(self.addresses().await).await {
+            let mut found = found.unwrap_or_default();
+            match found.iter().copied().find(|address| these.contains(address)) {
+                Some(one) => {
+                    found.retain(|it| it.is_ipv4() == one.is_ipv4() && !these.contains(it));
+                    others += found.len();
+                }
+                None => others += 1,
+            }
+        }
+        others
     }
 
     /// Replaces the hosts by the targets of the SRV records. Fails with the name and the reason if the records were

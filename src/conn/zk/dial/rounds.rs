@@ -1,13 +1,14 @@
 //! `Rounds`: the dial loop of `ZkConn` and of the gateway's links, without I/O.
 //!
 //! A round tries the servers of a survey one by one. If one was silent, another round follows with a new survey: the
-//! silent server may be a replaced leader, and the others may serve by now. Attempts get 1, 1, 2, 4, … seconds.
+//! silent server may be a replaced leader, and the others may serve by now. Attempts get 1, 1, 2, 4, … times the first wait.
 
 use std::time::Duration;
 
+use super::handshakes::MAX_WAIT;
 use super::probe::{Avoided, Candidate};
 
-/// How long an attempt may take in the first two rounds, in addition to its round trips.
+/// The shortest time for an attempt in the first two rounds, in addition to its round trips.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// The number of rounds of a dial that is repeated anyway.
 const BRIEF_ROUNDS: u32 = 4;
@@ -17,7 +18,8 @@ const AVOIDING_ROUNDS: u32 = 2;
 /// How long a dial keeps trying.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DialEffort {
-    /// The caller dials again after a failure. So the dial ends after a round without silence, or after four rounds.
+    /// The caller dials again after a failure. So the dial ends after a round without silence or a rejection, or
+    /// after four rounds.
     Brief,
     /// The caller has a deadline, and reports a failure to its client. Its first survey may be an old one. So the dial
     /// uses at least two surveys, and goes on while a server is silent.
@@ -37,13 +39,14 @@ pub(super) struct Rounds {
     effort: DialEffort,
     avoided: Avoided,
     candidates: Vec<Candidate>,
+    first_wait: Duration,
     surveys: u32,
     /// The current round, from 0.
     round: u32,
     /// The index of the next candidate.
     position: usize,
-    /// Whether an attempt of this round has timed out.
-    has_silent: bool,
+    /// Whether an attempt of this round has timed out, or was rejected.
+    needs_another: bool,
     /// Whether the rest of this round skips avoided servers.
     is_avoiding: bool,
 }
@@ -55,12 +58,19 @@ impl Rounds {
             effort,
             avoided,
             candidates,
+            first_wait: FIRST_WAIT,
             surveys: 1,
             round: 0,
             position: 0,
-            has_silent: false,
+            needs_another: false,
             is_avoiding: false,
         }
+    }
+
+    /// Gives the attempts of the first two rounds at least `wait`.
+    pub(super) fn with_first_wait(mut self, wait: Duration) -> Self {
+        self.first_wait = self.first_wait.max(wait);
+        self
     }
 
     /// Returns the next step, given that all attempts so far have failed; `None` to give up.
@@ -68,22 +78,23 @@ impl Rounds {
         while let Some(server) = self.candidates.get(self.position) {
             self.position += 1;
             if !(self.is_avoiding && self.avoided.contains(server)) {
-                let wait = FIRST_WAIT * 2_u32.saturating_pow(self.round.saturating_sub(1));
+                let factor = 2_u32.saturating_pow(self.round.saturating_sub(1));
+                let wait = self.first_wait.saturating_mul(factor).min(MAX_WAIT);
                 return Some(DialStep::Attempt { server: server.clone(), wait });
             }
         }
         // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
         let keeps_survey = self.candidates.len() == 1 && self.round.is_multiple_of(2);
         let goes_on = match self.effort {
-            DialEffort::Brief => self.has_silent && self.round + 1 < BRIEF_ROUNDS,
-            DialEffort::Thorough => self.has_silent || self.surveys < 2 || keeps_survey,
+            DialEffort::Brief => self.needs_another && self.round + 1 < BRIEF_ROUNDS,
+            DialEffort::Thorough => self.needs_another || self.surveys < 2 || keeps_survey,
         };
         if !goes_on {
             return None;
         }
         self.round += 1;
         self.position = 0;
-        self.has_silent = false;
+        self.needs_another = false;
         self.is_avoiding = false;
         if keeps_survey { self.next_step() } else { Some(DialStep::Survey) }
     }
@@ -98,8 +109,16 @@ impl Rounds {
         self.surveys += 1;
     }
 
+    /// Drops the server of the last attempt. Another round follows, because the survey may have missed slower servers.
+    pub(super) fn rejected(&mut self) {
+        // Invariant: `next_step` has just passed this candidate.
+        self.position -= 1;
+        self.candidates.remove(self.position);
+        self.needs_another = true;
+    }
+
     pub(super) fn timed_out(&mut self, server: &Candidate) {
-        self.has_silent = true;
+        self.needs_another = true;
         self.is_avoiding |= self.round < AVOIDING_ROUNDS && !self.avoided.contains(server);
     }
 }

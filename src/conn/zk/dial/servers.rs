@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
-use super::probe::{Avoided, Candidate, HostFailures, ProbeResult, survey};
+use super::probe::{Avoided, Candidate, HostFailures, survey};
+use super::probe_result::ProbeResult;
 use super::resolve::{self, HostResolver};
 use super::rounds::{DialEffort, DialStep, Rounds};
 use super::stream::{self, Stream};
@@ -117,12 +118,14 @@ impl Servers {
     where
         F: Future<Output = io::Result<T>>,
     {
+        let handshakes = &self.resolver.handshakes;
         let mut survey_wait = FIRST_SURVEY_WAIT;
         let mut survey = self.survey(Moment::now().minus(SURVEY_AGE), survey_wait).await;
         let mut in_use_since = Moment::now();
         let mut failures = vec![survey.failures.clone()];
         on_survey(&survey);
-        let mut rounds = Rounds::new(DialEffort::Thorough, Avoided::default(), survey.shuffled());
+        let mut rounds = Rounds::new(DialEffort::Thorough, Avoided::default(), survey.shuffled())
+            .with_first_wait(handshakes.session_wait());
         while let Some(step) = rounds.next_step() {
             let DialStep::Attempt { server, wait } = step else {
                 survey_wait = survey_wait.saturating_mul(2);
@@ -137,10 +140,17 @@ impl Servers {
             let opening = async { handshake(probed.connect().await?).await };
             // The time limit starts with the attempt, not with the wait for its turn.
             let attempt = async { timeout(wait + server.round_trips(), opening).await };
+            let start = Moment::now();
             match probed.pace.run(attempt).await {
-                Ok(Ok(opened)) => return Ok((opened, server.address)),
+                Ok(Ok(opened)) => {
+                    handshakes.session_opened(start.elapsed());
+                    return Ok((opened, server.address));
+                }
                 Ok(Err(_)) => failures.push(format!("{}: closed the connection", server.host)),
-                Err(_) => rounds.timed_out(&server),
+                Err(_) => {
+                    handshakes.session_timed_out(wait);
+                    rounds.timed_out(&server);
+                }
             }
         }
         failures.retain(|failure| !failure.is_empty());
@@ -187,7 +197,7 @@ impl Servers {
 
     async fn probe(&self) -> Result<ProbedEnsemble, String> {
         let encryption = self.encryption().await?;
-        let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default()).await;
+        let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default(), &[]).await;
         // A session of a read-only server cannot move to a writable one, so a dial does not use it.
         let read_only: Vec<_> = found.candidates.extract_if(.., |it| it.is_read_only).collect();
         for server in &read_only {

@@ -12,7 +12,7 @@ use super::state::silence::Silence;
 use super::state::tasks::Tasks;
 use super::{Driver, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle, ServerReply, ServerWatch};
-use crate::conn::zk::dial::{DialError, Dialled, until_writable, version};
+use crate::conn::zk::dial::{DialError, Dialled, Probing, until_writable, version};
 use crate::model::{
     DEFAULT_TIMEOUT, ErrorKind, EventKind, Hosts, LeaveWatch, Moment, Op, Reply, Session,
     SessionState, ZkPath,
@@ -38,7 +38,11 @@ impl Driver {
 
     pub(super) fn dial(&mut self) {
         self.report.dialling(self.dials.hosts());
-        self.link = Link::dialling(self.dials.next(self.sessions.current(), self.options.clone()));
+        // Only a probe shows the kind of the server, which decides whether a lost write is sent again.
+        let probing =
+            if self.calls.has_unresolved() { Probing::First } else { Probing::AfterFailure };
+        let dial = self.dials.next(self.sessions.current(), self.options.clone(), probing);
+        self.link = Link::dialling(dial);
     }
 
     fn dialled(&mut self, dialled: Dialled) {

@@ -10,7 +10,7 @@ use crate::conn::options::SessionOptions;
 use crate::conn::zk::client::ResumeToken;
 use crate::conn::zk::dial::probe::{Avoided, Candidate};
 use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
-use crate::conn::zk::dial::{DialError, Dialled, WantedSession, dial};
+use crate::conn::zk::dial::{DialError, Dialled, Probing, WantedSession, dial};
 use crate::model::{ErrorKind, Hosts, Moment, Session};
 use crate::runtime::backoff::Backoff;
 
@@ -80,6 +80,7 @@ impl Dials {
         &self,
         session: Option<&Session>,
         options: Arc<SessionOptions>,
+        probing: Probing,
     ) -> BoxFuture<'static, Result<Dialled, DialError>> {
         let wanted = match (session, &self.attachment) {
             (Some(session), Some((token, _))) => {
@@ -90,7 +91,8 @@ impl Dials {
         };
         let resolver = self.resolver();
         let avoided = self.avoided.clone();
-        async move { dial(&resolver, &options, wanted, &avoided).await }.boxed()
+        let probing = if self.failure.is_some() { Probing::First } else { probing };
+        async move { dial(&resolver, &options, wanted, &avoided, probing).await }.boxed()
     }
 
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
@@ -191,6 +193,7 @@ mod tests {
             advice: "",
             is_refusal: true,
             has_read_only: false,
+            is_about_credentials: false,
         }
     }
 

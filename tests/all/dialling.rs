@@ -1,0 +1,273 @@
+//! A dial adds little load to a slow server, and gets past a member that rejects its credentials.
+
+use std::io::ErrorKind::WouldBlock;
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use zkcells::unstable::servers::Servers;
+use zkcells::{
+    Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Secret, SessionOptions, WithTimeout,
+    ZkConn,
+};
+use zkcells_server::{Server, ServerBuilder};
+
+use crate::support::command::Workdir;
+use crate::support::{LIMIT, soon, until};
+
+/// A proxy that passes each connection on after a delay.
+struct Front {
+    address: String,
+    server: Arc<Mutex<SocketAddr>>,
+    opened: Arc<AtomicU64>,
+}
+
+impl Front {
+    async fn start(server: &Server, delay: Duration) -> Front {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let front = Front {
+            address: listener.local_addr().unwrap().to_string(),
+            server: Arc::new(Mutex::new(server.address())),
+            opened: Arc::default(),
+        };
+        let server = front.server.clone();
+        let opened = front.opened.clone();
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                opened.fetch_add(1, Ordering::SeqCst);
+                tokio::spawn(relay(client, *server.lock(), delay));
+            }
+        });
+        front
+    }
+}
+
+async fn relay(mut client: TcpStream, server: SocketAddr, delay: Duration) -> std::io::Result<()> {
+    tokio::time::sleep(delay).await;
+    let mut server = TcpStream::connect(server).await?;
+    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+}
+
+async fn bind(builder: ServerBuilder) -> Server {
+    builder.with_max_session_timeout(LIMIT).bind("127.0.0.1:0").await.unwrap()
+}
+
+async fn with_password(password: &str) -> Server {
+    bind(Server::memory().with_sasl_user(Secret::new(format!("alice:{password}")))).await
+}
+
+/// Makes `server` expect the password `new`. Servers on one ensemble share their settings.
+async fn rotate(server: &Server) -> Server {
+    bind(Server::builder(server.ensemble().clone()).with_sasl_user(Secret::new("alice:new"))).await
+}
+
+/// Returns the address of a member of `server` that knows its sessions, but not the user `alice`.
+async fn rejecting_member(server: &Server) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let server = server.address();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(misspell_user(client, server));
+        }
+    });
+    address
+}
+
+async fn misspell_user(mut client: TcpStream, server: SocketAddr) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(server).await?;
+    let (mut requests, mut to_client) = client.split();
+    let (mut replies, mut to_server) = server.split();
+    let mut bytes = Vec::with_capacity(4096);
+    let misspell = async {
+        while requests.read_buf(&mut bytes).await? > 0 {
+            if let Some(at) = bytes.windows(5).position(|word| word == b"alice") {
+                bytes[at] = b'e';
+            }
+            to_server.write_all(&bytes).await?;
+            bytes.clear();
+        }
+        Ok(())
+    };
+    tokio::select! {
+        sent = misspell => sent,
+        received = tokio::io::copy(&mut replies, &mut to_client) => received.map(drop),
+    }
+}
+
+fn alice(hosts: &str, password: &str) -> WithTimeout<ZkConn> {
+    let auth = Auth::new("sasl", Secret::new(format!("alice:{password}")));
+    let options = SessionOptions::default().with_session_timeout(LIMIT).with_auth(auth);
+    WithTimeout::new(ZkConn::new(hosts, options).unwrap(), LIMIT)
+}
+
+/// Accepts four connections without a reply, and checks that each was opened after the end of the one before it.
+async fn assert_one_at_a_time(listener: TcpListener) {
+    let mut previous: Option<std::net::TcpStream> = None;
+    for _ in 0..4 {
+        let (next, _) = soon("a connection", listener.accept()).await.unwrap();
+        if let Some(mut previous) = previous.replace(next.into_std().unwrap()) {
+            let end = previous.read_to_end(&mut Vec::new());
+            assert!(!end.is_err_and(|err| err.kind() == WouldBlock), "two handshakes are pending");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_session_has_one_pending_handshake_at_a_silent_server() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let conn = alice(&listener.local_addr().unwrap().to_string(), "");
+    let _call = conn.exists("/");
+    assert_one_at_a_time(listener).await;
+}
+
+#[tokio::test]
+async fn the_links_of_a_gateway_share_one_probe_of_a_silent_server() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let servers = Servers::new(&listener.local_addr().unwrap().to_string().parse().unwrap(), None);
+    let link = async || loop {
+        servers.dial(|_| std::future::ready(Ok(())), |_| {}).await.unwrap_err();
+    };
+    tokio::select! {
+        () = assert_one_at_a_time(listener) => {}
+        _ = futures::future::join_all([link(), link(), link()]) => {}
+    }
+}
+
+#[tokio::test]
+async fn a_slow_handshake_is_awaited_on_one_connection() {
+    // At a break, the client crate opens a connection and sends nothing. A tunnel, as for TLS, keeps that back.
+    let check = async |options: SessionOptions, empty: u64| {
+        let server = bind(Server::memory()).await;
+        let front = Front::start(&server, Duration::from_secs(2)).await;
+        let conn = WithTimeout::new(ZkConn::new(&front.address, options).unwrap(), LIMIT);
+        for expected in [1, 1 + empty] {
+            let start = Instant::now();
+            server.cut();
+            conn.exists("/").await.unwrap();
+            // A busy machine may use up an attempt, which lasts 4 s.
+            let allowed = expected + 4 * (start.elapsed().as_secs() / 4);
+            let opened = front.opened.swap(0, Ordering::SeqCst);
+            assert!(opened <= allowed, "{opened} connections instead of {expected}");
+        }
+    };
+    let options = SessionOptions::default();
+    tokio::join!(check(options.clone(), 1), check(options.with_null_data(), 0));
+}
+
+#[tokio::test]
+async fn a_distant_member_serves_if_the_nearest_rejects_the_credentials() {
+    let rejecting = with_password("other").await;
+    let accepting = with_password("right").await;
+    let distant = Front::start(&accepting, Duration::from_millis(1500)).await;
+    let hosts = format!("{},{}", rejecting.address(), distant.address);
+    alice(&hosts, "right").exists("/").await.unwrap();
+    let err = alice(&hosts, "wrong").exists("/").await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::AuthFailed);
+    assert!(err.to_string().contains(&distant.address), "{err}");
+}
+
+#[tokio::test]
+async fn a_session_survives_reconnects_beside_a_rejecting_member() {
+    let accepting = with_password("right").await;
+    let distant = Front::start(&accepting, Duration::from_millis(200)).await;
+    let hosts = format!("{},{}", rejecting_member(&accepting).await, distant.address);
+    let conn = alice(&hosts, "right");
+    let session = conn.session("/").await.unwrap().id();
+    for _ in 0..5 {
+        conn.sync("/").await.unwrap();
+        accepting.cut();
+    }
+    assert_eq!(conn.session("/").await.unwrap().id(), session);
+}
+
+#[tokio::test]
+async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credentials() {
+    let rejecting = with_password("other").await;
+    let front = Front::start(&rejecting, Duration::ZERO).await;
+    let accepting = with_password("right").await;
+    accepting.stop().await;
+    let conn = alice(&format!("{},{}", front.address, accepting.address()), "right");
+    let call = conn.exists("/");
+    let has_failed = || async { front.opened.load(Ordering::SeqCst) >= 2 };
+    until("a probe and a rejection", has_failed).await;
+    accepting.start().await.unwrap();
+    call.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_wrong_password_is_named_although_a_member_is_down() {
+    let one = with_password("right").await;
+    let other = with_password("right").await;
+    let hosts = format!("{},127.0.0.1:1,{}", one.address(), other.address());
+    assert_eq!(alice(&hosts, "wrong").exists("/").await.unwrap_err().kind(), ErrorKind::AuthFailed);
+}
+
+/// Returns a connection to `front` whose credentials are in the file `secret` of the directory.
+fn with_file(front: &Front, scheme: &str, content: &str) -> (Workdir, WithTimeout<MetaConn>) {
+    let auth = json!([{"scheme": scheme, "file": "secret"}]);
+    let config = json!({"nyc": {"addrs": front.address, "root": "/", "auth": auth}});
+    let files = Workdir::new(&config.to_string());
+    std::fs::write(files.dir.join("secret"), content).unwrap();
+    let cells = Cells::load(files.dir.join("cells.json")).unwrap();
+    (files, WithTimeout::new(MetaConn::new(cells), LIMIT))
+}
+
+#[tokio::test]
+async fn a_password_file_is_read_again_after_a_rejection() {
+    let jaas = "Client { DigestLoginModule required username=alice password=PASSWORD; };";
+    for (scheme, template) in [("sasl", "alice:PASSWORD"), ("jaas", jaas)] {
+        let old = with_password("old").await;
+        let front = Front::start(&old, Duration::ZERO).await;
+        let (files, conn) = with_file(&front, scheme, &template.replace("PASSWORD", "old"));
+        conn.exists("/zk/nyc").await.unwrap();
+        std::fs::write(files.dir.join("secret"), template.replace("PASSWORD", "new")).unwrap();
+        // The old password stays in use while it works.
+        old.cut();
+        conn.exists("/zk/nyc").await.unwrap();
+        let _new = rotate(&old).await;
+        old.cut();
+        conn.exists("/zk/nyc").await.unwrap();
+    }
+}
+
+/// Servers accept any digest password, so there is no rejection to wait for.
+#[tokio::test]
+async fn a_digest_file_is_read_again_for_each_connection() {
+    let server = bind(Server::memory()).await;
+    let front = Front::start(&server, Duration::ZERO).await;
+    let (files, conn) = with_file(&front, "digest", "alice:old");
+    conn.exists("/zk/nyc").await.unwrap();
+    std::fs::write(files.dir.join("secret"), "bob:new").unwrap();
+    server.cut();
+    conn.exists("/zk/nyc").await.unwrap();
+    assert!(conn.who_am_i("/zk/nyc").await.unwrap().contains(&Identity::new("digest", "bob")));
+}
+
+#[tokio::test]
+async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
+    let old = with_password("old").await;
+    let front = Front::start(&old, Duration::ZERO).await;
+    let (files, _) = with_file(&front, "sasl", "alice:old");
+    let path = files.dir.join("output");
+    let output = std::fs::File::create(&path).unwrap();
+    let mut watch = tokio::process::Command::from(files.zk(&["watch", "/zk/nyc/app"]));
+    watch.stdout(output.try_clone().unwrap()).stderr(output).kill_on_drop(true);
+    let _watch = watch.spawn().unwrap();
+    let printed = async |text: &str| {
+        until(text, || async { std::fs::read_to_string(&path).unwrap().contains(text) }).await;
+    };
+    printed("live").await;
+    *front.server.lock() = ([127, 0, 0, 1], 1).into();
+    old.cut();
+    printed("cell lost").await;
+    let new = rotate(&old).await;
+    *front.server.lock() = new.address();
+    printed("rejected the credentials").await;
+}
