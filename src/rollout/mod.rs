@@ -52,7 +52,6 @@ mod tests;
 use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
-use futures::stream::{self, StreamExt as _};
 
 pub use self::plan::{CellPlan, Edit, MAX_COUNTER_STEPS, Plan};
 pub use self::planning::{PlannedSync, plan_change, plan_create, plan_removal, plan_sync};
@@ -63,9 +62,6 @@ use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, Result};
 
 const OPERATION: &str = "rollout";
-
-/// How many cells are read or written at the same time.
-const MAX_CONCURRENT_CELLS: usize = 512;
 
 /// The options of [`Rollout::run`].
 #[derive(Clone, Debug, Default)]
@@ -314,8 +310,8 @@ impl Rollout {
                 Stage::Write => apply::write(conn, &plan.edits, progress, supervisor).boxed(),
             });
         }
-        let results: Vec<_> = stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS).collect().await;
-        results.into_iter().collect()
+        // All at once, so that any number of cells that are down cost one deadline.
+        future::join_all(tasks).await.into_iter().collect()
     }
 
     /// Returns the writes that [`take_back`](Self::take_back) would make now, and the nodes that it would leave.
@@ -327,9 +323,8 @@ impl Rollout {
         let cells = self.plan.cells().iter().zip(&self.progress);
         let tasks: Vec<_> =
             cells.map(|(plan, progress)| reverse::plan(conn, &plan.edits, progress)).collect();
-        let mut cells = stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS);
         let mut all = Reversal::default();
-        while let Some(cell) = cells.next().await {
+        for cell in future::join_all(tasks).await {
             match cell {
                 Ok(cell) => {
                     all.plan.extend(cell.edits);
@@ -362,7 +357,7 @@ impl Rollout {
         let tasks: Vec<_> = cells
             .map(|(plan, progress)| reverse::take_back(conn, plan, progress, supervisor))
             .collect();
-        stream::iter(tasks).buffered(MAX_CONCURRENT_CELLS).collect().await
+        future::join_all(tasks).await
     }
 }
 

@@ -1,8 +1,9 @@
 //! Expands wildcard patterns into node paths by listing the tree level by level, with one `CellSearch` per cell.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::future::Future;
 
+use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
@@ -49,8 +50,9 @@ pub struct Failed {
     pub error: Error,
 }
 
-/// How many cells are searched at the same time.
-const MAX_CONCURRENT_CELLS: usize = 32;
+/// How many searches run at the same time, unless there are more cells. Each cell always has one, because a cell
+/// that is down would keep others waiting for a whole deadline.
+const MAX_CONCURRENT_SEARCHES: usize = 32;
 
 /// How many reads one request contains. This limits the size of its reply.
 const MAX_READS_PER_REQUEST: usize = 1000;
@@ -61,7 +63,8 @@ const CELL_LEVEL: usize = 2;
 /// Finds the nodes that match `patterns`.
 ///
 /// In `/zk/*/motd`, the star stands for all known cells. If a cell is unreachable, it is listed in
-/// [`Resolved::failed`], and the result has the nodes of all other cells.
+/// [`Resolved::failed`], and the result has the nodes of all other cells. All cells are searched at the same
+/// time, so any number of unreachable cells cost the deadline of one call.
 ///
 /// A [literal](Pattern::is_literal) pattern returns its path without a check that the node exists.
 ///
@@ -95,27 +98,46 @@ async fn resolve_all(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
     let tops: Vec<_> = patterns.iter().map(|pattern| split_by_cell(conn, pattern)).collect();
-    let mut tops = stream::iter(tops).buffered(MAX_CONCURRENT_CELLS);
+    let mut tops = stream::iter(tops).buffered(MAX_CONCURRENT_SEARCHES);
     let mut parts = Vec::new();
-    let mut searches = Vec::new();
+    let mut searches: HashMap<ZkPath, Vec<_>> = HashMap::new();
     while let Some((part, cells)) = tops.next().await {
         parts.push(part);
         for search in cells {
-            searches.push((parts.len(), search));
+            searches.entry(search.prefix.clone()).or_default().push((parts.len(), search));
             parts.push(Resolved::default());
         }
     }
-    let found = searches.into_iter().map(|(part, mut search)| async move {
-        search.descend(usize::MAX).await;
-        (part, search.finish().await)
-    });
-    let found: Vec<_> = found.collect();
-    let mut found = stream::iter(found).buffer_unordered(MAX_CONCURRENT_CELLS);
-    while let Some((part, resolved)) = found.next().await {
+    let limit = (MAX_CONCURRENT_SEARCHES / searches.len().max(1)).max(1);
+    let cells: Vec<_> = searches.into_values().map(|cell| search_cell(cell, limit)).collect();
+    for (part, resolved) in join_all(cells).await.into_iter().flatten() {
         // Invariant: the loop above has pushed this part.
         parts[part] = resolved;
     }
     merge(parts)
+}
+
+/// Runs the numbered `searches` of one cell, `limit` at a time, until the cell turns out to be unavailable.
+async fn search_cell(
+    searches: Vec<(usize, CellSearch<'_>)>,
+    limit: usize,
+) -> Vec<(usize, Resolved)> {
+    let running = searches.into_iter().map(|(part, mut search)| async move {
+        search.descend(usize::MAX).await;
+        (part, search.finish().await)
+    });
+    let running: Vec<_> = running.collect();
+    let mut running = stream::iter(running).buffer_unordered(limit);
+    let mut results = Vec::new();
+    while let Some((part, resolved)) = running.next().await {
+        let is_down =
+            resolved.failed.iter().any(|it| is_cell(&it.prefix) && it.error.is_unavailable());
+        results.push((part, resolved));
+        if is_down {
+            break;
+        }
+    }
+    results
 }
 
 /// Resolves the first components of `pattern`. Returns a search for each cell that they match.
@@ -535,15 +557,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn at_most_thirty_two_cells_are_searched_at_the_same_time() {
-        let conn = MemoryConn::new();
-        let nodes = (0..100).map(|n| (format!("/zk/c{n}/x"), ""));
-        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-        let spy = Spy::slow(conn);
-        assert_eq!(paths(&spy, &["/zk/*/*"]).await.len(), 100);
-        assert_eq!(spy.most_in_flight(), 32);
-        assert_eq!(paths(&spy, &["/zk/*/x"; 10]).await.len(), 1000);
-        assert_eq!(spy.most_in_flight(), 32);
+    async fn requests_are_limited_to_one_for_each_cell_or_thirty_two() {
+        for (cells, most) in [(100, 100), (4, 32)] {
+            let conn = MemoryConn::new();
+            let nodes = (0..cells).map(|n| (format!("/zk/c{n}/x"), ""));
+            tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+            let spy = Spy::slow(conn);
+            assert_eq!(paths(&spy, &["/zk/*/x"; 40]).await.len(), 40 * cells);
+            assert_eq!(spy.most_in_flight(), most);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn any_number_of_dead_cells_and_patterns_cost_one_deadline() {
+        let names: Vec<_> = (0..100).map(|n| format!("down{n}")).collect();
+        let cells = crate::Cells::builder().cell("up", "memory:");
+        let cells = names.iter().fold(cells, |cells, name| cells.cell(name, "memory:"));
+        let mut conn = crate::MetaConn::new(cells.build().unwrap());
+        for name in &names {
+            let down = MemoryConn::new();
+            down.lose_connection();
+            conn = conn.with_conn(name, down).unwrap();
+        }
+        tree::create_all(&conn, "/zk/up/vt/1", "", Mode::Persistent).await.unwrap();
+        let start = tokio::time::Instant::now();
+        let found = resolve(&conn, ["/zk/*/vt/*"; 3]).await.unwrap();
+        assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
+        assert_eq!(found.paths, ["/zk/up/vt/1"; 3]);
+        assert_eq!(found.failed.len(), 100);
     }
 
     #[test]

@@ -271,3 +271,28 @@ async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
     *front.server.lock() = new.address();
     printed("rejected the credentials").await;
 }
+
+/// The deadline is an hour away, so a cell that waits for the turn of another is never dialled.
+#[tokio::test]
+async fn zk_dials_all_cells_of_a_pattern_at_once() {
+    for words in [
+        &["find", "/zk/*"][..],
+        &["ls", "-R", "/zk"],
+        &["cat", "/zk/*/motd"],
+        &["quota", "get", "/zk/*"],
+    ] {
+        let mut config = json!({});
+        let mut listeners = Vec::new();
+        for n in 0..40 {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            config[format!("c{n}")] = listener.local_addr().unwrap().to_string().into();
+            listeners.push(listener);
+        }
+        let workdir = Workdir::new(&config.to_string());
+        let mut command = tokio::process::Command::from(workdir.zk(words));
+        command.args(["--timeout", "1h", "--local-cell", "c0"]).kill_on_drop(true);
+        let _running = command.stderr(std::process::Stdio::null()).spawn().unwrap();
+        let dials = futures::future::try_join_all(listeners.iter().map(TcpListener::accept));
+        soon(words[0], dials).await.unwrap();
+    }
+}

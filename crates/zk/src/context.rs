@@ -9,12 +9,14 @@ use zkcells::Reorderable;
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::unstable::largest_request;
 use zkcells::unstable::tree::{BatchReader, Window};
+use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::SignalOwner;
 use super::connect;
 use super::exit::{FAILED, NOT_ACQUIRED, PARTIAL, Stop, USAGE};
+use super::fan_out::FanOut;
 use super::options::SideSecurity;
 use super::term::names::is_cell_list;
 use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
@@ -48,6 +50,8 @@ pub(super) struct RunMode {
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) conn: Arc<dyn Conn>,
+    /// The same connection.
+    fan_out: Arc<FanOut>,
     /// The tree of `--offline`, which `conn` serves.
     pub(super) offline: Option<OfflineConn>,
     /// How data directories are read.
@@ -95,8 +99,10 @@ impl Context {
         signal_owner: SignalOwner,
         mode: RunMode,
     ) -> Self {
+        let fan_out = Arc::new(FanOut::new(conn, timeout));
         Context {
-            conn,
+            conn: fan_out.clone(),
+            fan_out,
             offline: None,
             offline_options: OfflineOptions::default(),
             cells,
@@ -112,6 +118,13 @@ impl Context {
             tally: Tally::default(),
             extra_conns: Arc::default(),
             code: None,
+        }
+    }
+
+    /// Gives the cells of `patterns` one common deadline for their first reply on `conn`.
+    pub(super) fn expect_cells(&self, patterns: &[Pattern]) {
+        if !self.is_single_ensemble && self.offline.is_none() {
+            self.fan_out.expect(&self.cells, patterns);
         }
     }
 

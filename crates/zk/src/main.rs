@@ -28,6 +28,7 @@ mod commands;
 mod connect;
 mod context;
 mod exit;
+mod fan_out;
 mod help;
 mod input;
 mod lifecycle;

@@ -85,6 +85,7 @@ pub(crate) async fn expand(
     if !spans_cells && conn.exists(target::literal(&head)?).await?.is_some() {
         return Ok(None);
     }
+    context.expect_cells(&[target::pattern(&head)?]);
     let mut matches = Matches { paths: Vec::new(), failures: Vec::new() };
     if spans_cells && head == "/zk/*" && !context.is_single_ensemble {
         // This saves a round trip, and includes the cells that have never been written.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::{CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_ops::{
@@ -234,9 +233,6 @@ async fn places(
     Ok(places)
 }
 
-/// How many cells are asked at once whether they have moved.
-const MAX_CONCURRENT_LOOKUPS: usize = 32;
-
 async fn check_cells(
     context: &Context,
     places: BTreeMap<CellName, Option<Vec<ZkPath>>>,
@@ -250,8 +246,7 @@ async fn check_cells(
     }
     let located =
         targets.iter().map(|target| target.located(options.probe_timeout)).collect::<Vec<_>>();
-    let targets: Vec<_> =
-        stream::iter(located).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    let targets = futures::future::try_join_all(located).await?;
     let progress = Progress::new("nodes read");
     let results = doctor(&targets, options, &|nodes| progress.add(nodes)).await;
     Ok(results.into_iter().map(|(report, survey)| (report, Some(survey))).collect())

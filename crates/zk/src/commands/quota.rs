@@ -11,8 +11,8 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Node, Version, WithTimeout,
-    ZkPath, tree,
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Node, Read, Version,
+    WithTimeout, ZkPath, tree,
 };
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
@@ -22,7 +22,7 @@ use crate::change::{ConfirmArgs, confirm_list};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::target;
+use crate::input::target::{self, NodeTarget};
 use crate::term::names;
 use crate::term::names::display_name;
 use crate::term::output::table;
@@ -126,6 +126,9 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
         QuotaCommand::Remove { nodes, confirm } => (nodes, Some(("quota remove", *confirm))),
     };
     let mut targets = target::resolve(context, nodes).await;
+    if spans_cells(&nodes.paths, &targets) {
+        targets = without_unavailable(context, targets).await;
+    }
     let mut trees = HashMap::new();
     let mut confirmed = Ok(true);
     if let Some((name, args)) = change
@@ -235,6 +238,20 @@ async fn apply(
             quotas.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
         }
     }
+}
+
+/// Reports and drops the `targets` whose cells are down. It asks all at once, because quotas are handled in turn.
+async fn without_unavailable(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
+    let reads = targets.iter().map(|target| Read::Exists(target.path.clone())).collect();
+    let replies = context.read_all(reads, |_| Some(())).await;
+    let mut available = Vec::new();
+    for (target, reply) in targets.into_iter().zip(replies) {
+        match reply {
+            Err(err) if err.is_unavailable() => context.report(err),
+            _ => available.push(target),
+        }
+    }
+    available
 }
 
 /// Access to the quotas of a cell, through a connection without a chroot.

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::progress::Progress;
 
-/// How many subtrees are started together. Several dead cells then cost one timeout.
+/// How many subtrees are started together.
 const MAX_CONCURRENT_SCANS: usize = 16;
 
 /// One node that a search has reached.

@@ -140,6 +140,7 @@ pub(crate) async fn resolve_with(
             Err(err) => context.report_as_typed(err),
         }
     }
+    context.expect_cells(&patterns);
     let searches: Vec<_> =
         patterns.iter().map(|pattern| wildcard::resolve(conn, [pattern])).collect();
     let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;

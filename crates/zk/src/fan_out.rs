@@ -1,0 +1,220 @@
+//! `FanOut`: makes any number of unreachable cells cost a subcommand one timeout.
+//!
+//! Subcommands limit how many paths they work on at once, to bound their memory. A cell that is down would occupy such
+//! a slot for a whole timeout, and the next one only afterwards. So the first request to a cell of a pattern sends a
+//! probe to all of its cells. Until a cell has answered, its requests end with that probe. No request waits for a probe.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::wildcard::Pattern;
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, Pending, Read, Stat, WithTimeout, ZkPath,
+};
+
+/// A connection on which the cells of a pattern share one deadline for their first reply.
+pub(crate) struct FanOut {
+    inner: Arc<dyn Conn>,
+    /// The timeout of `inner`.
+    timeout: Duration,
+    runtime: Handle,
+    /// The expected cells that have not answered yet.
+    cells: Mutex<HashMap<CellName, Unanswered>>,
+}
+
+enum Unanswered {
+    Expected,
+    /// With the deadline of the probe.
+    Probed(Probe, Instant),
+    /// With the next probe, through which a subcommand that keeps running notices the recovery.
+    Down(Error, Option<Probe>),
+}
+
+type Probe = Pending<Option<Stat>>;
+
+impl FanOut {
+    pub(crate) fn new(inner: Arc<dyn Conn>, timeout: Duration) -> Self {
+        FanOut { inner, timeout, runtime: Handle::current(), cells: Mutex::default() }
+    }
+
+    /// Announces requests to the `cells` in which `patterns` can match. Does no I/O.
+    pub(crate) fn expect(&self, cells: &Cells, patterns: &[Pattern]) {
+        let mut names = cells.listed();
+        names.retain(|name| {
+            let top = Cells::path_of(name);
+            let covers = |pattern: &Pattern| {
+                matches!(pattern.as_str(), "/" | Cells::PREFIX)
+                    || pattern.matches(&top)
+                    || pattern.matches_below(&top)
+            };
+            patterns.iter().any(covers)
+        });
+        if names.len() > 1 {
+            let mut cells = self.cells.lock();
+            for name in names {
+                cells.entry(name).or_insert(Unanswered::Expected);
+            }
+        }
+    }
+
+    /// Returns the cell of `path` if it has not answered yet. Starts the probes that are due.
+    fn unanswered(&self, path: &ZkPath) -> Option<CellName> {
+        let mut cells = self.cells.lock();
+        if cells.is_empty() {
+            return None;
+        }
+        let name = Cells::cell_of(path).ok()?;
+        if let Unanswered::Expected = cells.get(&name)? {
+            let deadline = Instant::now() + self.timeout;
+            for (name, cell) in
+                cells.iter_mut().filter(|(_, it)| matches!(it, Unanswered::Expected))
+            {
+                *cell = Unanswered::Probed(self.probe(name), deadline);
+            }
+        }
+        let cell = cells.get_mut(&name)?;
+        if let Unanswered::Probed(probe, _) | Unanswered::Down(_, Some(probe)) = cell {
+            match probe.now_or_never() {
+                Some(Err(err)) if err.is_unavailable() => *cell = Unanswered::Down(err, None),
+                Some(_) => {
+                    cells.remove(&name);
+                    return None;
+                }
+                None => {}
+            }
+        }
+        Some(name)
+    }
+
+    fn probe(&self, cell: &CellName) -> Probe {
+        // A task, because a call can have further steps, which nobody else would poll before the deadline.
+        let mut task = JoinSet::new();
+        task.spawn_on(self.inner.exists(Cells::path_of(cell)), &self.runtime);
+        Pending::new(async move { task.join_next().await.and_then(Result::ok).unwrap_or(Ok(None)) })
+    }
+
+    /// Sends `request`, which concerns one `unanswered` cell, or only cells that have answered.
+    fn send(&self, unanswered: Option<&CellName>, request: Request) -> Pending<Reply> {
+        let Some(name) = unanswered else { return self.inner.call(request) };
+        match self.cells.lock().get_mut(name) {
+            Some(Unanswered::Probed(_, deadline)) => {
+                let left = deadline.saturating_duration_since(Instant::now());
+                WithTimeout::new(self.inner.clone(), left).call(request)
+            }
+            Some(Unanswered::Down(err, probe)) => {
+                probe.get_or_insert_with(|| self.probe(name));
+                Pending::ready(Err(err.clone().with_op(request.op.name()).at(&request.path)))
+            }
+            _ => self.inner.call(request),
+        }
+    }
+
+    /// Sends the `reads` of each unanswered cell apart from the others.
+    fn split_reads(&self, request: &Request, reads: &[Read]) -> Pending<Reply> {
+        let mut parts: HashMap<Option<CellName>, Vec<(usize, Read)>> = HashMap::new();
+        for (index, read) in reads.iter().enumerate() {
+            parts.entry(self.unanswered(read.path())).or_default().push((index, read.clone()));
+        }
+        if parts.keys().all(Option::is_none) {
+            return self.inner.call(request.clone());
+        }
+        let mut sent = Vec::new();
+        for (cell, part) in parts {
+            let mut request = request.clone();
+            request.op = Op::ReadMany(part.iter().map(|(_, read)| read.clone()).collect());
+            sent.push(self.send(cell.as_ref(), request).map(|reply| (part, reply)));
+        }
+        Pending::new(async move {
+            let mut all = Vec::new();
+            for (part, reply) in join_all(sent).await {
+                let replies = match reply {
+                    Ok(Reply::Many(replies)) => replies,
+                    Ok(_) => return Err(Error::unexpected_reply("read_many", "")),
+                    Err(err) => {
+                        let of = |read: &Read| err.clone().with_op(read.name()).at(read.path());
+                        part.iter().map(|(_, read)| Err(of(read))).collect()
+                    }
+                };
+                all.extend(part.into_iter().map(|(index, _)| index).zip(replies));
+            }
+            all.sort_unstable_by_key(|(index, _)| *index);
+            Ok(Reply::Many(all.into_iter().map(|(_, reply)| reply).collect()))
+        })
+    }
+}
+
+impl Conn for FanOut {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        let is_idle = self.cells.lock().is_empty();
+        match &request.op {
+            _ if is_idle => self.inner.call(request),
+            Op::ReadMany(reads) => self.split_reads(&request, reads),
+            _ => self.send(self.unanswered(&request.path).as_ref(), request),
+        }
+    }
+
+    fn close(&self) -> Pending<()> {
+        self.inner.close()
+    }
+}
+
+impl fmt::Display for FanOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.inner, f)
+    }
+}
+
+impl fmt::Debug for FanOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.inner, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zkcells::{DEFAULT_TIMEOUT, MemoryConn, MetaConn, Mode, tree};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn dead_cells_cost_one_timeout_even_if_they_are_asked_in_turn() {
+        let names = ["a", "b", "c"];
+        let cells = Cells::builder().cell("up", "memory:").cell("empty", "memory:");
+        let cells = names.iter().fold(cells, |cells, name| cells.cell(*name, "memory:"));
+        let cells = cells.build().unwrap();
+        let down = Arc::new(MemoryConn::new());
+        down.lose_connection();
+        let mut tree = MetaConn::new(cells.clone());
+        for name in names {
+            tree = tree.with_conn(name, down.clone()).unwrap();
+        }
+        tree::create_all(&tree, "/zk/up/motd", "", Mode::Persistent).await.unwrap();
+        let conn = FanOut::new(Arc::new(tree), DEFAULT_TIMEOUT);
+        conn.expect(&cells, &[Pattern::new("/zk/*/motd").unwrap()]);
+        let start = Instant::now();
+        for name in names {
+            let path = format!("/zk/{name}/motd");
+            assert_eq!(conn.get(&path).await.unwrap_err().path(), path);
+            let reads = [&path, "/zk/up/motd"].map(|path| Read::Get(ZkPath::new(path).unwrap()));
+            let replies = conn.read_many(reads).await.unwrap();
+            assert!(replies[0].is_err() && replies[1].is_ok());
+        }
+        assert_eq!(conn.exists("/zk/empty/motd").await.unwrap(), None);
+        assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
+
+        down.accept();
+        // This starts the next probe, if none is pending.
+        drop(conn.exists("/zk/a"));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        conn.exists("/zk/a/motd").await.unwrap();
+    }
+}
