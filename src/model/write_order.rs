@@ -77,7 +77,7 @@ impl WriteTurn {
     }
 
     /// Whether there is an unfinished write that was called before this one, and no later than `last`.
-    pub(crate) fn follows_unfinished(&self, last: &WriteTurn) -> bool {
+    fn follows_unfinished(&self, last: &WriteTurn) -> bool {
         let turns = self.order.0.lock();
         turns.open.keys().next().is_some_and(|first| *first < self.number && *first <= last.number)
     }
@@ -98,6 +98,30 @@ impl WriteTurn {
         let mut turns = self.order.0.lock();
         if turns.open.remove(&self.number).is_none() {
             turns.unaware.remove(&self.caller);
+        }
+    }
+}
+
+/// The destination `D` of the last write, for a connection whose destination can change.
+///
+/// A write to an earlier destination may be lost with it, which shows only when its caller polls it. So no write may
+/// follow it to a new destination before that.
+pub(crate) struct LastDestination<D>(Option<(WriteTurn, D)>);
+
+impl<D> Default for LastDestination<D> {
+    fn default() -> Self {
+        LastDestination(None)
+    }
+}
+
+impl<D: PartialEq + Copy> LastDestination<D> {
+    /// Records that the write with `turn` goes to `destination`. Stops it instead if that could break the order.
+    pub(crate) fn record(&mut self, turn: &WriteTurn, destination: D) {
+        if let Some((last, old)) = self.0.replace((turn.clone(), destination))
+            && old != destination
+            && turn.follows_unfinished(&last)
+        {
+            turn.failed(ErrorKind::NotSent);
         }
     }
 }

@@ -9,6 +9,7 @@ use futures::stream::{self, StreamExt};
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath};
+use crate::tree::read::read_batch;
 
 /// The result of [`resolve`].
 #[derive(Clone, Debug, Default)]
@@ -54,8 +55,8 @@ pub struct Failed {
 /// that is down would keep others waiting for a whole deadline.
 const MAX_CONCURRENT_SEARCHES: usize = 32;
 
-/// How many reads one request contains. This limits the size of its reply.
-const MAX_READS_PER_REQUEST: usize = 1000;
+/// How many reads one call contains. This limits the size of its reply.
+const MAX_READS_PER_CALL: usize = 1000;
 
 /// The number of components in the path of a cell, such as `/zk/nyc`.
 const CELL_LEVEL: usize = 2;
@@ -68,7 +69,7 @@ const CELL_LEVEL: usize = 2;
 ///
 /// A [literal](Pattern::is_literal) pattern returns its path without a check that the node exists.
 ///
-/// Each component with a wildcard costs one round trip per cell.
+/// Each component with a wildcard costs one round trip per cell for each 32 nodes that it lists.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -244,7 +245,7 @@ impl<'a> CellSearch<'a> {
 
     async fn list(&mut self, wild: &Component) {
         let parents = std::mem::take(&mut self.found);
-        for parents in parents.chunks(MAX_READS_PER_REQUEST) {
+        for parents in parents.chunks(MAX_READS_PER_CALL) {
             if self.is_conn_failed {
                 return;
             }
@@ -273,7 +274,7 @@ impl<'a> CellSearch<'a> {
     async fn finish(mut self) -> Resolved {
         if !self.known_to_exist {
             let candidates = std::mem::take(&mut self.found);
-            for paths in candidates.chunks(MAX_READS_PER_REQUEST) {
+            for paths in candidates.chunks(MAX_READS_PER_CALL) {
                 if self.is_conn_failed {
                     break;
                 }
@@ -294,14 +295,14 @@ impl<'a> CellSearch<'a> {
         Resolved { paths: self.found, failed: self.failed, searched }
     }
 
-    /// Reads `paths` in one request. If the whole request fails, the result is that one error.
+    /// Reads `paths` in one call. If the whole call fails, the result is that one error.
     async fn read<T>(
         &self,
         paths: &[ZkPath],
         read: fn(ZkPath) -> Read,
         extract: fn(ReadReply) -> Option<T>,
     ) -> Vec<Result<T>> {
-        match self.conn.read_many(paths.iter().cloned().map(read)).await {
+        match read_batch(self.conn, paths.iter().cloned().map(read).collect()).await {
             Ok(replies) => replies
                 .into_iter()
                 .zip(paths)

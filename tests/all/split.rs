@@ -92,6 +92,23 @@ async fn a_new_connection_never_writes_to_a_subtree_that_has_moved() {
 }
 
 #[tokio::test]
+async fn a_write_does_not_follow_a_move_without_the_write_before_it() {
+    let pair = Pair::start().await;
+    let conn = WithTimeout::new(pair.conn(), LIMIT);
+    conn.get("/zk/nyc/motd").await.unwrap();
+    // The copy lacks this write, and its caller does not look at the reply yet.
+    let data = conn.set("/zk/nyc/motd", "data", Version::Any);
+    until("the write", || async { pair.on_old.get("/app/motd").await.unwrap().data == "data" })
+        .await;
+    pair.commit().await;
+    until("the move", || async { conn.get("/zk/nyc/motd").await.is_ok_and(|it| it.data == "new") })
+        .await;
+    let ready = conn.create("/zk/nyc/ready", "", Mode::Persistent);
+    assert_eq!(ready.await.unwrap_err().kind(), ErrorKind::NotSent);
+    assert_eq!(data.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+}
+
+#[tokio::test]
 async fn the_watches_of_a_moved_cell_end_and_other_cells_keep_their_session() {
     let pair = Pair::start().await;
     let conn = pair.conn();

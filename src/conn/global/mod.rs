@@ -58,11 +58,11 @@ pub use self::risk::{PromotionPlan, Risk, RiskKind};
 pub use self::status::{EnsembleStatus, Lag, Progress, Role};
 
 use self::confirm::Confirmations;
-use self::route::{Gate, Route};
+use self::route::{Gate, Route, RouteKey};
 use self::status::Report;
 use self::witness::Witnesses;
 use super::{Conn, Pending};
-use crate::model::{Error, ErrorKind, Reply, Request, Result, WriteOrder, WriteTurn};
+use crate::model::{Error, ErrorKind, LastDestination, Reply, Request, Result, WriteOrder};
 use crate::runtime::background::{Background, check_not_forked};
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
@@ -95,8 +95,7 @@ struct ReplicatedCell {
     options: GlobalOptions,
     gate: Mutex<Gate>,
     order: WriteOrder,
-    /// The last write in `order` that was sent, and its route.
-    last_write: Mutex<Option<(WriteTurn, Arc<Route>)>>,
+    last_write: Mutex<LastDestination<RouteKey>>,
     /// Signals that a call has been queued in the `Gate`.
     queued: Notify,
     /// Signals that the route needs a term check.

@@ -22,7 +22,7 @@ use crate::cells::Reads;
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{
     DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Moment, Op, Reply, Request, Result, Session,
-    SessionState, Watch,
+    SessionState, Version, Watch,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -31,11 +31,11 @@ const MAX_WAITING: usize = 64 * 1024;
 /// The time after which an ensemble that failed is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a write is not sent again.
-const ROUTE_CHANGED: &str = "the session or the primary has changed; try again";
-
 /// The primary, as it was verified.
 pub(super) type Route = MemberState;
+
+/// Identifies a route: the index of its ensemble, the version of its identity, and its session.
+pub(super) type RouteKey = (usize, Version, i64);
 
 /// The queue of calls that wait for a verified primary.
 #[derive(Default)]
@@ -187,9 +187,8 @@ impl ReplicatedCell {
 
     /// Sends `request`, which is the call `number`, in the session of `route`.
     fn send(self: &Arc<Self>, route: &Arc<Route>, request: Request, number: u64) -> Pending<Reply> {
-        if let Err(err) = self.check_write_order(route, &request) {
-            request.report_failure(err.kind());
-            return Pending::ready(Err(err));
+        if let Some(turn) = &request.turn {
+            self.last_write.lock().record(turn, key_of(route));
         }
         let bound =
             Request { session: request.session.or(Some(route.session.id())), ..request.clone() };
@@ -201,18 +200,6 @@ impl ReplicatedCell {
             self.ensemble(route.index).call(bound)
         };
         Pending::new(self.clone().finish_call(route.clone(), request, number, reply))
-    }
-
-    /// Rejects a write that could overtake an unfinished write on another route. That write may fail because its route
-    /// is out of date, which only shows when its caller polls it.
-    fn check_write_order(&self, route: &Arc<Route>, request: &Request) -> Result<()> {
-        let Some(turn) = &request.turn else { return Ok(()) };
-        match self.last_write.lock().replace((turn.clone(), route.clone())) {
-            Some((last, old)) if !is_same_route(&old, route) && turn.follows_unfinished(&last) => {
-                Err(request.error(ErrorKind::NotSent).with_detail(ROUTE_CHANGED))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Awaits the primary's `reply`. Repeats the call if `route` was out of date and a retry is safe.
@@ -234,7 +221,8 @@ impl ReplicatedCell {
             self.invalidate_route(&route);
             // A write must not be repeated after later calls.
             if request.op.is_write() && self.gate.lock().calls != number {
-                return Err(request.error(ErrorKind::NotSent).with_detail(ROUTE_CHANGED));
+                let why = "the session or the primary has changed; try again";
+                return Err(request.error(ErrorKind::NotSent).with_detail(why));
             }
             return self.call(request, Some(route)).await;
         }
@@ -567,7 +555,8 @@ impl ReplicatedCell {
 
     /// Returns the route to `primary`, and ends the session on the `last` primary if that was replaced.
     fn route_to(&self, primary: &MemberState, last: &mut Option<Arc<Route>>) -> Result<Arc<Route>> {
-        if let Some(same) = self.route.borrow().clone().filter(|now| is_same_route(now, primary)) {
+        if let Some(same) = self.route.borrow().clone().filter(|now| key_of(now) == key_of(primary))
+        {
             return Ok(same);
         }
         if let Some(old) = last.as_ref() {
@@ -584,10 +573,8 @@ impl ReplicatedCell {
     }
 }
 
-/// Whether both are the same session on the same primary, with an unchanged identity.
-fn is_same_route(one: &Route, other: &Route) -> bool {
-    let key = |it: &Route| (it.index, it.version, it.session.id());
-    key(one) == key(other)
+fn key_of(route: &Route) -> RouteKey {
+    (route.index, route.version, route.session.id())
 }
 
 /// Whether the reply to `request` lets a recipe hold something.

@@ -33,10 +33,10 @@ use crate::cells::{Address, CellConfig};
 use crate::conn::zk::ZkConn;
 use crate::conn::{CLOSE_TIMEOUT, Conn, ConnExt as _, Pending};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, LeaveWatch, Moment, Op, Reply, Request, Result,
-    Version, Watch, if_exists, paused_clock,
+    DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, LastDestination, LeaveWatch, Moment, Op, Reply,
+    Request, Result, Version, Watch, WriteOrder, if_exists, paused_clock,
 };
-use crate::runtime::background::SESSION_IO;
+use crate::runtime::background::{SESSION_IO, check_not_forked};
 
 /// How many calls may wait for a check. Further calls fail with `NotSent`.
 const MAX_WAITING: usize = 64 * 1024;
@@ -57,6 +57,8 @@ pub(super) struct AddressHandle(Arc<Cell>);
 struct Cell {
     paths: SplitPaths,
     dial: Dial,
+    /// Covers the writes that wait for a check, too.
+    order: WriteOrder,
     place: Mutex<Place>,
 }
 
@@ -66,6 +68,8 @@ struct Place {
     conn: ZkConn,
     /// How many forwarding addresses have led here.
     forwards: usize,
+    /// The value of `forwards` at the last write.
+    last_write: LastDestination<usize>,
     /// The copy that the last forwarding address has named.
     copy: Option<String>,
     /// The watch on the missing state node, until it fires.
@@ -132,10 +136,12 @@ impl Waiting {
 impl Forwarding {
     /// Wraps `conn`, which leads to the cell `config`, whose nodes are `paths`. Does no I/O.
     pub(super) fn new(conn: ZkConn, config: &CellConfig, paths: SplitPaths, dial: Dial) -> Self {
+        let order = conn.write_order();
         let place = Place {
             conn,
             config: config.clone(),
             forwards: 0,
+            last_write: LastDestination::default(),
             copy: None,
             watch: None,
             has_seen_state: false,
@@ -145,7 +151,7 @@ impl Forwarding {
             waiting: VecDeque::new(),
             is_closed: false,
         };
-        Forwarding(Arc::new(Cell { paths, dial, place: Mutex::new(place) }))
+        Forwarding(Arc::new(Cell { paths, dial, order, place: Mutex::new(place) }))
     }
 
     pub(super) fn address_handle(&self) -> AddressHandle {
@@ -229,7 +235,10 @@ impl Place {
 
 impl Cell {
     /// Sends `request` to the current servers.
-    fn send(self: &Arc<Self>, place: &Place, request: Request) -> Pending<Reply> {
+    fn send(self: &Arc<Self>, place: &mut Place, request: Request) -> Pending<Reply> {
+        if let Some(turn) = &request.turn {
+            place.last_write.record(turn, place.forwards);
+        }
         let reply = place.conn.call(request.clone());
         self.fenced(place, request, reply)
     }
@@ -307,7 +316,7 @@ impl Cell {
             cell.conclude(number, &servers, found, deadline).await;
         });
         place.check = Some(Check { task: handle, deadline: Some(deadline) });
-        // Cannot fail: the session runs on the same thread.
+        // Cannot fail: the session has started that thread.
         let _ = SESSION_IO.spawn(task.map(drop));
     }
 
@@ -478,7 +487,11 @@ impl Cell {
                     let Call { request, early, caller } = *call;
                     drop(caller.send(match early.filter(|_| !place.has_seen_state) {
                         Some(reply) => self.fenced(place, request, reply),
-                        None => Pending::ready(Err(unsent(err, &request))),
+                        None => {
+                            let err = unsent(err, &request);
+                            request.report_failure(err.kind());
+                            Pending::ready(Err(err))
+                        }
                     }));
                 }
                 Waiting::Reply(caller, _) => drop(caller.send(Err(err.clone()))),
@@ -542,8 +555,9 @@ fn unsent(err: &Error, request: &Request) -> Error {
     }
 }
 
-impl Conn for Forwarding {
-    fn call(&self, request: Request) -> Pending<Reply> {
+impl Forwarding {
+    /// Sends `request`, or lets it wait for a check.
+    fn send_or_hold(&self, request: Request) -> Pending<Reply> {
         let deadline = paused_clock::to_real_time(request.deadline());
         let request = request.with_deadline(deadline);
         let place = &mut *self.0.place.lock();
@@ -576,8 +590,21 @@ impl Conn for Forwarding {
         }
         Pending::new(async { sent.await.map_err(|_| closed)?.await })
     }
+}
+
+impl Conn for Forwarding {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        if let Err(why) = check_not_forked() {
+            return Pending::ready(Err(request.error(ErrorKind::Closed).with_detail(why)));
+        }
+        self.0.order.call(request, |request| self.send_or_hold(request))
+    }
 
     fn close(&self) -> Pending<()> {
+        if check_not_forked().is_err() {
+            // The session belongs to the parent process.
+            return Pending::ready(Ok(()));
+        }
         let place = &mut *self.0.place.lock();
         place.waiting.retain(|waiting| !waiting.is_withdrawn());
         if place.is_closed || !place.waiting.iter().any(Waiting::is_unsent) {

@@ -193,6 +193,11 @@ impl ZkConn {
         ZkConn { chroot: None, ..self.clone() }
     }
 
+    /// The order of its writes, for a wrapper that holds writes back.
+    pub(crate) fn write_order(&self) -> WriteOrder {
+        self.order.clone()
+    }
+
     /// Fails if `request` cannot be sent, whatever the state of the servers is.
     pub(crate) fn check(&self, request: &Request) -> Result<()> {
         match request.check(self.max_request) {

@@ -205,7 +205,7 @@ impl CellMembership {
             shared.regions.lock().taken.retain(|taken| *taken != region);
             responder.send(Ok(()));
         };
-        // Cannot fail: the session runs on the same thread.
+        // Cannot fail: the session has started that thread.
         let _ = SESSION_IO.spawn(clearing);
     }
 }
