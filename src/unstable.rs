@@ -60,9 +60,10 @@ pub mod tls {
 /// The steps of the operations on subtrees.
 pub mod tree {
     pub use crate::tree::batch::write as write_in_batches;
-    pub use crate::tree::cut::{Tracker, Value, some_of};
+    pub use crate::tree::cut::{INTERRUPTED, Tracker, Value, some_of};
     pub use crate::tree::diff::{common_scope, compared_scope, no_acls, pairs};
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
+    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, Transaction};
     pub use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
     pub use crate::tree::origin::{
         CellList, Reserved, is_above_cells, is_mount, looks_virtual, scope_without_reserved,

@@ -361,7 +361,7 @@ async fn raise(conn: &dyn Conn, edit: &Edit) -> Result<Option<Receipt>> {
     let mut receipt = None;
     match edit {
         Edit::RaiseCounter { to, .. } => {
-            writer.raise_counter(path, to.saturating_sub(node.stat.next_sequence())).await?;
+            writer.raise_counter(path, to.saturating_sub(node.stat.next_sequence()), *to).await?;
         }
         Edit::RaiseVersion(wanted) if wanted.data == node.data => {
             let from = node.stat.version.cast_unsigned();

@@ -61,9 +61,12 @@ impl Batch {
     }
 }
 
+/// The name of the node that a step of a sequence counter creates and deletes.
+pub(super) const COUNTER_STEP: &str = ".zkcells-counter";
+
 /// Returns a create and a delete that raise the sequence counter of `parent` by one. Send both in one batch.
 pub(crate) fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
-    create_and_delete(parent.child(".zkcells-counter"))
+    create_and_delete(parent.child(COUNTER_STEP))
 }
 
 /// Returns a create and a delete of `path`. Together they only fire watches and raise the parent's counter.

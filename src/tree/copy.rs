@@ -49,7 +49,7 @@ pub struct Copied {
 /// - `BadArguments` if one of `from` and `to` contains the other, if the mode is not persistent, or if an
 ///   existing node can neither keep its ACL nor get the ACL of its source.
 /// - `NoAuth` if a subtree cannot be read, or its copy cannot be protected; see [`sync`].
-/// - All errors of reads and writes. Nodes that were copied before stay.
+/// - All errors of reads and writes; lost writes are settled as in [`sync`]. Nodes that were copied before stay.
 ///
 /// # Cancel safety
 ///

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::batch::{self, attribute_error};
-use super::{MAX_ATTEMPTS, ancestors};
+use super::{MAX_ATTEMPTS, ancestors, lost_write};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Result, Stat, Version,
@@ -108,7 +108,7 @@ async fn create_with_ancestors(
 
 /// Creates `path` and its ancestors if they are missing. New nodes are empty and persistent.
 ///
-/// If `path` exists, this takes one read and changes nothing.
+/// If `path` exists, this takes one read and changes nothing. After a lost request or reply, it starts again.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -131,26 +131,30 @@ pub fn ensure_path(
     conn: &dyn Conn,
     path: impl IntoPath,
 ) -> impl Future<Output = Result<()>> + Send {
-    const OPERATION: &str = "ensure_path";
     let path = path.into_path();
     async move {
-        let path = path.map_err(|err| err.with_op(OPERATION))?;
-        for exists in ancestors::exist(conn, std::slice::from_ref(&path), OPERATION).await? {
-            match exists {
-                Ok(true) => return Ok(()),
-                // The create fails in the same way, unless `path` is that root.
-                Err(err) if err.kind() != ErrorKind::NoCellRoot => return Err(err),
-                _ => {}
-            }
+        let path = path.map_err(|err| err.with_op(ENSURE_PATH))?;
+        lost_write::repeat(|| create_if_missing(conn, &path)).await
+    }
+}
+
+const ENSURE_PATH: &str = "ensure_path";
+
+/// One attempt of `ensure_path`.
+async fn create_if_missing(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+    for exists in ancestors::exist(conn, std::slice::from_ref(path), ENSURE_PATH).await? {
+        match exists {
+            Ok(true) => return Ok(()),
+            // The create fails in the same way, unless `path` is that root.
+            Err(err) if err.kind() != ErrorKind::NoCellRoot => return Err(err),
+            _ => {}
         }
-        let options = CreateOptions::from(Mode::Persistent);
-        match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, OPERATION).await {
-            // Another client has created it.
-            Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {
-                Ok(())
-            }
-            made => made.map(drop),
-        }
+    }
+    let options = CreateOptions::from(Mode::Persistent);
+    match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, ENSURE_PATH).await {
+        // Another client has created it.
+        Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => Ok(()),
+        made => made.map(drop),
     }
 }
 

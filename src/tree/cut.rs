@@ -69,6 +69,9 @@ const MAX_CHANGED_BYTES: usize = 512 << 20;
 
 const OPERATION: &str = "cut";
 
+/// Why there is no cut after a gap in the watch.
+pub const INTERRUPTED: &str = "the connection was interrupted while the tree was read";
+
 /// A node at one time: `None` if it does not exist, `NoAuth` if it cannot be read.
 pub type Value = Result<Option<Entry>>;
 
@@ -102,7 +105,7 @@ struct Events {
 impl Events {
     fn record(&mut self, scope: &Scope, event: TreeEvent) {
         let TreeEvent::Changed(event) = event else {
-            self.gap.get_or_insert("the connection was interrupted while the tree was read");
+            self.gap.get_or_insert(INTERRUPTED);
             return;
         };
         if self.paths.len() >= MAX_CHANGED_PATHS {

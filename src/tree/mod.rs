@@ -6,6 +6,9 @@
 //! One request is atomic, but a whole operation is not. Each function documents what may be left after
 //! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) says whether anything can be.
 //!
+//! [`ensure_path`], [`remove_all`], [`copy`] and [`sync`] continue after a lost request or reply, up to five times in
+//! a row. Reads are resent by the connection. An outage that outlasts the deadline of a request ends any operation.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{MemoryConn, Mode, tree};
@@ -26,6 +29,7 @@ pub(crate) mod cut;
 pub(crate) mod diff;
 pub(crate) mod follow;
 mod keeper;
+pub(crate) mod lost_write;
 pub(crate) mod openness;
 pub(crate) mod origin;
 mod path_filter;

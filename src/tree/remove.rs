@@ -1,8 +1,10 @@
 //! Deletes a subtree.
 
+use std::collections::HashSet;
 use std::future::Future;
 use std::time::Duration;
 
+use super::lost_write::{MAX_INTERRUPTIONS, is_lost};
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath};
@@ -12,6 +14,11 @@ use crate::runtime::backoff;
 ///
 /// Other clients may delete nodes of the subtree at the same time. If they create nodes, this function
 /// tries again a few times. A node that this client may not list is deleted if it has no children.
+///
+/// After a lost request or reply, it continues as long as `path` is the same node. So it leaves a tree that another
+/// client has created in the place of the deleted one. Nodes that are gone by then count as deleted by this call.
+/// With local sessions, a frozen follower can still apply the lost delete within `syncLimit`, even to new nodes of the
+/// same names.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -27,6 +34,7 @@ use crate::runtime::backoff;
 ///
 /// - `NoNode` if `path` does not exist.
 /// - `Contended` if other clients create nodes below `path` on every try.
+/// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
 /// - All errors of [`delete`](ConnExt::delete), with the path of the node.
 ///
 /// After an error, part of the subtree may be deleted.
@@ -42,21 +50,77 @@ pub fn remove_all(
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        match conn.delete(&path, Version::Any).await {
-            Ok(()) => return Ok(1),
-            Err(err) if err.kind() == ErrorKind::NotEmpty => {}
-            Err(err) => return Err(err.with_op(OPERATION)),
-        }
-        let mut removed = 0;
-        match remove_with_children(conn, &path, &mut removed).await {
-            Ok(()) => Ok(removed),
-            Err(err) => Err(err.after_write_if(removed > 0)),
+        let original = match creation_zxid(conn, &path).await {
+            Err(err) if err.is_unavailable() => return Err(err.with_op(OPERATION)),
+            // The delete reports other errors, if they matter.
+            found => found.ok().flatten(),
+        };
+        let mut tally = Tally::default();
+        let mut interruptions = 0;
+        loop {
+            let before = tally.removed;
+            let Err(err) = remove(conn, &path, &mut tally).await else { return Ok(tally.total()) };
+            interruptions = if tally.removed > before { 1 } else { interruptions + 1 };
+            if !is_lost(&err) || interruptions > MAX_INTERRUPTIONS {
+                return Err(err.after_write_if(tally.total() > 0));
+            }
+            match (original, creation_zxid(conn, &path).await) {
+                (Some(original), Ok(Some(now))) if now == original => {}
+                (Some(_), Ok(_)) | (None, Ok(None)) => return Ok(tally.total()),
+                _ => return Err(err),
+            }
         }
     }
 }
 
-/// Deletes the subtree `path`, and counts the deleted nodes in `removed`.
-async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, removed: &mut usize) -> Result<()> {
+/// The nodes that one call has deleted.
+#[derive(Default)]
+struct Tally {
+    removed: usize,
+    /// The nodes that lost writes may have deleted. They count once they are gone.
+    in_doubt: HashSet<ZkPath>,
+}
+
+impl Tally {
+    /// Returns the number of deleted nodes, once the whole subtree is gone.
+    fn total(&self) -> usize {
+        self.removed + self.in_doubt.len()
+    }
+
+    /// Counts the nodes in doubt that are not among the `remaining` ones.
+    fn settle(&mut self, remaining: &[ZkPath]) {
+        let in_doubt = std::mem::take(&mut self.in_doubt);
+        let stayed = remaining.iter().filter(|path| in_doubt.contains(*path)).count();
+        self.removed += in_doubt.len() - stayed;
+    }
+}
+
+/// Returns the `czxid` of `path` after all committed writes, which tells it from a later node of that name.
+async fn creation_zxid(conn: &dyn Conn, path: &ZkPath) -> Result<Option<i64>> {
+    let synced = conn.sync(path);
+    let stat = conn.exists(path);
+    synced.await?;
+    Ok(stat.await?.map(|stat| stat.czxid))
+}
+
+/// Deletes the subtree `path`. The first delete shows whether this client may delete `path` at all.
+async fn remove(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()> {
+    let deleted = conn.delete(path, Version::Any).await;
+    if deleted.as_ref().err().is_none_or(is_lost) {
+        tally.in_doubt.insert(path.clone());
+    }
+    match deleted {
+        Err(err) if err.kind() == ErrorKind::NotEmpty => {
+            remove_with_children(conn, path, tally).await
+        }
+        // The lost write has arrived after all.
+        Err(err) if err.kind() == ErrorKind::NoNode && tally.total() > 0 => Ok(()),
+        deleted => deleted.map_err(|err| err.with_op(OPERATION)),
+    }
+}
+
+/// Deletes the subtree `path`, which has children.
+async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()> {
     let mut contended = path.clone();
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
@@ -72,12 +136,19 @@ async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, removed: &mut usiz
         if let Some(err) = failed.into_iter().next() {
             return Err(err.with_op(OPERATION));
         }
-        let nodes = walked.paths.into_iter().chain([path.clone()]);
-        let delete = |path| MultiOp::Delete { path, version: Version::Any };
-        let ops: Vec<MultiOp> = nodes.map(delete).collect();
-        let count = ops.len();
-        let skipped = batch::write(conn, ops, OPERATION).await?;
-        *removed += count - skipped.len();
+        let mut nodes = walked.paths;
+        nodes.push(path.clone());
+        tally.settle(&nodes);
+        let delete = |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
+        let ops = nodes.iter().map(delete).collect();
+        let skipped = match batch::write(conn, ops, OPERATION).await {
+            Err(err) if is_lost(&err) => {
+                tally.in_doubt.extend(nodes);
+                return Err(err);
+            }
+            written => written?,
+        };
+        tally.removed += nodes.len() - skipped.len();
         let not_empty: Vec<_> =
             skipped.into_iter().filter(|one| one.kind == ErrorKind::NotEmpty).collect();
         let has_children = |err: &Error| not_empty.iter().any(|one| one.path == err.path());
@@ -114,12 +185,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_without_children_takes_one_request() {
+    async fn a_node_without_children_is_not_listed() {
         let conn = aged_ensemble().connect();
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         assert_eq!(remove_all(&spy, "/a").await.unwrap(), 1);
-        assert_eq!(spy.take(), ["delete /a"]);
+        assert_eq!(spy.take(), ["sync /a", "exists /a", "delete /a"]);
         let err = remove_all(&spy, "/a").await.unwrap_err();
         assert_eq!(err.to_string(), "remove_all /a: no such node");
     }
@@ -132,7 +203,7 @@ mod tests {
         let sent = spy.take();
         let multis = sent.iter().filter(|line| line.starts_with("multi")).count();
         assert_eq!(multis, 5, "four of leaves, one of all above: {sent:?}");
-        assert!(sent.len() < 14, "{sent:?}");
+        assert!(sent.len() < 16, "{sent:?}");
     }
 
     /// Vitess changed the ACL of the top, and did not restore it after an error.

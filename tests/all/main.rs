@@ -67,6 +67,7 @@ mod recipes_history;
 mod recipes_pauses;
 mod recipes_queues;
 mod reload;
+mod restarts;
 mod retries;
 mod rollouts;
 mod rw_lock;

@@ -10,13 +10,14 @@ use futures::stream::StreamExt as _;
 
 use self::writer::{Needs, SyncWriter, VersionRaise};
 use super::PathFilter;
-use super::diff::{Aspects, Pair, Source, Subtree, compared_scope, pairs};
+use super::diff::{Aspects, Consistency, Pair, Source, Subtree, compared_scope, pairs};
+use super::lost_write::AclChange;
 use super::openness::{is_more_open, is_open, may_replace, reveals};
 use super::origin::Reserved;
 use super::scan::Entry;
 use crate::conn::ConnExt as _;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
 };
 
 /// How many deletes one pass remembers. If there are more, another pass follows.
@@ -92,6 +93,8 @@ pub enum Step {
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].
 /// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
 /// - A node that is too large for the target is skipped.
+/// - After a lost request or reply, the nodes of that write are read. It is sent again only if they are still as it
+///   expects them, so the newer writes of other clients stay.
 ///
 /// No other client gains access to a copy that it lacks in the source, not even for a moment or after an
 /// error. While a protected node is written, its ACL may have one more entry, for the credentials of this
@@ -124,6 +127,7 @@ pub enum Step {
 ///   a mount hides, because only a write can detect them. The target may be inside a whole ensemble or cell
 ///   if the scope of `source` excludes it.
 /// - The first failed read or write, including when another client has changed the target meanwhile.
+/// - `OutcomeUnknown` if a write keeps getting lost, or if its nodes are then unreadable or changed by another client.
 ///
 /// # Cancel safety
 ///
@@ -167,9 +171,11 @@ pub async fn sync(
 struct OpenNode {
     path: ZkPath,
     counter_lag: u32,
-    acl: Option<Vec<Acl>>,
-    /// The version of a node that only the target has.
-    delete: Option<i32>,
+    /// The sequence counter of the source.
+    counter: u32,
+    acl: Option<AclChange>,
+    /// The stat of a node that only the target has.
+    delete: Option<Stat>,
 }
 
 /// The state of one depth-first pass over both trees.
@@ -179,10 +185,10 @@ struct Pass<'a> {
     excluded: &'a [ZkPath],
     /// The ancestors of the current node.
     open: Vec<OpenNode>,
-    /// Nodes to delete and their versions, children first.
-    extra: Vec<(ZkPath, i32)>,
+    /// Nodes to delete with their versions and `czxid`s, children first.
+    extra: Vec<(ZkPath, i32, i64)>,
     /// ACLs to set after the deletes, because they might forbid them.
-    deferred_acls: Vec<(ZkPath, Vec<Acl>)>,
+    deferred_acls: Vec<AclChange>,
     /// The root of the last subtree that could not be copied. Its descendants are ignored.
     skipped: Option<ZkPath>,
     /// Whether a subtree was skipped. The pass then deletes nothing.
@@ -195,7 +201,10 @@ impl Pass<'_> {
     /// Runs the pass, and returns the number of deleted nodes.
     async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize> {
         let mut identities = Vec::new();
-        for root in source.scope().roots.iter().filter(|_| !self.options.keep_extra) {
+        // A cut has been read completely, so it does not depend on its session any more.
+        let may_lose_nodes =
+            !self.options.keep_extra && !matches!(source.consistency(), Consistency::At(_));
+        for root in source.scope().roots.iter().filter(|_| may_lose_nodes) {
             identities.push((root, root_identity(source, root).await?));
         }
         let mut pairs = pairs(source, target, self.options.aspects);
@@ -219,8 +228,8 @@ impl Pass<'_> {
             self.delete_extra().await?;
         }
         if count < MAX_DELETES_PER_PASS || self.options.dry_run {
-            for (path, acl) in std::mem::take(&mut self.deferred_acls) {
-                self.writer.set_acl(path, acl).await?;
+            for change in std::mem::take(&mut self.deferred_acls) {
+                self.writer.set_acl(change).await?;
             }
         }
         Ok(count)
@@ -240,7 +249,8 @@ impl Pass<'_> {
     }
 
     async fn delete_extra(&mut self) -> Result<()> {
-        for (path, version) in std::mem::take(&mut self.extra) {
+        for (path, version, czxid) in std::mem::take(&mut self.extra) {
+            self.writer.aim_at(&path, czxid);
             let step = Step::Deleted(path.clone());
             self.writer
                 .write(MultiOp::Delete { path, version: Version::Exact(version) }, step)
@@ -308,7 +318,9 @@ impl Pass<'_> {
         let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
         let data_differs = pair.data_differs();
         let acl_differs = pair.acl_differs();
-        let mut open = OpenNode { path: path.clone(), counter_lag, acl: None, delete: None };
+        let counter = pair.source.as_ref().map_or(0, |source| source.stat.next_sequence());
+        let mut open =
+            OpenNode { path: path.clone(), counter_lag, counter, acl: None, delete: None };
         let mut raise = self.version_raise(&pair);
         let is_extra = pair.source.is_none()
             && pair.target.as_ref().is_some_and(|target| !target.stat.is_ephemeral());
@@ -326,15 +338,16 @@ impl Pass<'_> {
                     return Ok(());
                 }
             }
-            (Some(Entry { data, acl, stat, .. }), Some(target)) => {
+            (Some(Entry { data, acl, stat, .. }), Some(mut target)) => {
+                self.writer.aim_at(&path, target.stat.czxid);
                 let gets_content = data_differs || raise.is_some() || stat.next_sequence() > 0;
                 if acl_differs && gets_content && reveals(&target.acl, &acl) {
-                    if !self.writer.restrict(&target, &acl).await? && !may_open {
+                    if !self.writer.restrict(&mut target, &acl).await? && !may_open {
                         self.skip_subtree(path.clone(), needs_credentials(&path));
                         return Ok(());
                     }
                 } else if acl_differs && (gets_content || target.stat.num_children > 0) {
-                    self.writer.add_permissions(&target, &acl).await?;
+                    self.writer.add_permissions(&mut target, &acl).await?;
                 }
                 if data_differs {
                     let step = Step::Set(path.clone());
@@ -345,13 +358,15 @@ impl Pass<'_> {
                         raise = None;
                     }
                 }
-                open.acl = acl_differs.then_some(acl);
+                let aversion = target.stat.aversion;
+                let change = AclChange { path: open.path.clone(), acl, aversion };
+                open.acl = acl_differs.then_some(change);
             }
             (None, Some(target)) if target.stat.is_ephemeral() => self.keep_ancestors(&path),
             (None, Some(target)) => {
                 let stays =
                     self.options.keep_extra || self.excluded.iter().any(|kept| kept.is_in(&path));
-                open.delete = (!stays).then_some(target.stat.version);
+                open.delete = (!stays).then_some(target.stat);
             }
             (None, None) => {}
         }
@@ -407,7 +422,8 @@ impl Pass<'_> {
         if extra_entry == Some(Acl::world(Perms::ALL)) && !may_open {
             return Ok(Some(needs_credentials(&path)));
         }
-        node.acl = extra_entry.is_some().then(|| acl.clone());
+        let final_acl = || AclChange { path: path.clone(), acl: acl.clone(), aversion: 0 };
+        node.acl = extra_entry.is_some().then(final_acl);
         let options =
             CreateOptions::from(mode).with_acl(acl.into_iter().chain(extra_entry).collect());
         let step = Step::Created(path.clone());
@@ -419,17 +435,15 @@ impl Pass<'_> {
         while let Some(open) =
             self.open.pop_if(|open| next.is_none_or(|next| !next.is_in(&open.path)))
         {
-            self.writer.raise_counter(&open.path, open.counter_lag).await?;
-            if let Some(acl) = open.acl {
+            self.writer.raise_counter(&open.path, open.counter_lag, open.counter).await?;
+            if let Some(change) = open.acl {
                 match self.extra.last() {
                     // The next pass sets it.
                     _ if self.extra.len() == MAX_DELETES_PER_PASS && !self.options.dry_run => {}
-                    Some((path, _)) if path.is_in(&open.path) => {
-                        self.deferred_acls.push((open.path, acl))
-                    }
-                    _ => self.writer.set_acl(open.path, acl).await?,
+                    Some((path, ..)) if path.is_in(&open.path) => self.deferred_acls.push(change),
+                    _ => self.writer.set_acl(change).await?,
                 }
-            } else if let Some(version) = open.delete {
+            } else if let Some(stat) = open.delete {
                 if self.options.dry_run
                     && self.extra.len() == MAX_DELETES_PER_PASS
                     && !self.is_partial
@@ -437,7 +451,7 @@ impl Pass<'_> {
                     self.delete_extra().await?;
                 }
                 if self.extra.len() < MAX_DELETES_PER_PASS {
-                    self.extra.push((open.path, version));
+                    self.extra.push((open.path, stat.version, stat.czxid));
                 }
             }
         }

@@ -9,6 +9,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Children, Error, ErrorKind, Rebase, Result, Stat, Version, ZkPath, if_exists};
 use crate::tree::diff::common_scope;
+use crate::tree::lost_write::repeat;
 use crate::tree::origin::{is_mount, is_one_cell};
 use crate::tree::{Scope, Source, Subtree};
 
@@ -214,11 +215,11 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     }
     // Ensembles that started from one snapshot have equal stats, too. Only a write tells them
     // apart. Writing the same ACL again changes `aversion` alone, and fires no watch.
-    let rewritten = async {
+    let rewrite = || async move {
         let (acl, stat) = target.conn.acl(target.path).await?;
         target.conn.set_acl(target.path, acl, Version::Exact(stat.aversion)).await
     };
-    let written = rewritten.await.map_err(|err| match err.kind() {
+    let written = repeat(rewrite).await.map_err(|err| match err.kind() {
         ErrorKind::NoAuth => err.with_op(OPERATION).with_detail(format!(
             "it may be the same node as {}; the permission ADMIN is needed to find out",
             source.path

@@ -8,10 +8,11 @@ use super::{OPERATION, Step, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, Op, Perms, Reply,
-    Request, Result, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, Perms, Reply, Result,
+    Version, ZkPath, null,
 };
-use crate::tree::batch::{Batch, counter_step, send_batch, to_request};
+use crate::tree::batch::{Batch, counter_step, send_batch};
+use crate::tree::lost_write::{AclChange, Transaction, is_lost, repeat};
 use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
 
 /// The maximum number of queued ACLs, and of cached results of `missing_permissions`.
@@ -41,6 +42,15 @@ pub(crate) struct VersionRaise {
     pub(crate) data: Bytes,
 }
 
+/// A batch that waits for its reply.
+struct SentBatch {
+    reply: Pending<Reply>,
+    transaction: Transaction,
+    steps: Vec<Step>,
+    /// Whether an earlier batch was lost, so that this one may have failed for lack of its nodes.
+    follows_lost: bool,
+}
+
 /// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
 pub(crate) struct SyncWriter<'a> {
     conn: &'a dyn Conn,
@@ -49,9 +59,13 @@ pub(crate) struct SyncWriter<'a> {
     batch: Batch,
     /// The steps that `batch` completes.
     steps: Vec<Step>,
-    sent: VecDeque<(Pending<Reply>, Vec<Step>)>,
+    /// What settles `batch` if it is lost. It gets the operations when they are sent.
+    transaction: Transaction,
+    /// The node that the next sets and deletes are meant for, and its `czxid`.
+    original: Option<(ZkPath, i64)>,
+    sent: VecDeque<SentBatch>,
     /// ACLs to set. They wait for all earlier writes, which they may forbid.
-    acls: Vec<(ZkPath, Vec<Acl>)>,
+    acls: Vec<AclChange>,
     /// The cached results of `missing_permissions`, by ACL.
     missing_permissions: HashMap<(Vec<Acl>, Needs), Option<Acl>>,
     /// Whether the target has accepted a TTL node. Until then, such nodes are created one by one.
@@ -72,6 +86,8 @@ impl<'a> SyncWriter<'a> {
             report,
             batch: Batch::default(),
             steps: Vec::new(),
+            transaction: Transaction::default(),
+            original: None,
             sent: VecDeque::new(),
             acls: Vec::new(),
             missing_permissions: HashMap::new(),
@@ -92,6 +108,23 @@ impl<'a> SyncWriter<'a> {
 
     pub(super) fn report(&mut self, step: Step) {
         (self.report)(step);
+    }
+
+    /// Notes that the next writes to `path` must not be resent to another node than the one created at `czxid`.
+    pub(super) fn aim_at(&mut self, path: &ZkPath, czxid: i64) {
+        self.original = Some((path.clone(), czxid));
+    }
+
+    /// Returns the `czxid` that `op` is meant for, with its path.
+    fn original_of(&self, op: &MultiOp) -> Option<(ZkPath, i64)> {
+        self.original.as_ref().filter(|(path, _)| path == op.path()).cloned()
+    }
+
+    /// Writes `op` in a request of its own.
+    async fn write_alone(&mut self, op: MultiOp) -> Result<()> {
+        let originals = self.original_of(&op).into_iter().collect();
+        let transaction = Transaction { ops: vec![op], originals, ..Transaction::default() };
+        transaction.write(self.begin_write()).await
     }
 
     pub(super) async fn write(&mut self, op: MultiOp, step: Step) -> Result<()> {
@@ -137,7 +170,7 @@ impl<'a> SyncWriter<'a> {
             MultiOp::Create { path, data, options } => {
                 create_large(self.begin_write(), &path, &data, &options).await
             }
-            op => self.begin_write().call(to_request(op)).await.map(drop),
+            op => self.write_alone(op).await,
         };
         match written {
             Ok(()) => self.report(step),
@@ -147,7 +180,8 @@ impl<'a> SyncWriter<'a> {
         Ok(None)
     }
 
-    pub(crate) async fn raise_counter(&mut self, path: &ZkPath, by: u32) -> Result<()> {
+    /// Raises the sequence counter of `path` by `by`, after which it is at `to`.
+    pub(crate) async fn raise_counter(&mut self, path: &ZkPath, by: u32, to: u32) -> Result<()> {
         // `/zk` may be the virtual list of cells, which has no counter.
         if by == 0 || (*path == "/zk" && self.conn.session(path).await.is_err()) {
             return Ok(());
@@ -156,8 +190,10 @@ impl<'a> SyncWriter<'a> {
             // Earlier creates must be confirmed first. If they fail and a later run repeats them, the
             // counter would end up too high.
             self.await_replies(0).await?;
-            for _ in 0..by {
-                if self.push(counter_step(path)).await? {
+            for left in (0..by).rev() {
+                let has_sent = self.push(counter_step(path)).await?;
+                self.transaction.counters.insert(path.clone(), to.saturating_sub(left));
+                if has_sent {
                     self.await_replies(0).await?;
                 }
             }
@@ -186,7 +222,7 @@ impl<'a> SyncWriter<'a> {
             let last = (to - 1).min(version.saturating_add(empty_steps));
             if last == version && data.len() > MAX_BATCHED_WRITE {
                 self.flush().await?;
-                self.begin_write().call(to_request(set(last, data.clone()))).await?;
+                self.write_alone(set(last, data.clone())).await?;
             } else {
                 let steps = (version..last).map(|version| set(version, Bytes::new()));
                 self.push(steps.chain([set(last, data.clone())]).collect::<Vec<_>>()).await?;
@@ -197,36 +233,45 @@ impl<'a> SyncWriter<'a> {
         Ok(())
     }
 
-    pub(super) async fn set_acl(&mut self, path: ZkPath, acl: Vec<Acl>) -> Result<()> {
+    pub(super) async fn set_acl(&mut self, change: AclChange) -> Result<()> {
         if self.dry_run {
-            self.report(Step::AclSet(path));
+            self.report(Step::AclSet(change.path));
         } else {
-            self.acls.push((path, acl));
+            self.acls.push(change);
         }
         if self.acls.len() < MAX_ACLS { Ok(()) } else { self.flush().await }
     }
 
     /// Adds the entries of `acl` to the ACL of `node`, because the next writes may need them.
-    pub(super) async fn add_permissions(&mut self, node: &Entry, acl: &[Acl]) -> Result<()> {
+    pub(super) async fn add_permissions(&mut self, node: &mut Entry, acl: &[Acl]) -> Result<()> {
         if self.dry_run || node.acl.contains(&Acl::world(Perms::ALL)) {
             return Ok(());
         }
-        let version = Version::Exact(node.stat.aversion);
-        self.begin_write().set_acl(&node.path, [&node.acl, acl].concat(), version).await.map(drop)
+        let acl = [&node.acl, acl].concat();
+        self.replace_acl(node, acl).await
+    }
+
+    /// Sets the ACL of `node` at once, and updates its `aversion`.
+    async fn replace_acl(&mut self, node: &mut Entry, acl: Vec<Acl>) -> Result<()> {
+        let aversion = node.stat.aversion;
+        let change = AclChange { path: node.path.clone(), acl, aversion };
+        let conn = self.begin_write();
+        change.finish(conn, change.send(conn, Version::Exact(aversion))).await?;
+        node.stat.aversion = aversion.wrapping_add(1);
+        Ok(())
     }
 
     /// Replaces the ACL of `node` by `acl` and an entry for this session.
     ///
     /// Returns `false` and changes nothing if the session has no credentials.
-    pub(super) async fn restrict(&mut self, node: &Entry, acl: &[Acl]) -> Result<bool> {
+    pub(super) async fn restrict(&mut self, node: &mut Entry, acl: &[Acl]) -> Result<bool> {
         if self.dry_run {
             return Ok(true);
         }
         let acl = [acl, &[Acl::creator(Perms::ALL)]].concat();
-        match self.begin_write().set_acl(&node.path, acl, Version::Exact(node.stat.aversion)).await
-        {
+        match self.replace_acl(node, acl).await {
             Err(err) if err.kind() == ErrorKind::InvalidAcl => Ok(false),
-            set => set.map(|_| true),
+            set => set.map(|()| true),
         }
     }
 
@@ -269,7 +314,9 @@ impl<'a> SyncWriter<'a> {
                 probe = probe.set(path, "", Version::Any);
                 last += 1;
             }
-            match self.conn.multi(probe.delete(path, Version::Exact(2))).await {
+            let probe = probe.delete(path, Version::Exact(2));
+            let conn = self.conn;
+            match repeat(|| conn.multi(probe.clone())).await {
                 Err(err) if err.index() == Some(last) => {
                     missing = entry;
                     break;
@@ -294,13 +341,14 @@ impl<'a> SyncWriter<'a> {
         self.await_replies(0).await?;
         self.has_written |= !self.acls.is_empty();
         let conn = self.conn;
-        let acls = self.acls.drain(..).map(|(path, acl)| {
-            let request = Request::new(Op::SetAcl { acl, version: Version::Any }, path.clone());
-            (conn.call(request.reorderable()), path)
-        });
+        let changes = std::mem::take(&mut self.acls);
+        let sent: Vec<_> = changes.iter().map(|change| change.send(conn, Version::Any)).collect();
         let mut done = Ok(());
-        for (reply, path) in acls.collect::<Vec<_>>() {
-            done = done.and(reply.await.map(|_| self.report(Step::AclSet(path))));
+        for (change, sent) in changes.into_iter().zip(sent) {
+            // After an error, the cell may be down, and each attempt to settle would wait for it.
+            let written =
+                if done.is_ok() { change.finish(conn, sent).await } else { sent.await.map(drop) };
+            done = done.and(written.map(|()| self.report(Step::AclSet(change.path))));
         }
         done
     }
@@ -319,6 +367,8 @@ impl<'a> SyncWriter<'a> {
             self.send();
             self.await_replies(MAX_IN_FLIGHT).await?;
         }
+        let original = ops.first().and_then(|op| self.original_of(op));
+        self.transaction.originals.extend(original);
         self.batch.extend(ops);
         Ok(is_full)
     }
@@ -327,22 +377,38 @@ impl<'a> SyncWriter<'a> {
         let ops = std::mem::take(&mut self.batch).ops;
         if !ops.is_empty() {
             self.has_written = true;
-            self.sent.push_back((send_batch(self.conn, ops), std::mem::take(&mut self.steps)));
+            self.sent.push_back(SentBatch {
+                reply: send_batch(self.conn, ops.clone()),
+                transaction: Transaction { ops, ..std::mem::take(&mut self.transaction) },
+                steps: std::mem::take(&mut self.steps),
+                follows_lost: false,
+            });
         }
     }
 
-    /// Waits until at most `max_pending` batches are unanswered.
+    /// Waits until at most `max_pending` batches are unanswered. Lost batches are settled in their order.
     ///
     /// After an error, waits for all batches and drops the unsent writes.
     async fn await_replies(&mut self, max_pending: usize) -> Result<()> {
         let mut done = Ok(());
         while (self.sent.len() > max_pending || done.is_err())
-            && let Some((reply, steps)) = self.sent.pop_front()
+            && let Some(SentBatch { reply, transaction, steps, follows_lost }) =
+                self.sent.pop_front()
         {
-            done = done.and(reply.await.map(|_| steps.into_iter().for_each(&mut *self.report)));
+            let written = match reply.await {
+                Err(err) if done.is_ok() && (is_lost(&err) || follows_lost) => {
+                    for later in &mut self.sent {
+                        later.follows_lost = true;
+                    }
+                    transaction.settle(self.conn, err).await
+                }
+                written => written.map(drop),
+            };
+            done = done.and(written.map(|()| steps.into_iter().for_each(&mut *self.report)));
         }
         done.map_err(|err: Error| {
             self.batch = Batch::default();
+            self.transaction = Transaction::default();
             self.acls.clear();
             err.at_index(None)
         })
@@ -356,13 +422,18 @@ pub async fn create_large(
     data: &[u8],
     options: &CreateOptions,
 ) -> Result<()> {
-    match conn.create(path, data, options).await {
-        Err(err) if err.kind() == ErrorKind::TooLarge => conn.create(path, "", options).await?,
-        created => return created.map(drop),
-    };
-    let set = conn.set(path, data, Version::Exact(0)).await;
-    if set.as_ref().is_err_and(|err| err.kind() == ErrorKind::TooLarge) {
-        conn.delete(path, Version::Exact(0)).await?;
+    let alone = |op| Transaction { ops: vec![op], ..Transaction::default() };
+    let create =
+        |data| alone(MultiOp::Create { path: path.clone(), data, options: options.clone() });
+    let data = null::copy(data);
+    match create(data.clone()).write(conn).await {
+        Err(err) if err.kind() == ErrorKind::TooLarge => create(Bytes::new()).write(conn).await?,
+        created => return created,
     }
-    set.map(drop)
+    let version = Version::Exact(0);
+    let set = alone(MultiOp::Set { path: path.clone(), data, version }).write(conn).await;
+    if set.as_ref().is_err_and(|err| err.kind() == ErrorKind::TooLarge) {
+        alone(MultiOp::Delete { path: path.clone(), version }).write(conn).await?;
+    }
+    set
 }

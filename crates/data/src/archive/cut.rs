@@ -13,8 +13,9 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::tree::{Consistency, Entries, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::unstable::tree::{
-    CellList, NODES_PER_REQUEST, Reserved, Tracker, Value, check_root_identity, depth_first,
-    is_large, looks_virtual, root_identity, some_of, stats_by_size,
+    CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
+    check_root_identity, depth_first, is_large, looks_virtual, root_identity, some_of,
+    stats_by_size,
 };
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
@@ -76,6 +77,8 @@ pub struct Cut<'a> {
     consistency: Consistency,
     origin: Origin,
     has_acls: bool,
+    /// Whether a gap in a watch has prevented a cut.
+    is_interrupted: bool,
 }
 
 /// A path that sorts like the nodes of a scan.
@@ -151,6 +154,20 @@ impl CellCut {
     }
 }
 
+/// A root, and its `root_identity`.
+type WatchedRoot = (ZkPath, (i64, i64));
+
+/// Whether `roots` are still the same nodes, so that another read cannot take a replaced ensemble for the source.
+async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bool, Error> {
+    let reads: Vec<_> = roots.iter().map(|(root, _)| root_identity(source, root)).collect();
+    let identities = try_join_all(reads).await?;
+    // The top of each ensemble has the `czxid` 0, so only the session identifies it.
+    Ok(roots.iter().zip(identities).all(|((_, before), now)| {
+        let (czxid, _) = now;
+        now == *before || (czxid != 0 && czxid == before.0)
+    }))
+}
+
 /// Whether the other roots are still read after this error of one root.
 pub(super) fn makes_partial(err: &Error) -> bool {
     err.is_unavailable() || err.kind() == ErrorKind::NoAuth || err.is_misconfigured_cell()
@@ -159,7 +176,8 @@ pub(super) fn makes_partial(err: &Error) -> bool {
 impl<'a> Cut<'a> {
     /// Reads `source`, and calls `on_node` for each node. A source without a connection is used as it is.
     ///
-    /// If the tree is too busy, the connection is interrupted, or the servers are older than ZooKeeper 3.6,
+    /// After a reconnect or a session expiry the tree is read again, up to five times, and so `on_node` is called again.
+    /// If the tree is too busy, each read is interrupted, or the servers are older than ZooKeeper 3.6,
     /// the result has the nodes of an ordinary scan, and its [`consistency`](Source::consistency) says why.
     /// Subtrees that the session may not read, and cells that are unreachable from the start or have no
     /// root node, become errors among the entries.
@@ -168,8 +186,8 @@ impl<'a> Cut<'a> {
     ///
     /// # Errors
     ///
-    /// `NoNode` for a missing root, `Contended` if a root is deleted meanwhile, `Io` if the temporary file
-    /// cannot be written, and the error of a cell that becomes unreachable.
+    /// `NoNode` for a missing root, `Io` if the temporary file cannot be written, and the error of a cell that becomes
+    /// unreachable. `Contended` if a root is deleted meanwhile, or if it is the top of an ensemble and the session ends.
     ///
     /// # Cancel safety
     ///
@@ -189,6 +207,37 @@ impl<'a> Cut<'a> {
         failed: Vec<(ZkPath, Error)>,
         mut on_node: impl FnMut() + Send,
     ) -> Result<Self, Error> {
+        let mut interruptions = 0;
+        loop {
+            let (cut, roots) = Cut::read(source, options, failed.clone(), &mut on_node).await?;
+            if cut.is_interrupted
+                && interruptions < MAX_INTERRUPTIONS
+                && are_same_trees(source, &roots).await?
+            {
+                interruptions += 1;
+                continue;
+            }
+            let mut checks = Vec::new();
+            for (root, before) in &roots {
+                // Without a cut, unread nodes would look deleted.
+                if matches!(cut.consistency, Consistency::Inconsistent(_))
+                    || matches!(cut.changes.get(&TreeOrder(root.clone())), Some(Ok(None)))
+                {
+                    checks.push(check_root_identity(source, root, *before));
+                }
+            }
+            try_join_all(checks).await?;
+            return Ok(cut);
+        }
+    }
+
+    /// Reads `source` once. Also returns the watched roots, with the identities that they had at the start.
+    async fn read(
+        source: &'a dyn Source,
+        options: CutOptions<'_>,
+        failed: Vec<(ZkPath, Error)>,
+        on_node: &mut (dyn FnMut() + Send),
+    ) -> Result<(Self, Vec<WatchedRoot>), Error> {
         let mut cut = Cut {
             source,
             scope: source.scope().clone(),
@@ -197,11 +246,12 @@ impl<'a> Cut<'a> {
             consistency: source.consistency(),
             origin: source.origin(),
             has_acls: source.has_acls() && !options.no_acl,
+            is_interrupted: false,
         };
         #[allow(clippy::disallowed_methods, reason = "the time is only shown")]
         cut.origin.time.get_or_insert_with(std::time::SystemTime::now);
         let (Some(conn), Consistency::Unknown) = (source.conn(), &cut.consistency) else {
-            return Ok(cut);
+            return Ok((cut, Vec::new()));
         };
         for (path, err) in failed {
             cut.changes.insert(TreeOrder(path.clone()), Err(err.at(path)));
@@ -209,7 +259,7 @@ impl<'a> Cut<'a> {
         let mut cells = cut.watch(conn, options).await?;
         let roots: Vec<_> = cells.iter().flat_map(|cell| cell.roots.clone()).collect();
         let identities = try_join_all(roots.iter().map(|it| root_identity(source, it))).await?;
-        let mut problem = cut.scan(conn, options, &mut cells, &mut on_node).await?;
+        let mut problem = cut.scan(conn, options, &mut cells, on_node).await?;
 
         let searches: Vec<_> = cells.iter_mut().map(|cell| cut.settle(conn, cell)).collect();
         let results: Vec<_> =
@@ -219,25 +269,23 @@ impl<'a> Cut<'a> {
             cut.changes.extend(cell.changes);
             match result {
                 Ok(zxid) => zxids.extend(cell.roots.first().map(|root| (root.clone(), zxid))),
-                Err(why) => problem = problem.or(Some(why)),
+                Err(why) => {
+                    cut.is_interrupted |= why == INTERRUPTED;
+                    problem = problem.or(Some(why));
+                }
             }
         }
-        let mut checks = Vec::new();
-        for (root, before) in roots.iter().zip(identities) {
-            // Without a cut, unread nodes would look deleted.
-            if problem.is_some()
-                || matches!(cut.changes.get(&TreeOrder(root.clone())), Some(Ok(None)))
-            {
-                checks.push(check_root_identity(source, root, before));
-            }
-        }
-        try_join_all(checks).await?;
         if cut.origin.places.is_empty() {
             let place = Place::new(cut.scope.top(), conn.to_string(), None);
             cut.origin.places.push(place);
         }
         cut.consistency = problem.map_or(Consistency::At(zxids), Consistency::Inconsistent);
-        Ok(cut)
+        Ok((cut, roots.into_iter().zip(identities).collect()))
+    }
+
+    /// Whether the connection was interrupted during each read, so that a later call may find a cut.
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted
     }
 
     /// Returns about how many nodes were read, or 0 if the source is not live.
@@ -412,7 +460,7 @@ impl<'a> Cut<'a> {
             };
             let has_ended = cell.watches.iter_mut().any(|it| it.next().now_or_never().is_some());
             if has_ended || tracker.check_events().is_err() {
-                return Ok(Err("the connection was interrupted while the tree was read".into()));
+                return Ok(Err(INTERRUPTED.into()));
             }
             cell.changes.extend(changes.nodes.into_iter().map(|(path, it)| (TreeOrder(path), it)));
             let nodes = self.merged(cell.parts.clone(), &cell.changes, &cell.roots);

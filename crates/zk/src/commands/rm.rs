@@ -8,8 +8,10 @@ use zkcells::conn::plumbing::Reply;
 use zkcells::rollout::{Edit, plan_removal};
 use zkcells::tree::ScanOptions;
 use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::Transaction;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Multi, Pending, Read, ReadReply, Version, ZkPath, tree,
+    Conn, ConnExt as _, Error, ErrorKind, Multi, MultiOp, Pending, Read, ReadReply, Version,
+    ZkPath, tree,
 };
 use zkcells_data::inspect::item::Item;
 
@@ -135,18 +137,26 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     Ok(())
 }
 
-/// Deletes the nodes of `edits` in one transaction, if they have not changed.
-fn send_deletes(conn: &dyn Conn, edits: &[Edit]) -> Pending<()> {
-    let nodes = edits
-        .iter()
-        .filter_map(|edit| if let Edit::Delete(node) = edit { Some(node) } else { None });
-    if let [node] = nodes.clone().collect::<Vec<_>>()[..] {
-        return conn.delete(&node.path, Version::Exact(node.stat.version));
+/// Returns the transaction that deletes the nodes of `edits`, if they have not changed.
+fn deletes_of(edits: &[Edit]) -> Transaction {
+    let mut deletes = Transaction::default();
+    for edit in edits {
+        if let Edit::Delete(node) = edit {
+            let version = Version::Exact(node.stat.version);
+            deletes.ops.push(MultiOp::Delete { path: node.path.clone(), version });
+            deletes.originals.insert(node.path.clone(), node.stat.czxid);
+        }
     }
-    let deletes = nodes.fold(Multi::new(), |multi, node| {
-        multi.delete(&node.path, Version::Exact(node.stat.version))
-    });
-    conn.multi(deletes).and_then(|_| Ok(()))
+    deletes
+}
+
+/// Sends the [`deletes_of`] `edits`.
+fn send_deletes(conn: &dyn Conn, edits: &[Edit]) -> Pending<()> {
+    let ops = deletes_of(edits).ops;
+    if let [MultiOp::Delete { path, version }] = &ops[..] {
+        return conn.delete(path, *version);
+    }
+    conn.multi(ops.into_iter().collect::<Multi>()).and_then(|_| Ok(()))
 }
 
 /// Waits for the deletes of the small subtree `top`, and records exactly what they have deleted.
@@ -162,11 +172,16 @@ async fn finish_deletes(
     let conn = &*context.conn;
     for attempt in 1.. {
         let (reply, edits) = sent?;
-        let done =
-            reply.await.map_err(|err| match err.index().and_then(|index| edits.get(index)) {
-                Some(edit) => err.at(edit.path()).at_index(None),
-                None => err,
-            });
+        let done = match reply.await {
+            Err(err) if err.kind() == ErrorKind::OutcomeUnknown => {
+                deletes_of(&edits).settle(conn, err).await
+            }
+            done => done,
+        };
+        let done = done.map_err(|err| match err.index().and_then(|index| edits.get(index)) {
+            Some(edit) => err.at(edit.path()).at_index(None),
+            None => err,
+        });
         match done.as_ref().map_err(Error::kind) {
             Err(ErrorKind::NotEmpty) if !args.recursive => {
                 return done.map_err(|err| err.with_detail(RECURSIVE_HINT));

@@ -5,12 +5,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use zkcells::conn::plumbing::{Reply, Request};
+use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::{Conn, Pending, ReadReply};
 
 use super::progress::Progress;
 
-/// Calls `count` with each successful reply of `inner`.
+/// Calls `count` with each successful reply of `inner`, except to `sync`, whose reply looks like a delete's.
 #[derive(Debug)]
 pub(crate) struct ObservedConn {
     pub(crate) inner: Arc<dyn Conn>,
@@ -45,6 +45,9 @@ pub(crate) fn count_children(reply: &Reply) -> usize {
 
 impl Conn for ObservedConn {
     fn call(&self, request: Request) -> Pending<Reply> {
+        if matches!(request.op, Op::Sync) {
+            return self.inner.call(request);
+        }
         let progress = self.progress.clone();
         let count = self.count;
         self.inner.call(request).and_then(move |reply| {

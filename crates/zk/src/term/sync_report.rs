@@ -46,6 +46,12 @@ impl GuardArgs {
         let cut_options = CutOptions { no_acl: !options.aspects.acl, base: None };
         let cut = Cut::take(source, cut_options, || progress.add(1)).await?;
         drop(progress);
+        if cut.is_interrupted() && !self.allow_inconsistent {
+            let err = Error::new("", cut.scope().top(), ErrorKind::ConnectionLoss);
+            return Err(err.with_detail(
+                "each read of the source was interrupted; nothing was changed; run the command again",
+            ));
+        }
         self.check_consistency(&cut, options).map(|()| cut)
     }
 

@@ -1,0 +1,245 @@
+//! Lets an operation continue after a write whose outcome is unknown.
+//!
+//! The operation is not started again, because a second comparison would take the newer writes of other clients
+//! for differences, and undo them. Only the lost write is settled, by reading its nodes:
+//!
+//! | the nodes are | then |
+//! |---|---|
+//! | all as the write leaves them | the write is done |
+//! | all as the write expects them, and none is a new node of the same name | it is sent again |
+//! | anything else | another client has changed them, so the operation fails |
+//!
+//! The first copy may still arrive (see `conn::engine::late_copy`). The writes are conditional, so only one copy
+//! succeeds, and the nodes are read again if the second one fails. Steps of a sequence counter have no condition:
+//! a late copy leaves the counter ahead, which is harmless.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+
+use super::batch::{COUNTER_STEP, send_batch, to_request};
+use super::read::{BatchReader, Window};
+use crate::conn::{Conn, ConnExt as _, Pending};
+use crate::model::{
+    Acl, Error, ErrorKind, MultiOp, Node, Op, Read, ReadReply, Reply, Request, Result, Version,
+    ZkPath,
+};
+
+/// How often in a row an operation continues after an interruption without having made progress.
+pub const MAX_INTERRUPTIONS: u32 = 5;
+
+/// Whether `err` is about a write whose request or reply was lost.
+pub(super) fn is_lost(err: &Error) -> bool {
+    err.kind() == ErrorKind::OutcomeUnknown
+}
+
+/// Calls `attempt` again after a lost write. It must be harmless to apply twice.
+pub(super) async fn repeat<T, F>(attempt: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut lost = 0;
+    loop {
+        match attempt().await {
+            Err(err) if is_lost(&err) && lost < MAX_INTERRUPTIONS => lost += 1,
+            done => return done.map_err(|err| err.after_write_if(lost > 0)),
+        }
+    }
+}
+
+/// What the nodes of a write show.
+enum Found {
+    Applied,
+    Unapplied,
+    Changed,
+}
+
+/// Finishes a write that has ended in `failure`, as the table of this module says.
+async fn settle<F>(
+    mut failure: Error,
+    inspect: impl Fn() -> F,
+    send: impl Fn() -> Pending<Reply>,
+) -> Result<()>
+where
+    F: Future<Output = Result<Found>>,
+{
+    for resends in 0.. {
+        let may_resend = resends == 0 || (is_lost(&failure) && resends < MAX_INTERRUPTIONS);
+        match inspect().await {
+            Ok(Found::Applied) => return Ok(()),
+            Ok(Found::Unapplied) if may_resend => {}
+            _ => break,
+        }
+        match send().await {
+            Ok(_) => return Ok(()),
+            Err(err) => failure = err,
+        }
+    }
+    Err(failure.after_write())
+}
+
+/// Atomic, conditional writes, with what is needed to find out whether they were applied.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// Creates, steps of counters, and sets and deletes at exact versions.
+    pub ops: Vec<MultiOp>,
+    /// The `czxid` of the nodes that are set or deleted, as far as it is known.
+    pub originals: HashMap<ZkPath, i64>,
+    /// The values that sequence counters have after their steps.
+    pub counters: HashMap<ZkPath, u32>,
+}
+
+impl Transaction {
+    /// Sends the transaction, and settles it if it is lost.
+    pub(super) async fn write(&self, conn: &dyn Conn) -> Result<()> {
+        match self.send(conn).await {
+            Err(err) if is_lost(&err) => self.settle(conn, err).await,
+            written => written.map(drop),
+        }
+    }
+
+    /// Finishes the transaction after `failure`: it was lost, or it has overtaken a lost one.
+    ///
+    /// # Errors
+    ///
+    /// The error of the last copy, if the nodes cannot be read, if another client has changed them, or if the
+    /// transaction keeps failing.
+    pub async fn settle(&self, conn: &dyn Conn, failure: Error) -> Result<()> {
+        settle(failure, || self.inspect(conn), || self.send(conn)).await
+    }
+
+    fn send(&self, conn: &dyn Conn) -> Pending<Reply> {
+        match &self.ops[..] {
+            // It may be too large for a `multi`.
+            [op] => conn.call(to_request(op.clone()).reorderable()),
+            ops => send_batch(conn, ops.to_vec()),
+        }
+    }
+
+    async fn inspect(&self, conn: &dyn Conn) -> Result<Found> {
+        let Some(any) = self.ops.first() else { return Ok(Found::Applied) };
+        conn.sync(any.path()).await?;
+        // The first and the last write of each node.
+        let mut writes: BTreeMap<&ZkPath, (&MultiOp, &MultiOp)> = BTreeMap::new();
+        for op in &self.ops {
+            if self.counters.is_empty() || op.path().name() != COUNTER_STEP {
+                writes.entry(op.path()).or_insert((op, op)).1 = op;
+            }
+        }
+        if writes.is_empty() {
+            return self.inspect_counters(conn).await;
+        }
+        let mut reads = Vec::new();
+        for (_, last) in writes.values() {
+            reads.push(match last {
+                MultiOp::Delete { path, .. } => Read::Exists(path.clone()),
+                _ => Read::Get(last.path().clone()),
+            });
+        }
+        let replies = BatchReader::new(conn, reads, Window::BULK).read_to_end().await?;
+        let mut is_applied = true;
+        let mut is_unapplied = true;
+        for ((first, last), reply) in writes.into_values().zip(replies) {
+            let node = match reply {
+                Ok(ReadReply::Node(node)) => Some(node),
+                Ok(ReadReply::Exists(stat)) => stat.map(|stat| Node { data: Bytes::new(), stat }),
+                Ok(_) => return Ok(Found::Changed),
+                Err(err) => match (err.kind(), first) {
+                    (ErrorKind::NoNode, _) => None,
+                    // The ACL of the new node does not let this session read it.
+                    (ErrorKind::NoAuth, MultiOp::Create { .. }) => {
+                        is_unapplied = false;
+                        continue;
+                    }
+                    _ => return Err(err),
+                },
+            };
+            let original = self.originals.get(first.path());
+            let node = node.filter(|node| original.is_none_or(|czxid| node.stat.czxid == *czxid));
+            is_unapplied &= is_expected_by(first, node.as_ref());
+            is_applied &= is_result_of(last, node.as_ref());
+        }
+        Ok(match (is_applied, is_unapplied) {
+            (true, _) => Found::Applied,
+            (_, true) => Found::Unapplied,
+            _ => Found::Changed,
+        })
+    }
+
+    async fn inspect_counters(&self, conn: &dyn Conn) -> Result<Found> {
+        for (path, wanted) in &self.counters {
+            if conn.exists(path).await?.is_none_or(|stat| stat.next_sequence() < *wanted) {
+                return Ok(Found::Unapplied);
+            }
+        }
+        Ok(Found::Applied)
+    }
+}
+
+/// Whether `node` meets the condition of `op`.
+fn is_expected_by(op: &MultiOp, node: Option<&Node>) -> bool {
+    match (op, node) {
+        (MultiOp::Create { .. }, None) => true,
+        (MultiOp::Set { version, .. } | MultiOp::Delete { version, .. }, Some(node)) => {
+            *version == Version::Exact(node.stat.version)
+        }
+        _ => false,
+    }
+}
+
+/// Whether `node` is as `op` leaves it. A later transaction may have raised its version further.
+fn is_result_of(op: &MultiOp, node: Option<&Node>) -> bool {
+    match (op, node) {
+        (MultiOp::Create { data, .. }, Some(node)) => node.data == *data,
+        (MultiOp::Set { data, version: Version::Exact(before), .. }, Some(node)) => {
+            node.data == *data && node.stat.version.wrapping_sub(*before) > 0
+        }
+        (MultiOp::Delete { .. }, None) => true,
+        _ => false,
+    }
+}
+
+/// A new ACL for a node.
+#[derive(Debug)]
+pub(super) struct AclChange {
+    pub(super) path: ZkPath,
+    pub(super) acl: Vec<Acl>,
+    /// The ACL version of the node before the change.
+    pub(super) aversion: i32,
+}
+
+impl AclChange {
+    /// Sends the change at `version`.
+    pub(super) fn send(&self, conn: &dyn Conn, version: Version) -> Pending<Reply> {
+        let op = Op::SetAcl { acl: self.acl.clone(), version };
+        conn.call(Request::new(op, self.path.clone()).reorderable())
+    }
+
+    /// Awaits `sent`, and settles the change if it is lost.
+    pub(super) async fn finish(&self, conn: &dyn Conn, sent: Pending<Reply>) -> Result<()> {
+        match sent.await {
+            Err(err) if is_lost(&err) => {
+                let resend = || self.send(conn, Version::Exact(self.aversion));
+                settle(err, || self.inspect(conn), resend).await
+            }
+            written => written.map(drop),
+        }
+    }
+
+    async fn inspect(&self, conn: &dyn Conn) -> Result<Found> {
+        conn.sync(&self.path).await?;
+        let (found, stat) = conn.acl(&self.path).await?;
+        if stat.aversion == self.aversion {
+            return Ok(Found::Unapplied);
+        }
+        let has = |list: &[Acl], one: &Acl| {
+            list.iter().any(|other| other.is_same_identity(one) && other.perms == one.perms)
+        };
+        // Servers replace such an entry by the identities of the session.
+        let is_creator = |one: &Acl| one.scheme == "auth";
+        let has_all = self.acl.iter().all(|one| is_creator(one) || has(&found, one));
+        let has_no_other =
+            self.acl.iter().any(is_creator) || found.iter().all(|one| has(&self.acl, one));
+        Ok(if has_all && has_no_other { Found::Applied } else { Found::Changed })
+    }
+}

@@ -1,0 +1,336 @@
+//! Operations on subtrees continue after a lost request, a lost reply or a gap in a watch.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::TryStreamExt as _;
+use zkcells::conn::plumbing::{Op, Request};
+use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
+use zkcells::{
+    Acl, Auth, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode, MultiOp,
+    Pending, Perms, SessionOptions, Version, ZkConn, tree,
+};
+use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
+
+use crate::support::command::{Workdir, outcome};
+use crate::support::servers::nyc;
+
+/// What happens to a write whose outcome stays unknown.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fate {
+    Applied,
+    Dropped,
+    /// It arrives just before the next write, as from a follower that was frozen.
+    Late,
+}
+
+const FATES: [Fate; 3] = [Fate::Applied, Fate::Dropped, Fate::Late];
+
+/// Returns a connection that loses the writes that `is_lost` accepts, and then calls `meddle` as another client.
+fn lossy(
+    conn: MemoryConn,
+    fate: Fate,
+    mut is_lost: impl FnMut(&Request) -> bool + Send + 'static,
+    meddle: fn(&MemoryConn),
+) -> Arc<Intercept<MemoryConn>> {
+    let conn = Arc::new(conn);
+    let mut late = None;
+    Intercept::new(conn.clone()).on(move |request| {
+        if !request.op.is_write() {
+            return None;
+        }
+        if let Some(late) = late.take() {
+            drop(conn.call(late));
+        }
+        if !is_lost(request) {
+            return None;
+        }
+        match fate {
+            Fate::Applied => drop(conn.call(request.clone())),
+            Fate::Dropped => {}
+            Fate::Late => late = Some(request.clone()),
+        }
+        meddle(&conn);
+        Some(Pending::ready(Err(request.error(ErrorKind::OutcomeUnknown))))
+    })
+}
+
+/// Returns a filter that accepts only write number `lost`, and the count of the writes.
+fn nth_write(lost: usize) -> (impl FnMut(&Request) -> bool + Send, Arc<AtomicUsize>) {
+    let writes = Arc::new(AtomicUsize::new(0));
+    let counted = writes.clone();
+    (move |_: &Request| counted.fetch_add(1, Ordering::Relaxed) == lost, writes)
+}
+
+fn first_multi() -> impl FnMut(&Request) -> bool + Send {
+    let mut is_first = true;
+    move |request| matches!(request.op, Op::Multi(_)) && std::mem::take(&mut is_first)
+}
+
+async fn fill(conn: &dyn Conn, top: &str, count: usize, data: &str) {
+    let nodes = (0..count).map(|n| (format!("{top}/{}/{n}", n % 3), data));
+    tree::create_many(conn, nodes, Mode::Persistent).await.unwrap();
+}
+
+/// Returns what a sync copies of the subtree `top`.
+async fn dump(conn: &dyn Conn, top: &str) -> Vec<(String, Vec<u8>, Vec<Acl>)> {
+    let entries = tree::scan(conn, top, ScanOptions::default().including_acls());
+    let row = |it: tree::Entry| (it.path.as_str()[top.len()..].into(), it.data.to_vec(), it.acl);
+    entries.map_ok(row).try_collect().await.unwrap()
+}
+
+async fn sync(conn: &dyn Conn, report: impl FnMut(Step) + Send) -> zkcells::Result<()> {
+    let mut options = SyncOptions::default();
+    options.aspects.versions = Versions::All;
+    tree::sync(&Subtree::at(conn, "/a")?, &Subtree::at(conn, "/b/c")?, &options, report).await
+}
+
+fn as_ann(ensemble: &MemoryEnsemble) -> MemoryConn {
+    ensemble.connect_with(SessionOptions::default().with_auth(Auth::digest("ann", "secret")))
+}
+
+/// Returns trees whose sync needs each kind of write, and several batches.
+async fn different_trees() -> MemoryEnsemble {
+    let ensemble = MemoryEnsemble::new();
+    let conn = as_ann(&ensemble);
+    fill(&conn, "/a", 150, &"x".repeat(1000)).await;
+    fill(&conn, "/b/c", 20, "old").await;
+    fill(&conn, "/b/c/extra", 10, "").await;
+    conn.create("/a/large", vec![7; 600_000], Mode::Persistent).await.unwrap();
+    conn.set("/a/0/30", "new", Version::Any).await.unwrap();
+    tree::ensure_path(&conn, "/a/jobs").await.unwrap();
+    ensemble.set_sequence("/a/jobs", 1500).unwrap();
+    tree::ensure_path(&conn, "/a/sealed/child").await.unwrap();
+    conn.set_acl("/a/sealed", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    conn.set_acl("/a/1", vec![Acl::creator(Perms::ALL)], Version::Any).await.unwrap();
+    ensemble
+}
+
+#[tokio::test]
+async fn a_sync_has_the_same_result_and_steps_whichever_write_is_lost() {
+    let mut expected = Vec::new();
+    let (is_lost, writes) = nth_write(usize::MAX);
+    let conn = lossy(as_ann(&different_trees().await), Fate::Dropped, is_lost, |_| {});
+    sync(&conn, |step| expected.push(format!("{step:?}"))).await.unwrap();
+    expected.sort();
+    for lost in 0..writes.load(Ordering::Relaxed) {
+        for fate in FATES {
+            let conn = lossy(as_ann(&different_trees().await), fate, nth_write(lost).0, |_| {});
+            let mut steps = Vec::new();
+            let synced = sync(&conn, |step| steps.push(format!("{step:?}"))).await;
+            synced.unwrap_or_else(|err| panic!("write {lost}, {fate:?}: {err}"));
+            steps.sort();
+            assert!(steps == expected, "write {lost}, {fate:?}");
+            assert!(dump(&conn, "/a").await == dump(&conn, "/b/c").await, "write {lost}, {fate:?}");
+            let counter = conn.exists("/b/c/jobs").await.unwrap().unwrap().next_sequence();
+            assert!(counter == 1500 || (fate == Fate::Late && counter > 1500), "{counter}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_sync_leaves_what_another_client_writes_after_the_lost_write() {
+    let overwrite: fn(&MemoryConn) = |other| drop(other.set("/b/c/n", "theirs", Version::Any));
+    let replace: fn(&MemoryConn) = |other| {
+        drop(other.delete("/b/c/n", Version::Any));
+        drop(other.create("/b/c/n", "theirs", Mode::Persistent));
+    };
+    for trees in [
+        r#"{"/a/n": "ours", "/b/c": ""}"#,
+        r#"{"/a/n": "ours", "/b/c/n": "old"}"#,
+        r#"{"/a": "", "/b/c/n": "extra"}"#,
+    ] {
+        for (fate, meddle) in
+            [(Fate::Applied, replace), (Fate::Dropped, replace), (Fate::Applied, overwrite)]
+        {
+            let conn = MemoryEnsemble::from_json(trees).unwrap().connect();
+            let conn = lossy(conn, fate, first_multi(), meddle);
+            let synced = sync(&conn, drop).await;
+            if let Ok(node) = conn.get("/b/c/n").await {
+                assert_eq!(node.data, "theirs", "{trees}, {fate:?}");
+            } else {
+                assert!(trees.contains("extra") && fate == Fate::Applied);
+            }
+            // The node that was to be deleted is gone in any case.
+            let expected = (!trees.contains("extra")).then_some(ErrorKind::OutcomeUnknown);
+            assert_eq!(synced.err().map(|err| err.kind()), expected, "{trees}, {fate:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn remove_all_deletes_and_counts_each_node_whichever_write_is_lost() {
+    for lost in 0..5 {
+        for fate in FATES {
+            let conn = MemoryConn::new();
+            fill(&conn, "/a", 1200, "").await;
+            let (is_lost, writes) = nth_write(lost);
+            let conn = lossy(conn, fate, is_lost, |_| {});
+            let removed = tree::remove_all(&conn, "/a").await.unwrap();
+            assert!(removed == 1204 || fate == Fate::Late, "write {lost}, {fate:?}: {removed}");
+            assert_eq!(conn.exists("/a").await.unwrap(), None);
+            assert!(writes.load(Ordering::Relaxed) > lost);
+        }
+    }
+}
+
+#[tokio::test]
+async fn remove_all_leaves_a_tree_that_replaces_the_deleted_one() {
+    for (old, lost) in [(r#"{"/a": ""}"#, 0), (r#"{"/a/b": ""}"#, 1)] {
+        let conn = MemoryEnsemble::from_json(old).unwrap().connect();
+        let conn = lossy(conn, Fate::Applied, nth_write(lost).0, |other| {
+            drop(other.create("/a", "", Mode::Persistent));
+            drop(other.create("/a/b", "theirs", Mode::Persistent));
+        });
+        assert_eq!(tree::remove_all(&conn, "/a").await.unwrap(), lost + 1);
+        assert_eq!(conn.get("/a/b").await.unwrap().data, "theirs");
+    }
+}
+
+#[tokio::test]
+async fn ensure_path_creates_the_path_whichever_write_is_lost() {
+    for lost in 0..2 {
+        for fate in FATES {
+            let conn = lossy(MemoryConn::new(), fate, nth_write(lost).0, |_| {});
+            tree::ensure_path(&conn, "/a/b/c").await.unwrap();
+            assert!(conn.exists("/a/b/c").await.unwrap().is_some());
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_operation_gives_up_if_each_write_is_lost() {
+    for operation in ["ensure_path", "remove_all", "sync"] {
+        let conn = MemoryEnsemble::from_json(r#"{"/a/n": "", "/b/c": ""}"#).unwrap().connect();
+        let mut writes = 0;
+        let is_lost = move |_: &Request| {
+            writes += 1;
+            assert!(writes < 10);
+            true
+        };
+        let conn = lossy(conn, Fate::Dropped, is_lost, |_| {});
+        let done = match operation {
+            "ensure_path" => tree::ensure_path(&conn, "/new").await,
+            "remove_all" => tree::remove_all(&conn, "/a").await.map(drop),
+            _ => sync(&conn, drop).await,
+        };
+        assert_eq!(done.unwrap_err().kind(), ErrorKind::OutcomeUnknown, "{operation}");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_of_a_cut_deletes_although_the_session_ends() {
+    let conn = MemoryEnsemble::from_json(r#"{"/a/n": "", "/b/extra": ""}"#).unwrap().connect();
+    let is_create = |request: &Request| matches!(&request.op, Op::Multi(ops) if matches!(ops[0], MultiOp::Create { .. }));
+    let conn = lossy(conn, Fate::Applied, is_create, MemoryConn::expire);
+    let [source, target] = ["/a", "/b"].map(|path| Subtree::at(&conn, path).unwrap());
+    let cut = Cut::take(&source, CutOptions::default(), || {}).await.unwrap();
+    tree::sync(&cut, &target, &SyncOptions::default(), drop).await.unwrap();
+    assert_eq!(conn.children("/b").await.unwrap().names, ["n"]);
+}
+
+#[tokio::test]
+async fn a_tree_is_read_again_after_a_gap_but_not_for_ever() {
+    for fault in [MemoryConn::cut, MemoryConn::expire] {
+        for faults in [2, usize::MAX] {
+            let conn = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap().connect();
+            let source = Subtree::at(&conn, "/a").unwrap();
+            let mut reads = 0;
+            let on_node = || {
+                reads += 1;
+                assert!(reads < 10);
+                if reads <= faults {
+                    fault(&conn);
+                }
+            };
+            let found = Cut::take(&source, CutOptions::default(), on_node).await;
+            let has_cut = found.is_ok_and(|cut| matches!(cut.consistency(), Consistency::At(_)));
+            assert_eq!(has_cut, faults == 2);
+        }
+    }
+}
+
+/// Runs the command with `args`, which must succeed.
+async fn zk(dir: &Workdir, args: &str) {
+    let args: Vec<_> = ["--timeout", "60s"].into_iter().chain(args.split(' ')).collect();
+    let output = tokio::process::Command::from(dir.zk(&args)).output().await;
+    let (code, _, said) = outcome(output.unwrap());
+    assert_eq!(code, Some(0), "zk {args:?}: {said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rm_of_a_small_tree_succeeds_after_a_lost_reply() {
+    let conn = ZkConn::new(&nyc(), SessionOptions::default()).unwrap();
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
+    let top = format!("/{}/a", fresh_root());
+    fill(&conn, &top, 5, "").await;
+    proxy.swallow_reply(OpKind::Multi.below(&top));
+    let dir = Workdir::new("{}");
+    zk(&dir, &format!("--server {} rm -r {top}", proxy.addr())).await;
+    assert_eq!(proxy.fault_counts().swallowed, 1);
+    assert_eq!(conn.exists(&top).await.unwrap(), None);
+}
+
+mod real_time {
+    use std::sync::atomic::AtomicBool;
+
+    use zkcells_testkit::servers::Ensemble;
+
+    use super::*;
+
+    const NODES: usize = 3000;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn copies_backups_and_removals_survive_twelve_rolling_restarts() {
+        let servers = Ensemble::start(3).await.unwrap();
+        let dir = Workdir::new(
+            &serde_json::json!({"nyc": {"addrs": servers.addrs(), "root": "/"}}).to_string(),
+        );
+        let conn = ZkConn::new(&servers.addrs(), SessionOptions::default()).unwrap();
+        let conn = zkcells::WithTimeout::new(conn, crate::support::LIMIT);
+        fill(&conn, "/app/a", NODES, "data").await;
+        // With an ephemeral node in its session, a connection resends the fewest writes itself.
+        conn.create("/alive", "", Mode::Ephemeral).await.unwrap();
+        let original = dump(&conn, "/app/a").await;
+        let is_over = AtomicBool::new(false);
+        let restarts = async {
+            for server in (1..=3).cycle().take(12) {
+                servers.kill(server);
+                servers.restart(server);
+                servers.until_all_serve().await;
+                // A tree needs some time between two restarts to be read at all.
+                tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            }
+            is_over.store(true, Ordering::Relaxed);
+        };
+        let repeat = async |copy: &str, to: &str| {
+            let mut rounds = 0;
+            while !is_over.load(Ordering::Relaxed) {
+                if copy == "library" {
+                    tree::ensure_path(&conn, format!("{to}/0")).await.unwrap();
+                    tree::copy(&conn, "/app/a", to, Mode::Persistent).await.unwrap();
+                    assert!(dump(&conn, to).await == original);
+                    assert_eq!(tree::remove_all(&conn, to).await.unwrap(), original.len());
+                } else {
+                    zk(&dir, &format!("{copy} /zk/nyc/app/a /zk/nyc{to}")).await;
+                    conn.sync(to).await.unwrap();
+                    assert!(dump(&conn, to).await == original);
+                    zk(&dir, &format!("backup /zk/nyc{to} -o {}", &to[5..])).await;
+                    zk(&dir, &format!("rm -r --no-undo --yes /zk/nyc{to}")).await;
+                    conn.sync(to).await.unwrap();
+                }
+                assert_eq!(conn.exists(to).await.unwrap(), None);
+                rounds += 1;
+            }
+            println!("{copy}: {rounds} rounds");
+        };
+        tokio::join!(
+            restarts,
+            repeat("cp -r", "/app/copied"),
+            repeat("sync --yes", "/app/synced"),
+            repeat("library", "/app/library"),
+        );
+    }
+}
