@@ -2,7 +2,7 @@
 //!
 //! An add reads the node, and sets it at the version that it has read. The node's data has no room to say who
 //! wrote it. So the same transaction creates a receipt, a short-lived child that tells after a lost reply
-//! whether the add was applied.
+//! whether the add was applied. The exactly-once mode of `retry_change` writes in the same way.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,18 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::common::receipt::{Receipt, sweep, write_once};
+use crate::change::receipt::{set_once, sweep};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, MultiOp, Node,
-    Result, Version, ZkPath, if_exists,
+    Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, Node, Result,
+    ZkPath, if_exists,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree;
-
-/// Abandoned receipts are looked for by a client's first add, and once in this many versions of the node.
-const VERSIONS_PER_SWEEP: i32 = 256;
 
 /// How a [`Counter`] stores its value. All clients of a counter must use the same encoding.
 ///
@@ -203,7 +200,7 @@ impl Counter {
             match self.write(&path, data, &node).await {
                 Ok(()) => return Ok(new),
                 Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => {}
-                Err(err) => return Err(err.at_index(None).at(&path)),
+                Err(err) => return Err(err),
             }
         }
         Err(Error::new("add", &path, ErrorKind::Contended)
@@ -213,26 +210,10 @@ impl Counter {
     /// Sets `data` if the node is still `old`.
     async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<()> {
         let is_first = !self.has_written.swap(true, Ordering::Relaxed);
-        if old.stat.num_children > 0 && (is_first || old.stat.version % VERSIONS_PER_SWEEP == 0) {
+        if is_first && old.stat.num_children > 0 {
             sweep(&self.conn, path).await;
         }
-        let version = Version::Exact(old.stat.version);
-        let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
-        let mut receipt = Receipt::new(self.conn.clone(), path);
-        let written = write_once(&mut receipt, &self.acl, vec![set]).await;
-        match written.map_err(|err| receipt.final_error(err)) {
-            // The node takes no receipt.
-            Err(err)
-                if err.index().is_none()
-                    && matches!(
-                        err.kind(),
-                        ErrorKind::NoAuth | ErrorKind::NoChildrenForEphemerals
-                    ) =>
-            {
-                self.conn.set(path, data, version).await.map(drop)
-            }
-            written => written,
-        }
+        set_once(&*self.conn, path, data, &old.stat, &self.acl, None).await.map(drop)
     }
 
     /// Creates the node with the value 0, because Curator's `SharedCount` fails on empty data.
@@ -266,8 +247,8 @@ impl Counter {
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::model::Perms;
     use crate::model::fault::OpKind;
+    use crate::model::{Perms, Version};
 
     #[tokio::test]
     async fn each_encoding_writes_the_bytes_of_its_library() {

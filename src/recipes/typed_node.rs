@@ -241,10 +241,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         .await
     }
 
-    /// Replaces the value by the result of `compute`, and returns it. No concurrent update is lost.
+    /// Replaces the value by the result of `compute`, and returns it.
     ///
     /// `compute` gets the current value, or `None` if the node does not exist. It is called again if another
-    /// client writes at the same time. An update is never applied twice.
+    /// client writes at the same time. An update is never applied twice. It can overwrite a node that another client
+    /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set).
     ///
     /// # Errors
     ///

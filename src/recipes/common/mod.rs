@@ -14,7 +14,6 @@ mod owner;
 pub(super) mod permits;
 mod primary_ack;
 mod read_nodes;
-pub(super) mod receipt;
 mod record;
 mod retry;
 pub(super) mod sequence_reset;

@@ -9,12 +9,12 @@ use serde::Serialize;
 
 use super::layout::{Dirs, create_dir};
 use super::{MAX_BATCH, Queue};
+use crate::change::receipt::{Receipt, sweep, write_once};
 use crate::conn::ConnExt;
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Version,
     ZkPath, wall_clock,
 };
-use crate::recipes::common::receipt::{Receipt, sweep, write_once};
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
 use crate::recipes::common::{WaitLimit, json, pause_after};
@@ -133,7 +133,7 @@ async fn store(
     queue: &Queue,
     dirs: Dirs,
     items: Vec<NewItem>,
-    receipt: &mut Receipt,
+    receipt: &mut Receipt<'_>,
     limit: WaitLimit,
     mut end: BoxFuture<'_, Error>,
 ) -> Result<()> {

@@ -5,16 +5,16 @@
 
 use super::claim::Claim;
 use super::layout::create_dir;
+use crate::change::receipt::Receipt;
 use crate::conn::ConnExt as _;
 use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Result, Stat, Version};
-use crate::recipes::common::receipt::Receipt;
 use crate::recipes::common::{loss_error, pause_after, random_id};
 
 /// How far the removal of a claim's item has come.
 pub(super) enum Removal {
     NotDone,
     /// A transaction was sent, and its outcome is not known.
-    InDoubt(Option<Receipt>),
+    InDoubt(Option<Receipt<'static>>),
     Done,
 }
 
@@ -157,9 +157,9 @@ async fn settle(claims: &mut [Claim]) -> Result<bool> {
 }
 
 /// Whether the removal was applied. If so, waits for replicas as the removal itself would have.
-async fn was_applied(claim: &Claim, receipt: Option<&Receipt>) -> Result<bool> {
+async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<bool> {
     if let Some(receipt) = receipt {
-        return receipt.is_committed().await;
+        return Ok(receipt.committed().await?.is_some());
     }
     let conn = &claim.site.conn;
     let item = &claim.ticket.item;

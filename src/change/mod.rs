@@ -1,12 +1,14 @@
 //! Updates a node that several clients write: read, compute, compare-and-set, and retry on conflict.
 
+pub(crate) mod receipt;
+
 use std::future::Future;
 
 use bytes::Bytes;
 
 use crate::conn::Conn;
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Moment, Node, Op,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Mode, Moment, Node, Op,
     Reply, Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
@@ -38,11 +40,75 @@ impl Outcome {
     }
 }
 
-/// Replaces the data of a node by the result of `compute`. No concurrent update is lost.
+/// How [`retry_change`] writes. A [`Mode`] or [`CreateOptions`] converts to it, and is used to create the node.
+#[derive(Clone, Debug, Default)]
+pub struct ChangeOptions {
+    create: CreateOptions,
+    is_exactly_once: bool,
+}
+
+impl ChangeOptions {
+    /// Applies the change exactly once, even after a lost reply or a session expiry.
+    ///
+    /// The write then also creates a child of the node, the *receipt*, which shows whether it was applied. The
+    /// receipt is deleted in the background, so other clients see it for a moment. If the process exits without
+    /// [closing](Conn::close) its connection, it can stay: every 256th change deletes the receipts that are a day old.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::change::{ChangeOptions, retry_change};
+    /// use zkcells::{ConnExt, MemoryConn, Mode, fault::OpKind};
+    /// let conn = MemoryConn::new();
+    /// conn.create("/visits", "x", Mode::Persistent).await?;
+    /// conn.swallow_reply(OpKind::Write);
+    /// retry_change(&conn, "/visits", ChangeOptions::default().exactly_once(), |node| {
+    ///     Ok(Some("x".repeat(node.map_or(0, |node| node.data.len()) + 1)))
+    /// })
+    /// .await?;
+    /// assert_eq!(conn.get("/visits").await?.data, "xx");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The mode must be `Persistent`. Do not use this on an existing container, which servers delete after its last
+    /// child. Writers need the permissions `CREATE` and `DELETE` on the node.
+    ///
+    /// The outcome can still be unknown if no server is reachable for a minute, or by the deadline of
+    /// [`retry_change_by`], or if the node takes no receipt: it is ephemeral, or its ACL denies `CREATE`. A client that
+    /// deletes the node with its receipt during the call can make the change apply again.
+    #[must_use]
+    pub fn exactly_once(mut self) -> Self {
+        self.is_exactly_once = true;
+        self
+    }
+}
+
+impl From<CreateOptions> for ChangeOptions {
+    fn from(create: CreateOptions) -> Self {
+        ChangeOptions { create, is_exactly_once: false }
+    }
+}
+
+impl From<&CreateOptions> for ChangeOptions {
+    fn from(create: &CreateOptions) -> Self {
+        create.clone().into()
+    }
+}
+
+impl From<Mode> for ChangeOptions {
+    fn from(mode: Mode) -> Self {
+        CreateOptions::from(mode).into()
+    }
+}
+
+/// Replaces the data of a node by the result of `compute`, if its version has not changed meanwhile.
 ///
 /// `compute` gets the current node, or `None` if it does not exist. It returns the new data, or `None`
 /// to write nothing. If another client writes at the same time, `compute` is called again with the new
-/// node. Data that has not changed is not written. `options` are used only to create the node.
+/// node. Data that has not changed is not written. The mode and the ACL in `options` are used only to
+/// create the node.
+///
+/// Servers compare only versions. So if another client deletes the node and creates it again between the read and
+/// the write, and the new node has the same version, its data is overwritten.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -66,7 +132,9 @@ impl Outcome {
 ///
 /// - Errors of `compute`. Nothing is written then. For your own error type, use [`retry_change_with_error`].
 /// - `Contended` if other clients change the node on every try for 10 s.
-/// - `BadArguments` for a sequential mode.
+/// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
+///   [`ChangeOptions::exactly_once`].
+/// - `BadArguments` for a sequential mode, and with `exactly_once` for any mode but `Persistent`.
 /// - `NoNode` if the parent is missing, and all other errors of reads and writes.
 ///
 /// # Cancel safety
@@ -77,7 +145,7 @@ impl Outcome {
 pub fn retry_change<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
-    options: impl Into<CreateOptions>,
+    options: impl Into<ChangeOptions>,
     compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
 ) -> impl Future<Output = Result<Outcome>> {
     retry_change_with_error(conn, path, options, None, compute)
@@ -94,7 +162,7 @@ pub fn retry_change<D: Into<Bytes>>(
 pub fn retry_change_by<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
-    options: impl Into<CreateOptions>,
+    options: impl Into<ChangeOptions>,
     deadline: Moment,
     compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
 ) -> impl Future<Output = Result<Outcome>> {
@@ -127,7 +195,7 @@ pub fn retry_change_by<D: Into<Bytes>>(
 pub fn retry_change_with_error<D, E>(
     conn: &dyn Conn,
     path: impl IntoPath,
-    options: impl Into<CreateOptions>,
+    options: impl Into<ChangeOptions>,
     limit: Option<Moment>,
     mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
 ) -> impl Future<Output = Result<Outcome, E>>
@@ -140,8 +208,16 @@ where
     let options = options.into();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        if options.mode.is_sequential() {
-            let why = "each sequential node gets a new name; use create";
+        let refusal = match options.create.mode {
+            mode if mode.is_sequential() => {
+                Some("each sequential node gets a new name; use create")
+            }
+            mode if options.is_exactly_once && mode != Mode::Persistent => {
+                Some("only a persistent node can have a receipt; leave out exactly_once")
+            }
+            _ => None,
+        };
+        if let Some(why) = refusal {
             let err = Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why);
             return Err(err.into());
         }
@@ -170,7 +246,7 @@ const OPERATION: &str = "retry_change";
 struct ChangeAttempt<'a> {
     conn: &'a dyn Conn,
     path: ZkPath,
-    options: CreateOptions,
+    options: ChangeOptions,
     /// When to stop trying again.
     deadline: Moment,
     /// The latest deadline of each request.
@@ -190,7 +266,18 @@ impl ChangeAttempt<'_> {
 
     /// Creates the node; `None` if another client was faster.
     async fn create(&self, data: Bytes) -> Result<Option<Outcome>> {
-        let op = Op::Create { data: data.clone(), options: self.options.clone() };
+        let options = &self.options.create;
+        if self.options.is_exactly_once {
+            let created =
+                receipt::create_once(self.conn, &self.path, data.clone(), options, self.limit);
+            match created.await {
+                Ok(Some(stat)) => return Ok(Some(Outcome::Created(Node { data, stat }))),
+                Ok(None) => {}
+                Err(err) if err.kind() == ErrorKind::NodeExists => return Ok(None),
+                Err(err) => return Err(self.error(Err(err))),
+            }
+        }
+        let op = Op::Create { data: data.clone(), options: options.clone() };
         match self.call(op).await {
             Ok(Reply::Created(_, stat)) => Ok(Some(Outcome::Created(Node { data, stat }))),
             Err(err) if err.kind() == ErrorKind::NodeExists => Ok(None),
@@ -200,8 +287,14 @@ impl ChangeAttempt<'_> {
 
     /// Sets the data; `None` if another client was faster.
     async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Outcome>> {
-        let op = Op::Set { data: data.clone(), version: Version::Exact(old.version) };
-        match self.call(op).await {
+        let written = if self.options.is_exactly_once {
+            let acl = &self.options.create.acl;
+            let set = receipt::set_once(self.conn, &self.path, data.clone(), &old, acl, self.limit);
+            set.await.map(Reply::Stat)
+        } else {
+            self.call(Op::Set { data: data.clone(), version: Version::Exact(old.version) }).await
+        };
+        match written {
             Ok(Reply::Stat(stat)) => Ok(Some(Outcome::Set(Node { data, stat }))),
             Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => Ok(None),
             other => Err(self.error(other)),
@@ -248,7 +341,8 @@ mod tests {
 
     use super::*;
     use crate::conn::{ConnExt, MemoryConn};
-    use crate::model::{Acl, Mode, Perms};
+    use crate::model::fault::OpKind;
+    use crate::model::{Acl, Perms};
     use crate::spy::Spy;
 
     type Never = Result<Option<&'static str>>;
@@ -451,6 +545,67 @@ mod tests {
             retry_change(&spy, "/n", file(), |_| -> Never { Ok(Some("x")) }).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::OutcomeUnknown);
         assert_eq!(spy.take(), ["get /n", "create /n"]);
+    }
+
+    async fn append_once(conn: &dyn Conn) -> Result<Outcome> {
+        retry_change(conn, "/n", ChangeOptions::default().exactly_once(), |old| {
+            Ok(Some([old.map_or(&[][..], |node| &node.data[..]), b"x"].concat()))
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn exactly_once_creates_and_sets_once_and_leaves_no_child() {
+        for fault in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
+            let conn = MemoryConn::new();
+            for expected in ["x", "xx"] {
+                fault(&conn, OpKind::Multi);
+                let Node { data, stat } = append_once(&conn).await.unwrap().into_node().unwrap();
+                let stored = conn.get("/n").await.unwrap();
+                assert!(data == expected && stored.data == expected);
+                let key = |stat: Stat| (stat.czxid, stat.mzxid, stat.version, stat.data_length);
+                assert_eq!(key(stat), key(stored.stat));
+                assert_eq!(stored.stat.num_children, 0);
+            }
+            assert_eq!(conn.fault_counts().swallowed + conn.fault_counts().dropped, 2);
+        }
+    }
+
+    #[tokio::test]
+    async fn exactly_once_does_not_take_the_same_data_of_another_client_for_its_own() {
+        for nodes in ["{}", r#"{"/n": ""}"#] {
+            let conn = crate::MemoryEnsemble::from_json(nodes).unwrap().connect();
+            let mut first = true;
+            let spy = Spy::meddling(conn, move |request, other| {
+                (request.op.is_write() && std::mem::take(&mut first)).then(|| {
+                    drop(other.set("/n", "x", Version::Any));
+                    drop(other.create("/n", "x", Mode::Persistent));
+                    request.error(ErrorKind::OutcomeUnknown)
+                })
+            });
+            assert_eq!(append_once(&spy).await.unwrap().into_node().unwrap().data, "xx");
+        }
+    }
+
+    #[tokio::test]
+    async fn exactly_once_refuses_a_node_that_its_receipt_would_end() {
+        let options = ChangeOptions::from(Mode::Container).exactly_once();
+        let conn = MemoryConn::new();
+        let change = retry_change(&conn, "/n", options, |_| -> Never { Ok(Some("x")) });
+        assert_eq!(change.await.unwrap_err().kind(), ErrorKind::BadArguments);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn exactly_once_gives_up_at_its_deadline() {
+        let spy = Spy::meddling(MemoryConn::new(), |request, _| {
+            request.op.is_write().then(|| request.error(ErrorKind::OutcomeUnknown))
+        });
+        let start = tokio::time::Instant::now();
+        let options = ChangeOptions::default().exactly_once();
+        let deadline = Moment::after(Duration::from_secs(3));
+        let change = retry_change_by(&spy, "/n", options, deadline, |_| -> Never { Ok(Some("x")) });
+        assert_eq!(change.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        assert!(start.elapsed() < Duration::from_secs(4));
     }
 
     #[tokio::test]

@@ -1,0 +1,337 @@
+//! Applies a transaction exactly once, even if replies are lost and the session expires.
+//!
+//! The transaction also creates a *receipt*, a persistent node with a random name. So it is safe to send again:
+//! if it was applied, the receipt exists, and the repetition fails. The writer then deletes the receipt. A
+//! receipt that stays, because its writer died, is deleted by [`sweep`] after a day.
+//!
+//! A receipt also stays if a copy of the transaction is unaccounted for. With local sessions, a follower can forward
+//! that copy later, and only the receipt makes it fail.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use crate::conn::{Conn, ConnExt, Pending};
+use crate::model::{
+    Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, MultiReply, Op, Read,
+    ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists, wall_clock,
+};
+use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::backoff::Backoff;
+
+const PREFIX: &str = "receipt-";
+/// How long a transaction with an unknown outcome is sent again.
+const RESEND_FOR: Duration = Duration::from_secs(60);
+/// The pauses between two copies of a transaction.
+const RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+/// The age at which a receipt is abandoned. It leaves room for `RESEND_FOR` and for clocks that are hours off.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// The most receipts that one sweep examines.
+const MAX_SWEPT: usize = 256;
+/// [`set_once`] looks for abandoned receipts once in this many versions of a node.
+const VERSIONS_PER_SWEEP: i32 = 256;
+
+/// Sets the node `path` exactly once, if it still has the version of `old`. Returns its new stat.
+///
+/// A node that takes no receipt is set without one: it is ephemeral, or its ACL denies `CREATE`. No request outlasts
+/// `limit`.
+pub(crate) async fn set_once(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    data: Bytes,
+    old: &Stat,
+    acl: &[Acl],
+    limit: Option<Moment>,
+) -> Result<Stat> {
+    if old.num_children > 0 && old.version % VERSIONS_PER_SWEEP == 0 {
+        sweep(conn, path).await;
+    }
+    let version = Version::Exact(old.version);
+    let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
+    let mut receipt = Receipt::borrowing(conn, path, limit);
+    match write_once(&mut receipt, acl, vec![set]).await.map_err(|err| receipt.final_error(err)) {
+        Ok(Applied::Now(replies)) => match replies.last() {
+            Some(MultiReply::Set(stat)) => Ok(*stat),
+            _ => Err(Error::unexpected_reply("multi", path)),
+        },
+        Ok(Applied::Earlier(receipt)) => {
+            Ok(Stat { version: old.version.wrapping_add(1), ..after(old, &receipt, &data) })
+        }
+        Err(err) if takes_no_receipt(&err) => {
+            match receipt.call(Request::new(Op::Set { data, version }, path.clone())).await? {
+                Reply::Stat(stat) => Ok(stat),
+                _ => Err(Error::unexpected_reply("set", path)),
+            }
+        }
+        Err(err) => Err(err.at_index(None).at(path)),
+    }
+}
+
+/// Creates the persistent node `path` exactly once, and returns its stat. `None` if it would take no receipt.
+pub(super) async fn create_once(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    data: Bytes,
+    options: &CreateOptions,
+    limit: Option<Moment>,
+) -> Result<Option<Stat>> {
+    let create =
+        MultiOp::Create { path: path.clone(), data: data.clone(), options: options.clone() };
+    let mut receipt = Receipt::borrowing(conn, path, limit);
+    let written = write_once(&mut receipt, &options.acl, vec![create]).await;
+    let created = match written.map_err(|err| receipt.final_error(err)) {
+        Ok(Applied::Earlier(receipt)) => receipt,
+        Ok(Applied::Now(replies)) => match replies.last() {
+            Some(MultiReply::Created { stat: Some(stat), .. }) => *stat,
+            // Servers before 3.8.2 return no stat for a create in a `multi`. The write has succeeded even if this
+            // read fails.
+            _ => conn.exists(&receipt.path).await.ok().flatten().unwrap_or_default(),
+        },
+        Err(err) if takes_no_receipt(&err) => return Ok(None),
+        Err(err) => return Err(err.at_index(None).at(path)),
+    };
+    let Stat { czxid, ctime, .. } = created;
+    let empty = Stat { czxid, ctime, pzxid: czxid, ..Stat::default() };
+    Ok(Some(after(&empty, &created, &data)))
+}
+
+/// Whether `err`, of [`write_once`], says that the receipt could not be created.
+fn takes_no_receipt(err: &Error) -> bool {
+    err.index().is_none()
+        && matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::NoChildrenForEphemerals)
+}
+
+/// Returns `stat` after the transaction that created `receipt` has written `data`.
+fn after(stat: &Stat, receipt: &Stat, data: &[u8]) -> Stat {
+    let data_length = i32::try_from(data.len()).unwrap_or(i32::MAX);
+    Stat { mzxid: receipt.czxid, mtime: receipt.ctime, data_length, ..*stat }
+}
+
+/// Which copy of a transaction was applied.
+pub(crate) enum Applied {
+    /// The last one, with these replies.
+    Now(Vec<MultiReply>),
+    /// One whose reply was lost. This is the stat of its receipt.
+    Earlier(Stat),
+}
+
+/// Applies `ops` once, with `receipt`. After an error, the caller may correct its cause and use `receipt` again.
+///
+/// If the receipt is a child of a new node, `ops` must be only the create of that node.
+///
+/// # Errors
+///
+/// - `OutcomeUnknown` if a reply was lost, and no server confirmed or rejected `ops` within a minute.
+/// - `NotReplicated` if the primary of a replicated cell has applied `ops`.
+/// - After any other error, nothing is written so far. Its index refers to `ops`; errors of the receipt have none.
+///   A caller that gives up passes it through [`Receipt::final_error`].
+pub(crate) async fn write_once(
+    receipt: &mut Receipt<'_>,
+    acl: &[Acl],
+    mut ops: Vec<MultiOp>,
+) -> Result<Applied> {
+    let creates_parent = matches!(&ops[..], [MultiOp::Create { path, .. }] if receipt.path.parent().as_ref() == Some(path));
+    // Such a write stops a late copy, too.
+    let is_conditional = creates_parent
+        || ops.iter().any(|op| matches!(op, MultiOp::Set { version: Version::Exact(_), .. }));
+    let position = usize::from(creates_parent);
+    ops.splice(position..position, receipt.creation(acl).into_ops()?);
+    let path = ops.first().map_or_else(ZkPath::root, |op| op.path().clone());
+    let give_up = Moment::after(RESEND_FOR);
+    let give_up = receipt.limit.map_or(give_up, |limit| limit.min(give_up));
+    let mut pauses = RESEND_BACKOFF;
+    loop {
+        let err = match receipt.call(Request::new(Op::Multi(ops.clone()), path.clone())).await {
+            Ok(Reply::Multi(replies)) => {
+                if is_conditional {
+                    receipt.lost_copies.clear();
+                }
+                return Ok(Applied::Now(replies));
+            }
+            Ok(_) => return Err(Error::unexpected_reply("multi", &path)),
+            Err(err) => err,
+        };
+        let may_be_repetition = !creates_parent || !receipt.lost_copies.is_empty();
+        match (err.kind(), err.index()) {
+            (ErrorKind::NodeExists, Some(0)) if may_be_repetition => {
+                match receipt.committed().await {
+                    Ok(Some(stat)) => {
+                        receipt.lost_copies.pop();
+                        return Ok(Applied::Earlier(stat));
+                    }
+                    // Another client has created the node, so no copy can.
+                    Ok(None) if creates_parent => receipt.lost_copies.clear(),
+                    // A failover has undone the transaction.
+                    Ok(None) => {}
+                    Err(err) if err.is_unanswered() => {}
+                    Err(err) => return Err(receipt.final_error(err.at_index(None))),
+                }
+            }
+            (ErrorKind::NotReplicated, _) => return Err(err),
+            (ErrorKind::OutcomeUnknown, _) => receipt.lost_copies.push(err.clone()),
+            // The first node could have been created, so no earlier copy has been applied.
+            (kind, index) if index > Some(0) || receipt.lost_copies.is_empty() => {
+                if kind == ErrorKind::BadVersion {
+                    receipt.lost_copies.clear();
+                }
+                receipt.may_exist = false;
+                let index = index.filter(|index| *index != position);
+                return Err(err.at_index(index.map(|index| index.saturating_sub(1))));
+            }
+            _ if err.is_unanswered() => {}
+            _ => return Err(receipt.final_error(err)),
+        }
+        sleep(pauses.next_delay().min(give_up.remaining())).await;
+        if give_up.is_past() {
+            return Err(receipt.final_error(err));
+        }
+    }
+}
+
+/// The receipt of one transaction. Its node is deleted when this is dropped.
+pub(crate) struct Receipt<'a> {
+    send: Box<dyn Fn(Request) -> Pending<Reply> + Send + Sync + 'a>,
+    path: ZkPath,
+    /// The latest deadline of the transaction.
+    limit: Option<Moment>,
+    may_exist: bool,
+    /// The errors of the copies of the transaction that may still be applied.
+    lost_copies: Vec<Error>,
+}
+
+impl<'a> Receipt<'a> {
+    pub(crate) fn new(conn: impl Conn, dir: &ZkPath) -> Self {
+        Receipt::with_sender(move |request| conn.call(request), dir, None)
+    }
+
+    fn borrowing(conn: &'a dyn Conn, dir: &ZkPath, limit: Option<Moment>) -> Self {
+        Receipt::with_sender(move |request| conn.call(request), dir, limit)
+    }
+
+    fn with_sender(
+        send: impl Fn(Request) -> Pending<Reply> + Send + Sync + 'a,
+        dir: &ZkPath,
+        limit: Option<Moment>,
+    ) -> Self {
+        let path = dir.child(&format!("{PREFIX}{}", uuid::Uuid::new_v4().simple()));
+        Receipt { send: Box::new(send), path, limit, may_exist: false, lost_copies: Vec::new() }
+    }
+
+    fn call(&self, request: Request) -> Pending<Reply> {
+        (self.send)(request.no_later_than(self.limit).reorderable())
+    }
+
+    /// Returns `OutcomeUnknown` if a copy of the transaction is unaccounted for, and otherwise `err`.
+    pub(crate) fn final_error(&self, err: Error) -> Error {
+        match self.lost_copies.last() {
+            Some(unknown) if !err.may_have_applied() => unknown.clone().with_cause(err),
+            _ => err,
+        }
+    }
+
+    /// Returns the start of the transaction.
+    pub(crate) fn creation(&mut self, acl: &[Acl]) -> Multi {
+        self.may_exist = true;
+        Multi::new().create(
+            &self.path,
+            "",
+            CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec()),
+        )
+    }
+
+    /// Returns the stat of the receipt, if the transaction was applied.
+    ///
+    /// It writes the receipt. A write is ordered after the transaction, and on a replicated cell it waits for the
+    /// replicas, as the transaction would have.
+    pub(crate) async fn committed(&self) -> Result<Option<Stat>> {
+        let set = Op::Set { data: Bytes::new(), version: Version::Any };
+        let request = Request { ack: Some(Ack::Replicas), ..Request::new(set, self.path.clone()) };
+        match if_exists(self.call(request).await)? {
+            Some(Reply::Stat(stat)) => Ok(Some(stat)),
+            Some(_) => Err(Error::unexpected_reply("set", &self.path)),
+            None => Ok(None),
+        }
+    }
+}
+
+impl Drop for Receipt<'_> {
+    fn drop(&mut self) {
+        if self.may_exist && self.lost_copies.is_empty() {
+            let request = Request::new(Op::Delete { version: Version::Any }, self.path.clone());
+            self.limit = None;
+            let deleted = self.call(Request { ack: Some(Ack::Primary), ..request });
+            // If the deletion fails, a later sweep finds the receipt.
+            let _ = BACKGROUND.spawn(async { _ = deleted.await });
+        }
+    }
+}
+
+/// Deletes the abandoned receipts in `dir`. Errors are ignored: receipts only take up space.
+pub(crate) async fn sweep(conn: &dyn Conn, dir: &ZkPath) {
+    sweep_at(conn, dir, SystemTime::UNIX_EPOCH + wall_clock()).await;
+}
+
+async fn sweep_at(conn: &dyn Conn, dir: &ZkPath, now: SystemTime) {
+    let Ok(children) = conn.children(dir).await else { return };
+    let names = children.names.iter().filter(|name| is_receipt(name));
+    let paths: Vec<ZkPath> = names.take(MAX_SWEPT).map(|name| dir.child(name)).collect();
+    let Ok(stats) = conn.read_many(paths.iter().cloned().map(Read::Exists)).await else { return };
+    let abandoned = paths.iter().zip(stats).filter(|(_, stat)| match stat {
+        Ok(ReadReply::Exists(Some(stat))) => {
+            stat.data_length == 0 && stat.created() + ABANDONED_AFTER < now
+        }
+        _ => false,
+    });
+    futures::future::join_all(abandoned.map(|(path, _)| conn.delete(path, Version::Any))).await;
+}
+
+/// Whether `name` has the exact form of a receipt's. The other children of a node may have similar names.
+fn is_receipt(name: &str) -> bool {
+    let id = name.strip_prefix(PREFIX).unwrap_or_default();
+    id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::model::fault::OpKind;
+
+    #[tokio::test]
+    async fn a_write_is_applied_once_and_leaves_no_receipt() {
+        for fault in [MemoryConn::swallow_reply, MemoryConn::drop_request] {
+            let memory = MemoryConn::new();
+            memory.create("/dir", "", Mode::Persistent).await.unwrap();
+            let conn: Arc<dyn Conn> = Arc::new(memory.ensemble().connect());
+            let faulty = memory.ensemble().connect();
+            // After this read, the connection can tell that a request was lost. Otherwise the receipt must stay.
+            faulty.get("/dir").await.unwrap();
+            fault(&faulty, OpKind::Multi);
+            let ops = Multi::new().create("/dir/item-", "", Mode::PersistentSequential);
+            let faulty: Arc<dyn Conn> = Arc::new(faulty);
+            let dir = ZkPath::new("/dir").unwrap();
+            write_once(&mut Receipt::new(faulty.clone(), &dir), &[], ops.into_ops().unwrap())
+                .await
+                .unwrap();
+            faulty.sync("/dir").await.unwrap();
+            assert_eq!(conn.children("/dir").await.unwrap().names, ["item-0000000001"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sweep_deletes_only_abandoned_receipts() {
+        let conn = MemoryConn::new();
+        let receipt = format!("/dir/receipt-{}", "a".repeat(32));
+        for path in ["/dir", "/dir/receipt-2024", &receipt] {
+            conn.create(path, "", Mode::Persistent).await.unwrap();
+        }
+        let dir = ZkPath::new("/dir").unwrap();
+        let created = conn.get("/dir").await.unwrap().stat.created();
+        sweep_at(&conn, &dir, created + ABANDONED_AFTER / 2).await;
+        assert_eq!(conn.children("/dir").await.unwrap().names.len(), 2);
+        sweep_at(&conn, &dir, created + ABANDONED_AFTER * 2).await;
+        assert_eq!(conn.children("/dir").await.unwrap().names, ["receipt-2024"]);
+    }
+}
