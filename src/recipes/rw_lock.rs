@@ -20,8 +20,8 @@
 //! free. The deletion wakes the readers that wait for the writer. There is no upgrade: two readers that tried
 //! it would wait for each other.
 //!
-//! When a session ends, its node is deleted, which releases the lock. Foreign children are ignored here;
-//! clients of zksync fail on them.
+//! When a session ends, its node is deleted, which releases the lock. Children that are no contenders (see
+//! [`LockNames`]) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
 //! path with this lock under the names of [`LockNames`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's

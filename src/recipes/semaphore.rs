@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A contender holds when its permits and all earlier ones fit in the limit. That sum can only fall, and the
-//! limit is read after it, so a contender never acquires early.
+//! limit is read after it, so a contender never acquires early. An older ephemeral child of an unknown library, whose
+//! name ends in ten digits, counts as holding all permits.
 //!
 //! Only the first waiter watches the directory and the limit. A waiter marks its node (`"waits":true`), and
 //! removes the mark when it acquires. So a waiter behind a marked node needs to watch only that node.
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::common::permits::{LimitRecord, PermitName};
+use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
     ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole, Owner,
@@ -396,7 +398,13 @@ impl Turn {
         let stored = LimitRecord::parse(&found.node.data);
         let limit = stored.unwrap_or(0);
         if *needed <= u64::from(limit) {
-            return self.unmark(found).await;
+            let strangers =
+                unknown::strangers_beside(&self.waiter, &wait.path, &found.names).await?;
+            return match unknown::wait_for_older(&mut self.waiter, &strangers).await? {
+                Older::Absent => self.unmark(found).await,
+                Older::Awaited => Ok(Step::ReadAgain),
+                Older::InTheWay => Ok(Step::WouldWait),
+            };
         }
         if (1..self.count).contains(&limit) {
             return Err(wait.error(ErrorKind::BadArguments).with_detail(format!(

@@ -1,9 +1,11 @@
 //! Locks and elections on paths where contenders of other libraries are queued.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use zkcells::recipes::{Election, Lock, LockNames, RwLock, contenders};
+use zkcells::recipes::{Election, Lock, LockNames, RwLock, Semaphore, contenders};
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version, ZkPath, tree};
+use zkcells_data::inspect::who;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::fleet::package;
@@ -116,4 +118,121 @@ async fn an_election_has_no_second_leader_in_the_other_layout() {
         assert_eq!(second.contenders().await.unwrap(), []);
         leader.release().await;
     }
+}
+
+/// Tries once to acquire `/l` with `recipe`, and releases it.
+async fn try_once(conn: &Arc<MemoryConn>, recipe: &str) -> zkcells::Result<()> {
+    let conn = conn.clone();
+    let guard = match recipe {
+        "lock" => Lock::new(conn, "/l").acquire().within(Duration::ZERO).await?,
+        "read" => RwLock::new(conn, "/l").read().within(Duration::ZERO).await?,
+        "write" => RwLock::new(conn, "/l").write().within(Duration::ZERO).await?.into(),
+        "semaphore" => Semaphore::new(conn, "/l", 5).acquire().within(Duration::ZERO).await?,
+        "election" => Election::new(conn, "/l").campaign().within(Duration::ZERO).await?,
+        _ => {
+            let election = Election::new(conn, "/l").with_names(LockNames::Kazoo);
+            election.campaign().within(Duration::ZERO).await?
+        }
+    };
+    guard.release().await;
+    Ok(())
+}
+
+const RECIPES: [&str; 6] = ["lock", "read", "write", "semaphore", "election", "kazoo election"];
+
+#[tokio::test]
+async fn an_older_ephemeral_node_with_an_unknown_name_holds_and_is_named() {
+    for recipe in RECIPES {
+        // The number of the second one is no sequence number.
+        for (name, mode) in [("n_", Mode::EphemeralSequential), ("n9999999999", Mode::Ephemeral)] {
+            let conn = Arc::new(MemoryConn::new());
+            let (node, _) = tree::create_all(&conn, format!("/l/{name}"), "", mode).await.unwrap();
+            let err = try_once(&conn, recipe).await.expect_err(recipe);
+            assert_eq!(err.kind(), ErrorKind::Timeout, "{recipe}: {err}");
+            assert!(err.to_string().contains(node.name()), "{recipe}: {err}");
+            conn.delete(&node, Version::Any).await.unwrap();
+            try_once(&conn, recipe).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn persistent_nodes_and_other_names_never_block() {
+    for recipe in RECIPES {
+        let conn = Arc::new(MemoryConn::new());
+        for (name, mode) in [
+            ("n_", Mode::PersistentSequential),
+            ("", Mode::PersistentSequential),
+            ("n-123456789", Mode::Ephemeral),
+            ("id-abcdefabcdefabcdefabcd0123456789", Mode::Ephemeral),
+        ] {
+            tree::create_all(&conn, format!("/l/{name}"), "", mode).await.unwrap();
+        }
+        try_once(&conn, recipe).await.expect(recipe);
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_follows_an_older_unknown_contender_and_ignores_a_younger_one() {
+    let conn = Arc::new(MemoryConn::new());
+    let older = foreign(&conn, "n_").await;
+    let lock = Lock::new(conn.clone(), "/l");
+    let mut waiter = lock.acquire();
+    assert!(futures::poll!(&mut waiter).is_pending());
+    foreign(&conn, "n_").await;
+    let queue = contenders(&conn, "/l").await.unwrap();
+    let queue: Vec<_> = queue.iter().map(|one| (one.path.name(), one.holds)).collect();
+    assert_eq!(queue, [(older.name(), true), ("lock-0000000001", false), ("n_0000000002", false)]);
+    conn.delete(&older, Version::Any).await.unwrap();
+    assert!(soon("the lock", waiter).await.unwrap().is_valid());
+}
+
+#[tokio::test]
+async fn who_shows_an_unknown_holder_or_leader() {
+    for own in ["lock-", "candidates/lock-"] {
+        let conn = MemoryConn::new();
+        let older = foreign(&conn, "n_").await;
+        foreign(&conn, own).await;
+        let found = who::find(&conn, &ZkPath::new("/l").unwrap()).await.unwrap();
+        let who::Finding::Queue(list) = found else { panic!("{found:?}") };
+        let holders: Vec<_> = list.contenders.iter().filter(|one| one.holds).collect();
+        assert!(holders.len() == 1 && holders[0].path == older, "{holders:?}");
+        assert!(list.warning.unwrap().contains(older.name()));
+    }
+}
+
+#[tokio::test]
+async fn a_lock_waits_for_a_holder_of_zk2topo() {
+    for recipe in RECIPES {
+        let conn = Arc::new(MemoryConn::new());
+        foreign(&conn, "").await;
+        try_once(&conn, recipe).await.expect_err(recipe);
+    }
+    let conn = Arc::new(MemoryConn::new());
+    let holder = foreign(&conn, "").await;
+    let lock = Lock::new(conn.clone(), "/l");
+    let mut waiter = lock.acquire();
+    assert!(futures::poll!(&mut waiter).is_pending());
+    conn.delete(&holder, Version::Any).await.unwrap();
+    let guard = soon("the lock", waiter).await.unwrap();
+    // The lock has adopted the names, so a later contender of zk2topo sorts after it.
+    assert!(guard.path().name() < foreign(&conn, "").await.name());
+}
+
+/// In zk2topo the lowest name holds, and `TryLock` fails while the directory exists.
+#[tokio::test]
+async fn a_later_contender_of_zk2topo_waits_and_finds_no_directory_afterwards() {
+    let conn = Arc::new(MemoryConn::new());
+    let lock = Lock::new(conn.clone(), "/shard/locks").with_names(LockNames::VitessTopo);
+    tree::ensure_path(&conn, "/shard/locks").await.unwrap();
+    conn.swallow_reply(zkcells::fault::OpKind::Create);
+    let guard = lock.acquire().await.unwrap();
+    let (later, _) = conn.create("/shard/locks/", "", Mode::EphemeralSequential).await.unwrap();
+    let names = conn.children("/shard/locks").await.unwrap().names;
+    assert_eq!(names, [guard.path().name(), later.name()]);
+    guard.release().await;
+    assert!(lock.try_acquire().await.unwrap().is_none());
+    conn.delete(&later, Version::Any).await.unwrap();
+    lock.acquire().await.unwrap().release().await;
+    assert_eq!(conn.exists("/shard/locks").await.unwrap(), None);
 }

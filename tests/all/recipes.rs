@@ -99,6 +99,7 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(backend: Backend) 
         LockNames::CuratorLatch,
         LockNames::Kazoo,
         LockNames::Zksync,
+        LockNames::VitessTopo,
     ];
     let path = backend.at("lock");
     let conn = backend.conn().await;

@@ -277,7 +277,7 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(b: Backend) {
             lock.try_read().await.unwrap().unwrap().release().await;
         }
         let line = contenders(&conn, &dir).await.unwrap();
-        assert_eq!((line[0].names, line[0].mode), (names, LockMode::Shared));
+        assert_eq!((line[0].names, line[0].mode), (Some(names), LockMode::Shared));
         reads.release().await;
     }
 }

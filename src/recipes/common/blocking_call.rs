@@ -192,6 +192,12 @@ impl WaitLimit {
         err
     }
 
+    /// Returns the recorded `Timeout` error. If there is none, records one without a reason.
+    pub(crate) fn timeout_error(&self) -> Error {
+        let recorded = self.error.borrow().clone().filter(|err| err.kind() == ErrorKind::Timeout);
+        recorded.unwrap_or_else(|| self.set_timeout_error(self.error(ErrorKind::Timeout)))
+    }
+
     /// Records that the call may have a lasting effect from now on, so that no error says that a retry is safe.
     pub(crate) fn note_write(&self) {
         self.has_written.store(true, Ordering::Relaxed);

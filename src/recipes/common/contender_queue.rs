@@ -6,7 +6,7 @@
 //!   create own node ◀─────────────── QueueAgain   others cannot see its name
 //!         │                              ▲
 //!         ▼                              │
-//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: rivals? ─▶ lock delay ─▶ lease ─▶ guard
+//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: strangers? rivals? ─▶ lock delay ─▶ lease ─▶ guard
 //!         │ yes                     ▲  │   │
 //!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
 //!      an error                    WaitFor        the nearest contender ahead
@@ -18,6 +18,7 @@
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
 //! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,18 +36,23 @@ use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
+use super::unknown::{self, Older, Stranger, is_unproven_contender};
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Result,
-    Session, ZkPath, if_exists,
+    Session, Version, ZkPath, if_exists,
 };
+use crate::runtime::background::BACKGROUND;
 use crate::runtime::backoff;
 
 /// How often to try to create this client's node, for example while other clients delete the directory.
 const MAX_CREATE_ATTEMPTS: u32 = 10;
+
+/// The name of the directory of a lock in zk2topo.
+const TOPO_LOCKS: &str = "locks";
 
 /// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
@@ -105,7 +111,7 @@ impl ContenderQueue {
         retry_after_expiry(limit, || self.enter_and_wait(limit)).await
     }
 
-    /// Whether a new contender would have to wait. Costs one read.
+    /// Whether the names alone show that a new contender would have to wait. Costs one read.
     async fn is_taken(&self, dir: &ZkPath) -> Result<bool> {
         let Some(children) = if_exists(self.conn.children(dir).await)? else { return Ok(false) };
         let mut others = children.names.iter().filter_map(|name| ContenderName::parse(name));
@@ -142,32 +148,34 @@ impl ContenderQueue {
         }
     }
 
-    /// Describes the candidates in `rival_dir`, if there are any.
-    async fn rivals(&self, waiter: &Waiter) -> Result<Option<String>> {
-        let Some(dir) = &self.rival_dir else { return Ok(None) };
-        let children = loop {
+    /// Returns the candidates in `rival_dir`.
+    async fn rivals(&self, waiter: &Waiter) -> Result<Rivals> {
+        let Some(dir) = &self.rival_dir else { return Ok(Rivals::Unknown(Vec::new())) };
+        let mut children = loop {
             match waiter.conn.children(dir).await {
                 Ok(children) => break children.names,
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
-                    return Ok(None);
+                    break Vec::new();
                 }
                 Err(err) => waiter.pause_after(err).await?,
             }
         };
-        let rival = rival_names(self.names.configured(), &children);
-        Ok(rival.map(LockNames::name).map(|name| {
-            format!(
-                "{dir} has candidates with the names of {name}, which would lead at the same time; join \
-                 them with `--names {name}` or `with_names`"
-            )
-        }))
+        let strangers = unknown::strangers_beside(waiter, dir, &children).await?;
+        remove_unproven(&mut children, &strangers, "");
+        let Some(name) = rival_names(self.names.configured(), &children).map(LockNames::name)
+        else {
+            return Ok(Rivals::Unknown(strangers));
+        };
+        Ok(Rivals::Known(format!(
+            "{dir} has candidates with the names of {name}, which would lead at the same time; join \
+             them with `--names {name}` or `with_names`"
+        )))
     }
 
-    /// Leaves the queue, and returns a `Timeout` error.
+    /// Leaves the queue, and returns a `Timeout` error with the reason for the wait, if there is one.
     pub(crate) async fn leave(&self, mut waiter: Waiter) -> Error {
         waiter.delete_node().await;
-        let limit = &waiter.limit;
-        limit.set_timeout_error(limit.error(ErrorKind::Timeout))
+        waiter.limit.timeout_error()
     }
 
     /// Creates this client's node, and lists the directory in the same round trip.
@@ -205,7 +213,7 @@ impl ContenderQueue {
             let stem = stem(&id)?;
             let conn = BoundConn::new(self.conn.clone(), &session);
             let data = match &self.info {
-                Some(info) if self.names.configured() != LockNames::Vitess => {
+                Some(info) if self.names.configured().has_id() && !stem.is_empty() => {
                     info.clone().into_bytes()
                 }
                 _ => Owner::here(&id).to_json(),
@@ -214,6 +222,10 @@ impl ContenderQueue {
             let listing = read(&conn);
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
+                    if stem.is_empty() && dir.name() == TOPO_LOCKS {
+                        let removal = DirectoryRemoval { conn: conn.clone(), dir: dir.clone() };
+                        waiter.own_node.set_cleanup(removal);
+                    }
                     let sequence =
                         waiter.path.name().strip_prefix(&stem).and_then(node_names::sequence_of);
                     match sequence.filter(|sequence| is_ordered(*sequence)) {
@@ -271,6 +283,21 @@ impl ContenderQueue {
     }
 }
 
+/// Deletes a directory when dropped, if it is empty and its data was never set.
+#[derive(Debug)]
+struct DirectoryRemoval {
+    conn: BoundConn<PrimaryAckConn>,
+    dir: ZkPath,
+}
+
+impl Drop for DirectoryRemoval {
+    fn drop(&mut self) {
+        let deleted = self.conn.delete(&self.dir, Version::Exact(0));
+        // If the directory stays, the next contender to leave deletes it.
+        let _ = BACKGROUND.spawn(async { _ = deleted.await });
+    }
+}
+
 /// What a contender does after a listing.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
@@ -313,12 +340,29 @@ impl Place<'_> {
             return Err(refuse(self.waiter, why.into()).await);
         }
         loop {
+            let dir = &self.waiter.limit.path;
+            let mut strangers =
+                unknown::strangers_beside(&self.waiter, dir, &children.names).await?;
             let own = self.waiter.path.name();
+            remove_unproven(&mut children.names, &strangers, own);
             match self.queue.next_step(&self.waiter.limit, own, &children.names) {
                 Step::WaitFor { nearest, ahead } => {
                     children = self.wait_for(&nearest, ahead).await?
                 }
-                Step::TakeTurn => return self.take_turn().await.map(Turn::Granted),
+                Step::TakeTurn => {
+                    match self.queue.rivals(&self.waiter).await? {
+                        Rivals::Known(why) => return Err(refuse(self.waiter, why).await),
+                        Rivals::Unknown(rivals) => strangers.extend(rivals),
+                    }
+                    match unknown::wait_for_older(&mut self.waiter, &strangers).await? {
+                        Older::Absent => return self.take_turn().await.map(Turn::Granted),
+                        Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
+                        Older::Awaited => {}
+                    }
+                    self.early_lease.discard();
+                    let listing = self.waiter.conn.children(&self.waiter.limit.path).await;
+                    children = self.until_listed(listing).await?;
+                }
                 Step::QueueAgain => {
                     self.waiter.delete_node().await;
                     return Ok(Turn::QueueAgain);
@@ -368,9 +412,6 @@ impl Place<'_> {
     /// Turns the first place into a guard.
     async fn take_turn(self) -> Result<Guard> {
         let Place { queue, mut waiter, early_lease } = self;
-        if let Some(why) = queue.rivals(&waiter).await? {
-            return Err(refuse(waiter, why).await);
-        }
         if let Some(delay) = queue.delay {
             let dir = waiter.limit.path.clone();
             if !delay::take_over(&mut waiter, &dir, delay).await? {
@@ -413,11 +454,26 @@ impl EarlyLease {
     }
 }
 
+/// The candidates of an election in the other layout.
+enum Rivals {
+    /// One has known names. The text says how to join it.
+    Known(String),
+    /// There are only these, if any.
+    Unknown(Vec<Stranger>),
+}
+
+/// Removes the `names` that might have been contenders, but are neither `strangers` nor the node `own`.
+fn remove_unproven(names: &mut Vec<String>, strangers: &[Stranger], own: &str) {
+    let proven: HashSet<&str> = strangers.iter().map(|one| one.path.name()).collect();
+    names.retain(|name| name == own || !is_unproven_contender(name) || proven.contains(&**name));
+}
+
 /// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.
 fn rival_names(own: LockNames, children: &[String]) -> Option<LockNames> {
     // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
     let is_vitess = |names| names == LockNames::Vitess;
-    let mut found = children.iter().filter_map(|name| Some(ContenderName::parse(name)?.names));
+    let mut found =
+        children.iter().filter_map(|name| Some(ContenderName::of_contender(name)?.names));
     found.find(|names| is_vitess(*names) != is_vitess(own))
 }
 

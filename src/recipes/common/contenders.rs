@@ -7,6 +7,7 @@ use super::owner::Owner;
 use super::read_nodes::{NodeRead, read_nodes};
 use super::sequence_reset::is_ordered;
 use super::token::Token;
+use super::unknown::strangers;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
 
@@ -16,8 +17,8 @@ use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
 pub struct Contender {
     /// Its node.
     pub path: ZkPath,
-    /// The system whose node names it uses.
-    pub names: LockNames,
+    /// The system whose node names it uses; `None` for an unknown name.
+    pub names: Option<LockNames>,
     /// Whether it wants the lock exclusively or shared.
     pub mode: LockMode,
     /// Whether it holds the lock, according to the list.
@@ -34,7 +35,8 @@ pub struct Contender {
 
 /// Lists the holders and waiters of the lock at `path`, in queue order.
 ///
-/// Recognizes all [`LockNames`], including their read-write locks, and ignores other children.
+/// Recognizes all [`LockNames`], including their read-write locks. An ephemeral child with another name that ends
+/// in ten digits is an exclusive contender, in the order of its creation. Other children are ignored.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -59,42 +61,64 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;
     let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(OP))?;
     let names = listed.map(|children| children.names).unwrap_or_default();
-    let queue: Vec<(&String, ContenderName<'_>)> =
-        names.iter().filter_map(|name| Some((name, ContenderName::parse(name)?))).collect();
-    if queue.is_empty() {
+    contenders_among(conn, &dir, &names).await.map_err(|err| err.with_op(OP))
+}
+
+/// Returns the contenders among the children `names` of `dir`.
+pub(crate) async fn contenders_among(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    names: &[String],
+) -> Result<Vec<Contender>> {
+    let strangers = strangers(conn, dir, names).await?;
+    let known = names.iter().filter(|name| ContenderName::parse(name).is_some());
+    let mut paths: Vec<ZkPath> = known.map(|name| dir.child(name)).collect();
+    let known = paths.len();
+    paths.extend(strangers.iter().map(|one| one.path.clone()));
+    if paths.is_empty() {
         return Ok(Vec::new());
     }
-    let session = conn.session(&dir).await.map_err(|err| err.with_op(OP))?;
-    let paths: Vec<ZkPath> = queue.iter().map(|(name, _)| dir.child(name)).collect();
-    let found = read_nodes(conn, &paths).await.map_err(|err| err.with_op(OP))?;
+    let session = conn.session(dir).await?;
+    let found = read_nodes(conn, &paths).await?;
+    let mut queue: Vec<(ZkPath, NodeRead)> = paths.into_iter().zip(found).collect();
+    let unplaced = queue.split_off(known);
+    let czxid = |found: &NodeRead| match found {
+        NodeRead::Node(_, stat) => Some(stat.czxid),
+        NodeRead::Hidden | NodeRead::Gone => None,
+    };
+    // Other libraries keep using a directory after its last number. Those nodes are the newest.
+    queue.sort_by_key(|(path, found)| match ContenderName::parse(path.name()) {
+        Some(parsed) if is_ordered(parsed.sequence) => (parsed.sequence, 0),
+        _ => (i32::MAX, czxid(found).unwrap_or(0)),
+    });
+    for (stranger, node) in strangers.iter().zip(unplaced) {
+        let later = queue.iter().position(|(path, it)| stranger.is_before(path.name(), czxid(it)));
+        queue.insert(later.unwrap_or(queue.len()), node);
+    }
     let mut contenders = Vec::with_capacity(queue.len());
     let mut any_ahead = false;
     let mut writer_ahead = false;
-    let mut queue: Vec<_> = queue.iter().zip(paths).zip(found).collect();
-    // Other libraries keep using a directory after its last number. Those nodes are the newest.
-    queue.sort_by_key(|(((_, parsed), _), found)| match found {
-        _ if is_ordered(parsed.sequence) => (parsed.sequence, 0),
-        NodeRead::Node(_, stat) => (i32::MAX, stat.czxid),
-        NodeRead::Hidden | NodeRead::Gone => (i32::MAX, 0),
-    });
-    for (((_, parsed), path), found) in queue {
+    for (path, found) in queue {
+        let parsed = ContenderName::of_contender(path.name());
+        let names = parsed.map(|parsed| parsed.names);
+        let mode = parsed.map_or(LockMode::Exclusive, |parsed| parsed.mode);
         if found == NodeRead::Gone {
             continue;
         }
-        let holds = match parsed.mode {
+        let holds = match mode {
             LockMode::Exclusive => !any_ahead,
             LockMode::Shared => !writer_ahead,
         };
         any_ahead = true;
-        writer_ahead |= parsed.mode == LockMode::Exclusive;
+        writer_ahead |= mode == LockMode::Exclusive;
         let Some((data, stat)) = found.into_parts() else { continue };
         let owner = Owner::parse(&data);
         contenders.push(Contender {
             path,
-            names: parsed.names,
-            mode: parsed.mode,
+            names,
+            mode,
             holds,
-            token: Token::of(&session, parsed.mode, grant_zxid(owner.as_ref(), &stat)),
+            token: Token::of(&session, mode, grant_zxid(owner.as_ref(), &stat)),
             owner,
             data,
             stat,

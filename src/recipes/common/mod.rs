@@ -18,12 +18,14 @@ mod record;
 mod retry;
 pub(super) mod sequence_reset;
 mod token;
+pub(crate) mod unknown;
 mod waiter;
 pub(super) mod watched_read;
 
 pub use blocking_call::Wait;
 pub(crate) use blocking_call::WaitLimit;
 pub(crate) use contender_queue::ContenderQueue;
+pub(crate) use contenders::contenders_among;
 pub use contenders::{Contender, contenders};
 pub(crate) use grant::grant_methods;
 pub(crate) use grant::loss_error;

@@ -89,9 +89,23 @@ fn listed(styles: &[Style]) -> String {
     }
 }
 
-/// Returns a warning if one of the contenders among the nodes `children` cannot see another one.
-pub fn mixed_names_warning<'a>(children: impl Iterator<Item = &'a str>) -> Option<String> {
-    let contenders: Vec<_> = children.filter_map(ContenderName::parse).collect();
+/// Returns a warning if one of the contenders with these `names` cannot see another one, or has an unknown name.
+pub fn mixed_names_warning<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let mut contenders = Vec::new();
+    let mut unknown = None;
+    for name in names {
+        match ContenderName::of_contender(name) {
+            Some(parsed) => contenders.push(parsed),
+            None => unknown = unknown.or(Some(name)),
+        }
+    }
+    if let Some(name) = unknown.filter(|_| !contenders.is_empty()) {
+        return Some(format!(
+            "the contender {} has an unknown name; its client may ignore the others, so there can be two \
+             holders; use the same names in all clients",
+            name.escape_debug()
+        ));
+    }
     if contenders.iter().filter(|name| !is_ordered(name.sequence)).count() > 1 {
         let warning = "the sequence numbers are used up, so several clients of other libraries can hold the lock; \
                        delete the directory and create it again while it is not in use";
@@ -169,9 +183,9 @@ impl NameChoice {
         own: &str,
         role: LockRole,
     ) -> Verdict {
-        let Some(mine) = ContenderName::parse(own) else { return Verdict::Stay };
+        let Some(mine) = ContenderName::of_contender(own) else { return Verdict::Stay };
         let others = children.iter().filter(|name| *name != own);
-        let others: Vec<_> = others.filter_map(|name| ContenderName::parse(name)).collect();
+        let others: Vec<_> = others.filter_map(|name| ContenderName::of_contender(name)).collect();
         let own_style = Style::of(&mine);
         let styles = Style::all_of(others.iter().copied());
         let is_seen_by_all = |style: Style| styles.iter().all(|other| other.sees(style));
@@ -204,8 +218,9 @@ impl NameChoice {
             return Verdict::QueueAgain;
         }
         // Contenders of this crate have a number without an order for a moment, too, before they leave.
-        let has_turn =
-            |name: &&str| ContenderName::parse(name).is_some_and(|it| is_ordered(it.sequence));
+        let has_turn = |name: &&str| {
+            ContenderName::of_contender(name).is_some_and(|it| is_ordered(it.sequence))
+        };
         if let Some(warning) =
             mixed_names_warning(children.iter().map(String::as_str).filter(has_turn))
         {
@@ -253,6 +268,8 @@ mod tests {
         assert!(is_mixed(["lock-", "a__lock__"]));
         assert!(is_mixed(["_c_a-lock-", "_c_a-__WRIT__"]));
         assert!(is_mixed(["_c_a-lock-", "_c_a-latch-"]));
+        assert!(is_mixed(["lock-", ""]) && is_mixed(["lock-", "n_"]));
+        assert!(!is_mixed(["n_", "m_"]));
         assert!(!is_mixed(["lock-", "_c_a-lock-"]));
         assert!(!is_mixed(["lock-", "_c_a-read-"]));
         assert!(!is_mixed(["a__lock__", "a__rlock__"]));

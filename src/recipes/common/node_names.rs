@@ -33,11 +33,16 @@ impl fmt::Display for LockMode {
 /// later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
 /// empty queue does not show who else uses it, so always call `with_names` for a shared path.** Explicitly
 /// chosen names are never changed; mixed names are then only logged.
+///
+/// An ephemeral child with any other name that ends in ten digits counts as an exclusive holder, if it is older than
+/// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
+/// trip, even if they are persistent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LockNames {
-    /// `lock-0000000007`, as in Vitess and menagerie. If clients of Vitess use the directory, it must not
-    /// have other children: they wait for any name that sorts before their own.
+    /// `lock-0000000007`, as in Vitess's old package `go/zk`, and in menagerie. If clients of that package use the
+    /// directory, it must not have other children: they wait for any name that sorts before their own. Today's Vitess
+    /// does not wait for these names; see [`VitessTopo`](Self::VitessTopo).
     #[default]
     Vitess,
     /// `_c_2f0c…-lock-0000000007`, as in Curator's `InterProcessMutex` and `LeaderSelector`, and in
@@ -54,6 +59,10 @@ pub enum LockNames {
     /// `_c_2f0c…-write-0000000007`, as in the write side of zksync's `RWMutex`. If its clients use the
     /// directory, it must not have other children: they fail on them.
     Zksync,
+    /// `0000000007`, as in `zk2topo`, the topology server of today's Vitess. The path of its lock is the child `locks`
+    /// of a keyspace or a shard. Its `TryLock` fails while that directory exists, so the last contender to leave
+    /// deletes a directory of that name, unless its data was ever set. Only ephemeral nodes count as contenders.
+    VitessTopo,
 }
 
 impl LockNames {
@@ -65,7 +74,13 @@ impl LockNames {
             LockNames::CuratorLatch => "curator-latch",
             LockNames::Kazoo => "kazoo",
             LockNames::Zksync => "zksync",
+            LockNames::VitessTopo => "vitess-topo",
         }
+    }
+
+    /// Whether a name has a random id. Otherwise the data needs one, so that the node is found after a lost reply.
+    pub(crate) fn has_id(self) -> bool {
+        !matches!(self, LockNames::Vitess | LockNames::VitessTopo)
     }
 }
 
@@ -101,6 +116,7 @@ const FORMATS: &[(LockNames, LockRole, Option<&str>, &str)] = &[
     (LockNames::Kazoo, LockRole::Reader, Some(""), "__rlock__"),
     (LockNames::Curator, LockRole::Writer, Some("_c_"), "-__WRIT__"),
     (LockNames::Curator, LockRole::Reader, Some("_c_"), "-__READ__"),
+    (LockNames::VitessTopo, LockRole::Lock, None, ""),
 ];
 
 /// The parts of the name of a contender's node.
@@ -115,10 +131,16 @@ pub(crate) struct ContenderName<'a> {
 }
 
 impl<'a> ContenderName<'a> {
-    /// Parses the name of a node; `None` if it is not a contender's.
+    /// Parses the name of any node; `None` unless the name alone shows a contender, which a bare number does not.
     pub(crate) fn parse(name: &'a str) -> Option<Self> {
+        Self::of_contender(name).filter(|name| name.names != LockNames::VitessTopo)
+    }
+
+    /// Parses the name of a node that is known to be a contender; `None` if the name is in no known format.
+    pub(crate) fn of_contender(name: &'a str) -> Option<Self> {
         FORMATS.iter().find_map(|(names, role, head, stem)| {
-            let (before, sequence) = name.rsplit_once(stem)?;
+            let (before, sequence) =
+                if stem.is_empty() { ("", name) } else { name.rsplit_once(stem)? };
             let id = match head {
                 None => before.is_empty().then_some(None)?,
                 Some(head) => Some(before.strip_prefix(head).filter(|id| !id.is_empty())?),
@@ -153,7 +175,7 @@ pub(crate) fn stem(names: LockNames, role: LockRole, id: &str) -> Option<String>
 pub(crate) fn random_id_for(names: LockNames) -> String {
     match names {
         LockNames::Curator | LockNames::CuratorLatch => uuid::Uuid::new_v4().to_string(),
-        LockNames::Vitess | LockNames::Kazoo | LockNames::Zksync => random_id(),
+        _ => random_id(),
     }
 }
 
@@ -179,15 +201,15 @@ pub(crate) enum QueuePosition {
     Behind(String, usize),
 }
 
-/// The position of `own` among `names`, counting the contenders that `role` waits for. Other
-/// children are ignored.
+/// The position of `own` among `names`, counting the contenders that `role` waits for. Unknown
+/// names are ignored. Bare numbers count, so the caller removes the persistent ones.
 pub(crate) fn queue_position(names: &[String], own: &str, role: LockRole) -> QueuePosition {
-    let Some(mine) = ContenderName::parse(own) else { return QueuePosition::Missing };
+    let Some(mine) = ContenderName::of_contender(own) else { return QueuePosition::Missing };
     if !names.iter().any(|name| name == own) {
         return QueuePosition::Missing;
     }
     let before = names.iter().filter_map(|name| {
-        let other = ContenderName::parse(name)?;
+        let other = ContenderName::of_contender(name)?;
         let ahead = distance(other.sequence, mine.sequence);
         (ahead > 0 && role.waits_for(&other)).then_some((ahead, name))
     });

@@ -67,7 +67,7 @@ impl<'a> PermitName<'a> {
 /// Costs a read only if the directory has a few bytes of data. A later contender of a semaphore does not count:
 /// it sees the node of `waiter`, and leaves.
 pub(super) async fn is_semaphore(waiter: &Waiter, listing: &Children) -> Result<bool> {
-    let Some(own) = ContenderName::parse(waiter.path.name()) else { return Ok(false) };
+    let Some(own) = ContenderName::of_contender(waiter.path.name()) else { return Ok(false) };
     let mut permits = listing.names.iter().filter_map(|name| PermitName::parse(name));
     if permits.any(|other| distance(other.sequence, own.sequence) > 0) {
         return Ok(true);

@@ -103,7 +103,8 @@ impl Election {
     /// a `LeaderLatch`, as in Spark and Flink.
     ///
     /// Then `path` is the directory of the candidates, and the [info](Self::with_info) is the data of this
-    /// client's node: Curator clients read it as the participant id.
+    /// client's node: Curator clients read it as the participant id. With [`LockNames::VitessTopo`], the info is not
+    /// published, because the data must identify the node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -26,7 +26,8 @@ pub use self::semaphores::{PermitContender, SemaphoreState};
 use super::barrier::parse_barrier_owner;
 pub use super::common::PartyInfo;
 use super::common::{
-    Contender, ContenderName, GrantRecord, Json as _, LockMode, LockNames, mixed_names_warning,
+    Contender, ContenderName, GrantRecord, Json as _, LockMode, LockNames, contenders_among,
+    mixed_names_warning,
 };
 pub use super::cyclic_barrier::CyclicSnapshot;
 pub use super::double_barrier::DoubleSnapshot;
@@ -34,7 +35,7 @@ use super::group::{GROUP_MARKER, GroupLayout};
 use super::semaphore_layout::curator_lease_number;
 use super::shard_lock::is_shard_group;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Children, Result, ZkPath};
+use crate::model::{Children, Result, ZkPath, if_exists};
 
 /// What a recipe has stored in the node at its own path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +57,26 @@ impl NodeData {
     }
 }
 
-/// Whether `path` is named like a contender of a lock or an election, by any of the [`LockNames`].
+/// Whether `path` is named like a contender of a lock or an election, by any of the [`LockNames`] but the bare
+/// numbers of [`LockNames::VitessTopo`].
 pub fn is_contender(path: &ZkPath) -> bool {
     ContenderName::parse(path.name()).is_some()
+}
+
+/// Like [`contenders`](super::contenders), for a path that may be no lock: the list is empty unless a contender has
+/// one of the [`LockNames`].
+///
+/// # Errors
+///
+/// The errors of [`contenders`](super::contenders).
+pub async fn contenders_if_lock(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Contender>> {
+    let names = if_exists(conn.children(path).await)?.map(|it| it.names).unwrap_or_default();
+    // The numbered items of a work queue are not read.
+    if !names.iter().any(|name| ContenderName::of_contender(name).is_some()) {
+        return Ok(Vec::new());
+    }
+    let found = contenders_among(conn, path, &names).await?;
+    Ok(if found.iter().any(|one| one.names.is_some()) { found } else { Vec::new() })
 }
 
 /// Returns the path of the recipe that the node of a participant belongs to; `None` for the root.
@@ -79,7 +97,7 @@ pub fn unseen_contenders(contenders: &[Contender]) -> Option<String> {
 /// it waits for them.
 fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
     let next = contenders.iter().position(|one| one.mode == LockMode::Exclusive)?;
-    (next > 0 && contenders.get(next)?.names == LockNames::Kazoo).then(|| {
+    (next > 0 && contenders.get(next)?.names == Some(LockNames::Kazoo)).then(|| {
         "Kazoo's Lock ignores readers, so the first waiter holds, too, unless it uses WriteLock"
             .into()
     })

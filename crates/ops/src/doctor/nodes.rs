@@ -11,7 +11,7 @@ use zkcells::conn::plumbing::Rebase;
 use zkcells::recipes::inspect::is_contender;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::unstable::{mixed_names_warning, wall_clock};
+use zkcells::unstable::{is_unproven_contender, mixed_names_warning, wall_clock};
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 
 use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
@@ -51,6 +51,8 @@ struct Directory {
     children: u64,
     listing_bytes: u64,
     contenders: Vec<String>,
+    /// A contender in its child `candidates`, which competes with those in `contenders`.
+    candidate: Option<String>,
 }
 
 /// The ephemeral nodes of one session.
@@ -127,7 +129,7 @@ impl<'a> NodeChecks<'a> {
         self.measure(&path, Gauge::Sequence, stat.next_sequence().into(), MAX_COUNTER);
         self.measure(&path, Gauge::Data, stat.data_length.unsigned_abs().into(), self.max_request);
         let is_contender = path.name().len() > 10 && is_contender(&path);
-        if is_contender
+        if (is_contender || (stat.is_ephemeral() && is_unproven_contender(path.name())))
             && let Some(lock) =
                 self.ancestors.last_mut().filter(|it| it.contenders.len() < MAX_CONTENDERS)
         {
@@ -152,6 +154,7 @@ impl<'a> NodeChecks<'a> {
                 children: 0,
                 listing_bytes: LISTING_OVERHEAD,
                 contenders: Vec::new(),
+                candidate: None,
             };
             self.ancestors.push(directory);
         }
@@ -169,12 +172,18 @@ impl<'a> NodeChecks<'a> {
         }
     }
 
-    fn complete(&mut self, Directory { path, children, listing_bytes, contenders }: Directory) {
+    fn complete(&mut self, directory: Directory) {
+        let Directory { path, children, listing_bytes, mut contenders, candidate } = directory;
+        contenders.extend(candidate);
         self.measure(&path, Gauge::Listing { children }, listing_bytes, self.max_request);
         if contenders.len() > 1
             && let Some(warning) = mixed_names_warning(contenders.iter().map(String::as_str))
         {
             self.add(Finding::new(Check::MixedLockNames, warning), &path);
+        } else if path.name() == "candidates"
+            && let Some(election) = self.ancestors.last_mut()
+        {
+            election.candidate = contenders.into_iter().next();
         }
     }
 

@@ -98,6 +98,21 @@ async fn locks_of_kazoo_and_curator_in_one_directory_are_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unknown_contender_is_named_if_it_shares_a_lock_or_an_election() {
+    let (conn, targets) = small_cell();
+    for path in ["a/n_", "a/lock-", "b/n_", "b/candidates/lock-", "c/n_", "c/n_", "d/lock-"] {
+        tree::create_all(&conn, format!("/zk/nyc/{path}"), "", Mode::EphemeralSequential)
+            .await
+            .unwrap();
+    }
+    tree::create_all(&conn, "/zk/nyc/d/n_", "", Mode::PersistentSequential).await.unwrap();
+    let report = check(&targets, &CheckOptions::default()).await;
+    let expected = ["/zk/nyc/a", "/zk/nyc/b"].map(|path| (Check::MixedLockNames, path));
+    assert_eq!(found(&report), expected);
+    assert!(report.findings.iter().all(|it| format!("{it:?}").contains("n_0000000000")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unreadable_subtree_is_unchecked() {
     let (conn, targets) = small_cell();
     tree::create_all(&conn, "/zk/nyc/private/big", vec![0; 19_000], Mode::Persistent)

@@ -48,6 +48,10 @@ Kazoo and Curator ignore nodes whose names they do not recognize, and would hold
 the lock at the same time as zk. Without --names, zk adopts the naming of the
 contenders it finds, or fails if no naming suits them all. A free lock does not show
 who else uses it, so always pass --names for a path shared with other libraries.
+Today's Vitess needs --names vitess-topo, and a PATH that ends in /locks.
+
+An older ephemeral child of PATH with an unknown name that ends in ten digits counts
+as a holder. Its client may not wait for zk in turn.
 
 With --once-per, the command is skipped if it was already started in this period,
 by the servers' clock. A run may come a tenth of the period early, so hourly cron

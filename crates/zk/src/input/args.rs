@@ -44,8 +44,8 @@ pub(crate) struct RunArgs {
 
 /// Returns the parser of `--names`.
 pub(crate) fn lock_names() -> impl TypedValueParser<Value = LockNames> {
-    use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, Zksync};
-    const ALL: [LockNames; 5] = [Vitess, Curator, CuratorLatch, Kazoo, Zksync];
+    use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, VitessTopo, Zksync};
+    const ALL: [LockNames; 6] = [Vitess, VitessTopo, Curator, CuratorLatch, Kazoo, Zksync];
     PossibleValuesParser::new(ALL.map(LockNames::name))
         .try_map(|name| ALL.into_iter().find(|names| names.name() == name).ok_or("unknown names"))
 }

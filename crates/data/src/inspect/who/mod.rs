@@ -11,7 +11,7 @@ mod work_queue;
 use std::collections::HashMap;
 
 use futures::future::try_join_all;
-use zkcells::recipes::inspect::{BarrierState, SemaphoreState};
+use zkcells::recipes::inspect::{BarrierState, SemaphoreState, contenders_if_lock};
 use zkcells::recipes::{
     Contender, LockNames, ShardContender, contenders, inspect, shard_contenders,
 };
@@ -62,8 +62,9 @@ impl ContenderList {
     async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
         let is_election = contenders.iter().any(|one| {
             let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
-            is_candidate || one.names == LockNames::CuratorLatch
+            is_candidate || one.names == Some(LockNames::CuratorLatch)
         });
+        let contenders = with_unknown_leaders(conn, contenders).await;
         let warning = inspect::unseen_contenders(&contenders);
         let processes = match contenders.iter().find(|one| one.data.is_empty()) {
             Some(unnamed) => systems::processes(conn, &unnamed.path).await,
@@ -74,7 +75,7 @@ impl ContenderList {
 
     /// Whether the contenders are the children of `dir`.
     fn is_in(&self, dir: &ZkPath) -> bool {
-        self.contenders.first().is_some_and(|one| one.path.parent().as_ref() == Some(dir))
+        self.contenders.last().is_some_and(|one| one.path.parent().as_ref() == Some(dir))
     }
 
     /// Describes the process of `contender` by another node of its session.
@@ -89,13 +90,26 @@ impl ContenderList {
             .with("kind", if self.is_election { "election" } else { "lock" })
             .with("holds", contender.holds)
             .with("mode", contender.mode.to_string())
-            .with("names", contender.names.name())
+            .with("names", contender.names.map_or("unknown", LockNames::name))
             .with_owner_or_data(contender.owner.as_ref(), &contender.data)
             .with("who", self.process(contender))
             .with("token", contender.holds.then(|| contender.token.to_string()))
             .with_origin(&contender.stat)
             .with("warning", &self.warning)
     }
+}
+
+/// Adds the older contenders with unknown names beside the directory `candidates`, for which its candidates wait.
+async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec<Contender> {
+    let Some(first) = queue.first_mut() else { return queue };
+    let dir = first.path.parent().filter(|dir| dir.name() == "candidates");
+    let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
+    // Candidates, too, ignore a directory that they may not read.
+    let mut older = contenders(conn, election).await.unwrap_or_default();
+    older.retain(|one| one.names.is_none() && one.stat.czxid < first.stat.czxid);
+    first.holds &= older.is_empty();
+    older.extend(queue);
+    older
 }
 
 /// Describes the ranges of the shard lock at `path`, and its workers.
@@ -133,7 +147,7 @@ async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> 
 }
 
 async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Finding, Error> {
-    let found = contenders(conn, path).await?;
+    let found = contenders_if_lock(conn, path).await?;
     if !found.is_empty() {
         return Ok(Finding::Queue(ContenderList::new(conn, found).await));
     }
@@ -173,7 +187,7 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
 
 /// Lists the candidates of an election in the directory `name` below `path`.
 async fn candidates(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec<Contender>, Error> {
-    match contenders(conn, path.join(name)?).await {
+    match contenders_if_lock(conn, &path.join(name)?).await {
         // `path` is directly below /zk, where only cells are.
         Err(err) if err.kind() == ErrorKind::UnknownCell => Ok(Vec::new()),
         found => found,

@@ -1,0 +1,129 @@
+//! Contenders that their names alone do not identify: ephemeral children whose names end in ten digits.
+//!
+//! Most lock libraries number their nodes, under a name of their own. Such a node counts as an exclusive holder if it
+//! is older than the waiter's node. Its stat must be read, because a persistent node never counts. A directory
+//! without such names costs no request.
+
+use tracing::warn;
+
+use super::node_names::{ContenderName, distance};
+use super::permits::PermitName;
+use super::waiter::{Waiter, Woken};
+use crate::conn::Conn;
+use crate::model::{ErrorKind, ReadReply, Result, Stat, ZkPath};
+use crate::tree::stats::stats;
+
+/// The length of a sequence number in a name.
+const DIGITS: usize = 10;
+
+/// Whether a child called `name` is a contender only if it is ephemeral. That includes the bare numbers of zk2topo.
+pub fn is_unproven_contender(name: &str) -> bool {
+    let last_part = name.rsplit('-').next().unwrap_or_default();
+    // The nodes of other recipes are named by such ids, which can end in ten digits by chance.
+    let is_random_id = last_part.len() == 32 && last_part.bytes().all(|it| it.is_ascii_hexdigit());
+    number_of(name).is_some()
+        && !is_random_id
+        && ContenderName::parse(name).is_none()
+        && PermitName::parse(name).is_none()
+}
+
+/// Returns the number in the last ten characters of `name`.
+fn number_of(name: &str) -> Option<u64> {
+    let digits = name.get(name.len().checked_sub(DIGITS)?..)?;
+    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
+}
+
+/// An ephemeral child for which [`is_unproven_contender`] holds.
+#[derive(Debug)]
+pub(crate) struct Stranger {
+    pub(crate) path: ZkPath,
+    /// `None` if it may not be read. The node is then assumed to be ephemeral.
+    stat: Option<Stat>,
+}
+
+impl Stranger {
+    /// Whether it was created before the contender called `name`, which has `czxid`.
+    pub(super) fn is_before(&self, name: &str, czxid: Option<i64>) -> bool {
+        // Its ten digits need not be a sequence number, so they decide only without a stat.
+        if let (Some(own), Some(czxid)) = (self.stat, czxid) {
+            return own.czxid < czxid;
+        }
+        let sequence = |name| i32::try_from(number_of(name)?).ok();
+        match (sequence(self.path.name()), sequence(name)) {
+            (Some(own), Some(other)) => distance(own, other) > 0,
+            _ => true,
+        }
+    }
+}
+
+/// Returns the strangers among the children `names` of `dir`.
+pub(super) async fn strangers(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    names: &[String],
+) -> Result<Vec<Stranger>> {
+    let names = names.iter().filter(|name| is_unproven_contender(name));
+    let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
+    let replies = stats(conn, &paths).await;
+    let mut strangers = Vec::new();
+    for (path, reply) in paths.into_iter().zip(replies) {
+        match reply {
+            Ok(ReadReply::Exists(Some(stat))) if stat.is_ephemeral() => {
+                strangers.push(Stranger { path, stat: Some(stat) });
+            }
+            Ok(_) => {}
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                strangers.push(Stranger { path, stat: None });
+            }
+            Err(err) => return Err(err),
+        }
+    }
+    Ok(strangers)
+}
+
+/// Returns the strangers among the children `names` of `dir`, without the node of `waiter`. Retries after transient errors.
+pub(crate) async fn strangers_beside(
+    waiter: &Waiter,
+    dir: &ZkPath,
+    names: &[String],
+) -> Result<Vec<Stranger>> {
+    let is_other = |name: &&String| *name != waiter.path.name() && is_unproven_contender(name);
+    let others: Vec<String> = names.iter().filter(is_other).cloned().collect();
+    loop {
+        match strangers(&waiter.conn, dir, &others).await {
+            Ok(strangers) => return Ok(strangers),
+            Err(err) => waiter.pause_after(err).await?,
+        }
+    }
+}
+
+/// The result of [`wait_for_older`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Older {
+    /// No stranger is older than the waiter.
+    Absent,
+    /// The waiter has waited for one, and must list the directory again.
+    Awaited,
+    /// There is one. The waiter may not wait, and has deleted its node.
+    InTheWay,
+}
+
+/// Waits until one of the `strangers` that are older than the node of `waiter` is deleted or changed.
+pub(crate) async fn wait_for_older(waiter: &mut Waiter, strangers: &[Stranger]) -> Result<Older> {
+    let is_older = |one: &&Stranger| one.is_before(waiter.path.name(), Some(waiter.stat.czxid));
+    let Some(older) = strangers.iter().rfind(is_older) else { return Ok(Older::Absent) };
+    let warning =
+        format!("{} has an unknown name, and counts as a holder because it is older", older.path);
+    if !waiter.limit.may_wait {
+        // A reason ends such a wait at once, so the node is deleted first.
+        waiter.delete_node().await;
+        waiter.limit.set_wait_reason(warning);
+        return Ok(Older::InTheWay);
+    }
+    waiter.limit.set_wait_reason(warning.as_str());
+    let path = waiter.limit.path.as_str();
+    warn!(target: "zkcells::recipes", path, warning, "a contender must wait");
+    waiter.watch().await;
+    while waiter.until_deleted(&older.path, &warning).await? == Woken::ForRecheck {}
+    Ok(Older::Awaited)
+}
