@@ -8,13 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tokio::task::AbortHandle;
+use tracing::{Level, warn};
 
 use super::entry::{ServiceEntry, is_label};
 use super::index::Index;
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, Moment, Result, ZkPath, wall_clock};
+use crate::runtime::background::sleep;
+use crate::runtime::reports;
+use crate::view::task::ViewTask;
 use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
@@ -49,7 +52,7 @@ pub struct Zone(Arc<ZoneTasks>);
 struct ZoneTasks {
     shared: Arc<ZoneData>,
     views: Vec<TreeView>,
-    tasks: Vec<AbortHandle>,
+    _tasks: Vec<ViewTask>,
 }
 
 /// The state shared by queries and update tasks.
@@ -188,10 +191,6 @@ impl Zone {
     /// # Errors
     ///
     /// `BadPath`, `UnknownCell`, or `BadArguments` for a bad domain.
-    ///
-    /// # Panics
-    ///
-    /// Outside of a Tokio runtime.
     pub fn new(
         conn: impl Conn,
         cells: &Cells,
@@ -224,16 +223,21 @@ impl Zone {
         for (cell, root) in roots.into_iter().enumerate() {
             let view = TreeView::new(conn.clone(), &root, ViewOptions::default())?;
             let mut changes = view.changes();
+            let on_end = {
+                let shared = shared.clone();
+                let root = root.clone();
+                move || shared.apply(cell, &root, Change::State(root.clone(), State::Away(None)))
+            };
             let shared = shared.clone();
             let apply_changes = async move {
                 while let Some(change) = changes.next().await {
                     shared.apply(cell, &root, change);
                 }
             };
-            tasks.push(tokio::spawn(apply_changes).abort_handle());
+            tasks.push(ViewTask::spawn(apply_changes, on_end));
             views.push(view);
         }
-        Ok(Zone(Arc::new(ZoneTasks { shared, views, tasks })))
+        Ok(Zone(Arc::new(ZoneTasks { shared, views, _tasks: tasks })))
     }
 
     /// Its domain, in lower case.
@@ -250,7 +254,7 @@ impl Zone {
             while view.ready().await.is_ok()
                 && self.0.shared.names.read().cells[cell].seen.is_none()
             {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                sleep(Duration::from_millis(1)).await;
             }
         }
     }
@@ -263,12 +267,6 @@ impl Zone {
     /// Answers a query. `name` may end in a dot.
     pub fn answer(&self, name: &str, kind: Kind) -> Answer {
         self.0.shared.answer(name, kind)
-    }
-}
-
-impl Drop for ZoneTasks {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -293,8 +291,11 @@ impl ZoneData {
                 if std::mem::replace(&mut known.is_live, false) {
                     known.seen = Some(Moment::now());
                 }
-                if let Some(err) = state.failure() {
-                    tracing::warn!(root = root.as_str(), reason = %err, "names not followed");
+                if let Some(reason) = state.failure().cloned() {
+                    let root = root.clone();
+                    reports::send(Level::WARN, move || {
+                        warn!(root = root.as_str(), %reason, "names not followed");
+                    });
                 }
             }
         }

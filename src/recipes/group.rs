@@ -33,7 +33,7 @@ use crate::recipes::common::{
     ContenderName, PrimaryAckConn, Released, Token, Wait, directory, json, retry_after_expiry,
 };
 use crate::tree;
-use crate::view::{Change, MergedViews, State, ViewOptions};
+use crate::view::{self, Change, MergedViews, State, ViewOptions};
 use crate::wildcard::{self, Failed, IntoPattern, Pattern};
 
 /// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
@@ -369,10 +369,6 @@ impl Group {
     /// # Errors
     ///
     /// `BadPattern`. All other errors are in [`Members::failed`].
-    ///
-    /// # Panics
-    ///
-    /// Outside of a Tokio runtime.
     pub fn follow(&self) -> Result<LiveMembers> {
         let conn = Arc::new(self.conn.clone());
         let pattern = self.member_pattern()?;
@@ -380,7 +376,7 @@ impl Group {
         let mut unread = Members::default();
         unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
         let (sender, latest) = watch::channel(Arc::new(unread));
-        tokio::spawn(
+        view::task::spawn(
             MemberViews { views, layout: self.layout, root_error: None, has_published: false }
                 .publish(sender),
         );
@@ -519,7 +515,7 @@ impl LiveMembers {
     pub fn get(&self) -> Arc<Members> {
         let has_ended = self.latest.has_changed().is_err();
         let mut members = self.latest.borrow().clone();
-        // The runtime of the task has shut down, so the list must not look current.
+        // The task has stopped, so the list must not look current.
         if has_ended && members.failed.is_empty() {
             let closed = Error::new("members", "/", ErrorKind::Closed);
             Arc::make_mut(&mut members).fail(ZkPath::root(), closed);

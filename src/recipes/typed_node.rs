@@ -7,13 +7,12 @@
 //! A conditional write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tracing::warn;
+use tracing::{Level, warn};
 
 use crate::change::retry_change;
 use crate::conn::{Conn, ConnExt as _};
@@ -21,7 +20,8 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{Wait, directory, json};
-use crate::view::{State, TreeView, ViewOptions};
+use crate::runtime::reports;
+use crate::view::{self, State, TreeView, ViewOptions};
 
 type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
 
@@ -90,6 +90,8 @@ impl<T> TypedNode<T> {
     }
 
     /// Treats values that `check` rejects as bad data, in reads and writes. Its text becomes part of the error.
+    ///
+    /// For a [`LiveValue`], it runs on a helper thread. While it blocks, only that value stays behind.
     #[must_use]
     pub fn with_check(
         mut self,
@@ -122,10 +124,6 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// # Errors
     ///
     /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`].
-    ///
-    /// # Panics
-    ///
-    /// Outside of a Tokio runtime.
     pub fn follow(&self) -> Wait<'_, LiveValue<T>>
     where
         T: Send + Sync + 'static,
@@ -137,13 +135,16 @@ impl<T: DeserializeOwned> TypedNode<T> {
             view.ready().await?;
             let first = Latest { value: Arc::new(value), mzxid: stat.mzxid, error: None };
             let (sender, latest) = watch::channel(first);
-            tokio::spawn(self.clone().publish(limit.path.clone(), view, sender));
+            view::task::spawn(self.clone().publish(limit.path.clone(), view, sender));
             Ok(LiveValue { path: limit.path, latest })
         })
     }
 
     /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
-    async fn publish(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>) {
+    async fn publish(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>)
+    where
+        T: Send + 'static,
+    {
         let error = |kind| Error::new("follow", &path, kind);
         let mut changes = view.changes();
         // The write that was seen last, or the kind of error that hides the node.
@@ -164,24 +165,39 @@ impl<T: DeserializeOwned> TypedNode<T> {
             if std::mem::replace(&mut seen, current) == current {
                 continue;
             }
-            let decode = |node: Node| {
-                // No caller would see a panic in this task.
-                let decoded = catch_unwind(AssertUnwindSafe(|| self.decode("follow", &node.data)));
-                let why = "the check or the deserializer panicked";
-                let value = decoded.map_err(|_| error(ErrorKind::BadData).with_detail(why))??;
-                Ok(Latest { value: Arc::new(value), mzxid: node.stat.mzxid, error: None })
+            let decoded = match node {
+                Ok(node) => self.decode_aside(&path, node).await,
+                Err(err) => Err(err),
             };
-            match node.and_then(decode) {
+            match decoded {
                 Ok(good) => drop(latest.send_replace(good)),
                 Err(err) => {
                     // The connection reports its own outages.
                     if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
-                        warn!(target: "zkcells::recipes", reason = %err, "last good value kept");
+                        let reason = err.clone();
+                        reports::send(Level::WARN, move || {
+                            warn!(target: "zkcells::recipes", %reason, "last good value kept");
+                        });
                     }
                     latest.send_modify(|latest| latest.error = Some(err));
                 }
             }
         }
+    }
+
+    /// Decodes `node` on a helper thread, because the check and the deserializer are user code and may block.
+    async fn decode_aside(&self, path: &ZkPath, node: Node) -> Result<Latest<T>>
+    where
+        T: Send + 'static,
+    {
+        let typed = self.clone();
+        let mzxid = node.stat.mzxid;
+        let decoded = tokio::task::spawn_blocking(move || typed.decode("follow", &node.data));
+        let value = decoded.await.map_err(|_| {
+            let err = Error::new("follow", path, ErrorKind::BadData);
+            err.with_detail("the check or the deserializer panicked")
+        })??;
+        Ok(Latest { value: Arc::new(value), mzxid, error: None })
     }
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {

@@ -105,6 +105,16 @@ impl Mirror {
         tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, MirrorUpdater(&self)).await;
     }
 
+    /// Ends the view because its task has stopped, unless it has ended for another reason.
+    pub(super) fn end(&self) {
+        if !matches!(*self.state.borrow(), State::Ended(_)) {
+            let err = Error::new("view", &self.filter.root, ErrorKind::Closed);
+            self.set_state(State::Ended(
+                err.with_detail("its task has stopped; create a new view"),
+            ));
+        }
+    }
+
     /// Applies the changes that `tree` reports, until its session ends.
     async fn follow_session(&self, mut tree: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         let session = self.conn.session(&self.filter.root).await?;

@@ -34,6 +34,9 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Views run on a thread of this crate, so they stay current while the caller's runtime is idle, blocked or gone.
+//! Only under Tokio's paused clock do they run on the caller's runtime.
+//!
 //! # What a view shows
 //!
 //! After a change, the node is read again, so a view shows the newest state and may skip states
@@ -55,6 +58,7 @@ mod mirror;
 mod nodes;
 mod options;
 mod read;
+pub(crate) mod task;
 mod tree_view;
 mod watch;
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use futures::stream;
 use tokio::sync::broadcast;
-use tokio::task::AbortHandle;
 
 use super::changes::{Change, Changes, State};
 use super::mirror::Mirror;
 use super::nodes::Snapshot;
 use super::options::ViewOptions;
+use super::task::ViewTask;
 use crate::conn::Conn;
 use crate::model::{IntoPath, Node, Result, ZkPath};
 
@@ -47,13 +47,7 @@ pub struct TreeView(Arc<TaskOwner>);
 /// Owns the background task, and aborts it when the last clone of the view is dropped.
 struct TaskOwner {
     mirror: Arc<Mirror>,
-    task: AbortHandle,
-}
-
-impl Drop for TaskOwner {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: ViewTask,
 }
 
 impl TreeView {
@@ -62,15 +56,12 @@ impl TreeView {
     /// # Errors
     ///
     /// `BadPath`. All other errors are in [`state`](Self::state).
-    ///
-    /// # Panics
-    ///
-    /// Outside of a Tokio runtime.
     pub fn new(conn: impl Conn, path: impl IntoPath, options: ViewOptions) -> Result<TreeView> {
         let root = path.into_path().map_err(|err| err.with_op("view"))?;
         let mirror = Arc::new(Mirror::new(Arc::new(conn), root, options));
-        let task = tokio::spawn(mirror.clone().follow()).abort_handle();
-        Ok(TreeView(Arc::new(TaskOwner { mirror, task })))
+        let stopped = mirror.clone();
+        let task = ViewTask::spawn(mirror.clone().follow(), move || stopped.end());
+        Ok(TreeView(Arc::new(TaskOwner { mirror, _task: task })))
     }
 
     /// Waits until the view is up to date.

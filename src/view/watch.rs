@@ -27,10 +27,6 @@ use crate::wildcard::{IntoPattern, Pattern};
 /// # Errors
 ///
 /// `BadPattern`. Later errors are in the states.
-///
-/// # Panics
-///
-/// The stream panics outside of a Tokio runtime.
 pub fn watch(conn: impl Conn, pattern: impl IntoPattern, options: ViewOptions) -> Result<Changes> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
     let merged = MergedViews::new(Arc::new(conn), pattern, options);

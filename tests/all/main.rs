@@ -8,6 +8,7 @@ mod support;
 mod transcript;
 
 mod authentication;
+mod background;
 mod backups;
 mod barriers;
 mod blocked_log;

@@ -163,9 +163,11 @@ async fn a_live_value_survives_a_panic_in_its_check() {
     }
 }
 
+/// Under a paused clock, its task runs on the caller's runtime.
 #[test]
-fn a_live_value_that_outlives_its_runtime_is_not_current() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+fn a_live_value_that_outlives_its_task_is_not_current() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().start_paused(true).build().unwrap();
     let live = runtime.block_on(async {
         let conn = MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect();
         TypedNode::<u32>::new(conn, "/value").follow().await.unwrap()
