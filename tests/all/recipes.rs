@@ -226,3 +226,17 @@ mod real_time {
         panic!("the event never met the second guard");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_election_pauses_between_tasks_that_end_at_once() {
+    let election = zkcells::recipes::Election::new(zkcells::MemoryConn::new(), "/election");
+    let mut tasks = 0;
+    let stop = tokio::time::sleep(std::time::Duration::from_secs(10));
+    let run = election.run(stop, |_| {
+        tasks += 1;
+        assert!(tasks < 15, "it spins");
+        async { std::ops::ControlFlow::<()>::Continue(()) }
+    });
+    assert_eq!(run.await.unwrap(), None);
+    assert!(tasks > 3);
+}

@@ -4,12 +4,21 @@ use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::{Election, OP};
-use crate::model::{Result, ZkPath};
+use crate::model::{Moment, Result, ZkPath};
 use crate::recipes::common::{Grant, Guard, acquire_with_retries, grant_methods};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff::Backoff;
+
+/// A task that ends sooner has probably failed, and may fail again.
+const SHORT_TASK: Duration = Duration::from_secs(1);
+/// The pauses after short tasks in a row.
+const SHORT_TASK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// The handle to the leadership that the task of [`Election::run`] gets. Clones do not delay resigning.
 #[derive(Clone, Debug)]
@@ -53,7 +62,8 @@ impl Election {
     /// everything. Before a step that must not happen after a loss, check
     /// [`Lease::is_valid`](crate::Lease::is_valid), or write with
     /// [`Grant::multi`](crate::recipes::Grant::multi). If the task returns `Continue`, the run resigns and
-    /// campaigns again.
+    /// campaigns again. If the task has run for less than a second, the run pauses first, so that a task that keeps
+    /// failing does not flood the servers. These pauses double from about 100 ms up to 5 s.
     ///
     /// Returns the value of `Break`, or `None` if `stop` has ended the run. Either way, the task has returned.
     ///
@@ -93,13 +103,16 @@ impl Election {
     {
         self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop);
+        let mut pauses = SHORT_TASK_BACKOFF;
         loop {
             let leader = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(None),
                 leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
             };
+            let started = Moment::now();
             let (ended, interrupted) = lead(&leader, &mut task, stop.as_mut()).await;
+            let is_short = started.elapsed() < SHORT_TASK;
             // The task's result is returned even if the release fails.
             let _ = leader.release().await;
             if let ControlFlow::Break(answer) = ended {
@@ -107,6 +120,15 @@ impl Election {
             }
             if interrupted {
                 return Ok(None);
+            }
+            if is_short {
+                tokio::select! {
+                    biased;
+                    () = &mut stop => return Ok(None),
+                    () = sleep(pauses.next_delay()) => {}
+                }
+            } else {
+                pauses.reset();
             }
         }
     }
