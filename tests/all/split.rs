@@ -239,10 +239,26 @@ async fn a_gateway_fences_its_clients_after_a_reload_and_keeps_their_sessions() 
 fn zk_split_refuses_servers_that_may_move_to_lacks() {
     for key in ["", r#", "may_move_to": "127.0.0.1:3""#] {
         let workdir = Workdir::new(&format!(r#"{{"nyc": {{"addrs": "127.0.0.1:1"{key}}}}}"#));
-        let words = "split nyc --to 127.0.0.1:2 --data-dir a --to-dir b --start c --stop d";
+        let words =
+            "split nyc --to 127.0.0.1:2 --gateways 1 --data-dir a --to-dir b --start c --stop d";
         let refused = workdir.run(&words.split(' ').collect::<Vec<_>>());
         assert_refused(refused, "\"may_move_to\"");
     }
+}
+
+#[test]
+fn zk_split_needs_the_number_of_gateways() {
+    let workdir =
+        Workdir::new(r#"{"nyc": {"addrs": "127.0.0.1:1", "may_move_to": "127.0.0.1:2"}}"#);
+    let words = "split nyc --to 127.0.0.1:2 --data-dir a --to-dir b --start c --stop d";
+    let (code, _, stderr) = workdir.run(&words.split(' ').collect::<Vec<_>>());
+    assert!(code == Some(2) && stderr.contains("--gateways"), "{stderr}");
+}
+
+#[test]
+fn the_status_of_a_cell_without_may_move_to_points_to_from() {
+    let workdir = Workdir::new(r#"{"nyc": "127.0.0.1:1"}"#);
+    assert_refused(workdir.run(&["split", "nyc", "--status"]), "--from");
 }
 
 /// Sessions outlive any stall of the machine.
@@ -281,6 +297,9 @@ impl Move {
             .arg("--to-dir")
             .arg(self.new.data_dir(1));
         command.args(["--start", &ask("start"), "--stop", &ask("stop")]).args(more);
+        if !more.contains(&"--gateways") {
+            command.args(["--gateways", "1"]);
+        }
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         while child.try_wait().unwrap().is_none() {
             for (name, action) in

@@ -78,6 +78,8 @@ class Move:
 
     def words(self, *more, before_start="true"):
         server = f"{self.home}/{{n}}"
+        if "--gateways" not in more:
+            more = ("--gateways", str(len(self.gateways)), *more)
         return [
             "zk", "--config", str(self.config), "split", "nyc", "--yes", "--to", self.new.address,
             "--data-dir", str(self.old.servers[0].data), "--to-dir", f"{server}/data",

@@ -240,7 +240,8 @@ def move_with_a_frozen_gateway():
     move = started(old=1, new=1)
     frozen = move.gateways[0]
     writer = Writer(f"127.0.0.1:{frozen.port}")
-    mover = background(*move.words())
+    # The gateway is frozen before the last count, so only the other one answers.
+    mover = background(*move.words("--gateways", "1"))
     while "rehearsal:" not in mover.stdout.readline():
         assert mover.poll() is None
     frozen.process.send_signal(signal.SIGSTOP)
@@ -365,6 +366,13 @@ def a_gateway_without_may_move_to_stops_the_move_until_it_is_reloaded():
     until("the reconnect", lambda: "CONNECTED" in writer.states)
     move.split("--gateways", "2")
     writer.check(move.new.address)
+
+
+@test
+def a_gateway_that_has_exited_since_the_plan_does_not_count():
+    move = started(old=1, new=1)
+    kill = f"kill -KILL {move.gateways[0].process.pid}"
+    assert "1 gateway has answered" in move.split(before_start=kill, code=1)
 
 
 @test

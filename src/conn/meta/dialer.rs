@@ -66,7 +66,7 @@ impl CellConnection {
         &self.conn
     }
 
-    /// Takes the `may_move_to` of `cell`, which differs in nothing else. The session stays.
+    /// Applies a new `may_move_to`, and keeps the session. `cell` is the current configuration with that key changed.
     pub(super) fn allow_moves(&mut self, cell: &CellConfig) {
         if let Some(fenced) = self.fences.as_ref().and_then(|fences| fences(cell)) {
             *self = fenced;

@@ -79,7 +79,10 @@ pub struct SplitOptions {
     pub commands: ServerCommands,
     /// The longest pause. Default: a quarter of the shortest session timeout.
     pub max_pause: Option<Duration>,
-    /// How many gateways must answer. A gateway without `may_move_to` is invisible while its clients only read.
+    /// How many gateways serve the cell. All of them must answer.
+    ///
+    /// Too low a number can lose writes. A gateway without `may_move_to` is invisible until its clients write. The pause
+    /// sends the clients of other gateways there, and it confirms their writes on the old copy even after the commit.
     pub gateways: usize,
 }
 
@@ -179,12 +182,16 @@ fn paths_of(config: &CellConfig) -> Result<SplitPaths, SplitError> {
         }.into())
     })?;
     if config.may_move_to.is_none() {
-        return Err(may_not_move("SERVERS"));
+        return Err(SplitError::Invalid(
+            "the cell has no \"may_move_to\", so it ignores splits; add that key, or, if the cell has already moved, \
+             name its old servers with --from"
+                .into(),
+        ));
     }
     Ok(paths)
 }
 
-fn may_not_move(to: impl std::fmt::Display) -> SplitError {
+fn may_not_move(to: &Hosts) -> SplitError {
     SplitError::Invalid(format!(
         "the configuration does not allow this move; give the cell \"may_move_to\": \"{to}\" for zk and for each \
          gateway, and reload the gateways"
@@ -198,7 +205,7 @@ fn may_not_move(to: impl std::fmt::Display) -> SplitError {
 /// `Invalid`.
 pub fn check_destination(config: &CellConfig, to: &Hosts) -> Result<(), SplitError> {
     if SplitPaths::of(config).is_some() && !is_allowed(config, to) {
-        return Err(may_not_move(to.without_chroot()));
+        return Err(may_not_move(&to.without_chroot()));
     }
     paths_of(config).map(drop)
 }
@@ -243,6 +250,12 @@ fn check_neighbours(
             let follows = root == *subtree && SplitPaths::if_movable(&other).is_some();
             if follows || !hosts.hosts().iter().any(|host| own.hosts().contains(host)) {
                 continue;
+            }
+            if root == *subtree && SplitPaths::of(&other).is_some() {
+                return Err(SplitError::Invalid(format!(
+                    "the cell {} has the same root, and would not follow; give it the same \"may_move_to\"",
+                    other.name
+                )));
             }
             if root.is_in(subtree) {
                 return Err(SplitError::Invalid(format!(
@@ -325,6 +338,9 @@ impl Copier {
         claim: &Claim,
         gateways: usize,
     ) -> Result<BTreeMap<i64, SessionUse>, Error> {
+        // Only new answers count, because a gateway that has restarted has another name. Its sessions stay known.
+        claim.collect_answers(&mut self.gateways).await?;
+        self.gateways.names.clear();
         let deadline = Moment::after(ANSWER_WAIT.1);
         loop {
             // In this order, each user is older than the answers, unless it has closed its session since.
@@ -351,7 +367,7 @@ impl Copier {
         if answered < *gateways {
             return Err(SplitError::Refused(format!(
                 "{} {} answered, and --gateways is {gateways}; a gateway without the cell's may_move_to would keep \
-                 serving the old copy, so give it \"may_move_to\": \"{to}\", and reload it",
+                 confirming writes on the old copy, so give it \"may_move_to\": \"{to}\", and reload it",
                 counted(answered as u64, "gateway"),
                 if answered == 1 { "has" } else { "have" }
             )));
@@ -432,7 +448,7 @@ impl Split {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell is no subtree of one ensemble.
+    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
     pub fn connect(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
         paths_of(config)?;
         let mut config = config.clone();
@@ -445,9 +461,9 @@ impl Split {
     ///
     /// # Errors
     ///
-    /// `Invalid` for a cell that cannot be split. `Refused` if the old ensemble has local sessions, or the new servers
-    /// are not empty. `Failed` if the files are damaged or not a member's. Sessions that bypass the gateways are no
-    /// error here: see [`check`](Self::check).
+    /// `Invalid` for a cell that cannot be split, or whose `may_move_to` lacks the new servers. `Refused` if the old
+    /// ensemble has local sessions, or the new servers are not empty. `Failed` if the files are damaged or not a
+    /// member's. Sessions that bypass the gateways are no error here: see [`check`](Self::check).
     pub async fn plan(
         conn: Arc<dyn Conn>,
         (cells, config): (&Cells, CellConfig),

@@ -51,7 +51,7 @@ impl OldEnsemble {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell is no subtree of one ensemble.
+    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
     pub fn new(config: CellConfig) -> Result<OldEnsemble, SplitError> {
         let paths = paths_of(&config)?;
         let (conn, _) = dialer::whole_ensemble(&config, Some(Duration::ZERO))?;

@@ -131,7 +131,8 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// `Refused` if the cell cannot be split, is closed, or has another mover. `Failed` for the errors of requests.
+    /// `Invalid` if the cell cannot be split, or has no `may_move_to`. `Refused` if it is closed, or has another mover.
+    /// `Failed` for the errors of requests.
     pub async fn take(
         conn: Arc<dyn Conn>,
         config: &CellConfig,

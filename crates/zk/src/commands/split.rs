@@ -57,7 +57,7 @@ Until the commit, any failure leaves the cell where it was, and the command can 
 The exit code 3 means that the cell has moved, but something needs attention.
 
 Examples:
-  zk split kafka --to zk4,zk5,zk6 --data-dir /var/lib/zookeeper \\
+  zk split kafka --to zk4,zk5,zk6 --gateways 2 --data-dir /var/lib/zookeeper \\
     --to-dir /var/lib/zookeeper --via 'ssh zookeeper@{host}' \\
     --start 'ssh {host} sudo systemctl start zookeeper' \\
     --stop 'ssh {host} sudo systemctl stop zookeeper'
@@ -67,7 +67,7 @@ pub(crate) struct SplitArgs {
     /// The cell
     cell: String,
     /// Move the cell to these servers
-    #[arg(long, value_name = "SERVERS", group = "action", requires_all = ["data_dir", "to_dir", "start", "stop"])]
+    #[arg(long, value_name = "SERVERS", group = "action", requires_all = ["gateways", "data_dir", "to_dir", "start", "stop"])]
     to: Option<Hosts>,
     /// Show whether the cell is served, paused or moved
     #[arg(long, group = "action")]
@@ -99,7 +99,7 @@ pub(crate) struct SplitArgs {
     /// The longest time for which the cell may be closed [default: a quarter of the shortest session timeout]
     #[arg(long, value_name = "DURATION", requires = "to", value_parser = humantime::parse_duration)]
     max_pause: Option<Duration>,
-    /// Refuse unless this many gateways answer, which they do only with may_move_to [default: 1]
+    /// How many gateways serve the cell; too low a number can lose writes
     #[arg(long, value_name = "N", requires = "to")]
     gateways: Option<usize>,
     /// Stop after the rehearsal
@@ -330,7 +330,7 @@ async fn move_cell(
         log_dir: context.offline_options.log_dir.clone(),
         commands,
         max_pause: args.max_pause,
-        gateways: args.gateways.unwrap_or(1),
+        gateways: args.gateways.unwrap_or_default(),
     };
     if context.offline_options.at.is_some() {
         return Err(
