@@ -195,10 +195,33 @@ async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credenti
     accepting.stop().await;
     let conn = alice(&format!("{},{}", front.address, accepting.address()), "right");
     let call = conn.exists("/");
-    let has_failed = || async { front.opened.load(Ordering::SeqCst) >= 2 };
-    until("a probe and a rejection", has_failed).await;
+    let has_failed = || async { front.opened.load(Ordering::SeqCst) >= 4 };
+    until("a probe and a rejection in each of two dials", has_failed).await;
     accepting.start().await.unwrap();
     call.await.unwrap();
+}
+
+#[tokio::test]
+async fn calls_survive_one_rejecting_server_behind_a_load_balancer() {
+    let accepting = with_password("right").await;
+    let good = accepting.address();
+    let bad: SocketAddr = rejecting_member(&accepting).await.parse().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let conn = alice(&listener.local_addr().unwrap().to_string(), "right");
+    let to_bad = Arc::new(AtomicU64::new(0));
+    let left = to_bad.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let taken = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+            tokio::spawn(relay(client, if taken.is_ok() { bad } else { good }, Duration::ZERO));
+        }
+    });
+    let session = conn.session("/").await.unwrap().id();
+    // The client crate may open an empty connection first.
+    to_bad.store(2, Ordering::SeqCst);
+    accepting.cut();
+    conn.exists("/").await.unwrap();
+    assert_eq!(conn.session("/").await.unwrap().id(), session);
 }
 
 #[tokio::test]

@@ -53,7 +53,8 @@ struct History {
     /// The limit for a probe, and for a session without a probe.
     wait: Duration,
     protocol: Protocol,
-    has_rejected: bool,
+    /// How often the credentials were rejected since they were last accepted.
+    rejections: u32,
     used: Moment,
 }
 
@@ -77,7 +78,7 @@ impl Handshakes {
         let mut history = contact.history.lock();
         if std::mem::replace(&mut history.used, Moment::now()).elapsed() > MEMORY {
             history.wait = FIRST_CONTACT_WAIT;
-            history.has_rejected = false;
+            history.rejections = 0;
         }
         drop(history);
         contact
@@ -111,7 +112,7 @@ impl Contact {
         let history = History {
             wait: FIRST_CONTACT_WAIT,
             protocol: Protocol::Untried,
-            has_rejected: false,
+            rejections: 0,
             used: Moment::now(),
         };
         Arc::new(Contact {
@@ -185,15 +186,20 @@ impl Contact {
 
     /// Whether the server has rejected the credentials lately, and has not accepted them since.
     pub(super) fn has_rejected(&self) -> bool {
-        self.history.lock().has_rejected
+        self.rejections() > 0
+    }
+
+    pub(super) fn rejections(&self) -> u32 {
+        self.history.lock().rejections
     }
 
     pub(super) fn mark_rejecting(&self) {
-        self.history.lock().has_rejected = true;
+        let mut history = self.history.lock();
+        history.rejections = history.rejections.saturating_add(1);
     }
 
     pub(super) fn mark_accepting(&self) {
-        self.history.lock().has_rejected = false;
+        self.history.lock().rejections = 0;
     }
 }
 

@@ -48,6 +48,11 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const LAST_SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a dial waits for a name lookup outside of a survey, or for a password file.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long loading the TLS files may take. File systems can hang, and decrypting a key is slow on purpose.
+const TLS_FILES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often in a row the only address must reject credentials that have worked, before calls fail. It may be a load
+/// balancer with one bad server.
+const REJECTIONS_OF_ONLY_ADDRESS: u32 = 4;
 /// The first limit for opening a session after a probe. An abandoned attempt may leave an unused session.
 const NEW_SESSION_WAIT: Duration = Duration::from_secs(3);
 /// How long to probe the servers of a silent connection.
@@ -81,7 +86,7 @@ pub(super) struct DialError {
     pub(super) is_refusal: bool,
     /// Whether a server is in read-only mode.
     pub(super) has_read_only: bool,
-    /// Whether authentication or TLS has failed, so that somebody must act.
+    /// Whether somebody must act: authentication or TLS has failed, or the servers speak another protocol.
     pub(super) is_about_credentials: bool,
 }
 
@@ -164,9 +169,8 @@ pub(super) async fn dial(
     avoided: &Avoided,
     probing: Probing,
 ) -> Result<Dialled, DialError> {
-    let encryption = encryption(options).await.map_err(|why| {
-        DialError::of_session(ErrorKind::AuthFailed, why).transient_unless_first(&wanted)
-    })?;
+    let encryption =
+        encryption(options).await.map_err(|err| err.transient_unless_first(&wanted))?;
     let mut dial = Dial {
         resolver,
         options,
@@ -184,8 +188,13 @@ pub(super) async fn dial(
         && let Ok(Some((host, address))) = timeout(LOCAL_TIMEOUT, resolver.only_address()).await
     {
         let contact = resolver.handshakes.with(address, &host);
+        let wait = match dial.wanted {
+            // A short session needs time for another connection.
+            WantedSession::Resume(_, granted) => contact.wait().min(granted / 3),
+            WantedSession::First | WantedSession::Next => contact.wait(),
+        };
         let start = Moment::now();
-        let result = match dial.attempt(&Candidate::new(host, address), contact.wait()).await {
+        let result = match dial.attempt(&Candidate::new(host, address), wait).await {
             Ok(dialled) => return Ok(dialled),
             Err(Failure::OfDial(err)) => return Err(err),
             Err(Failure::OfServer(result)) => result,
@@ -273,9 +282,18 @@ impl Dial<'_> {
         if self.rejecting.is_empty() {
             return false;
         }
-        let others = timeout(LOCAL_TIMEOUT, self.resolver.count_others(&self.rejecting)).await;
+        let counts = timeout(LOCAL_TIMEOUT, self.resolver.count_servers(&self.rejecting)).await;
         let is_first = matches!(self.wanted, WantedSession::First);
-        others.is_ok_and(|others| others == 0 || is_first && others < self.rejecting.len())
+        counts.is_ok_and(|(rejecting, others)| others == 0 || is_first && others < rejecting)
+    }
+
+    /// Whether the only address may be a load balancer whose next server accepts the credentials.
+    async fn may_reach_another_server(&self) -> bool {
+        let Ok(Some((host, address))) = timeout(LOCAL_TIMEOUT, self.resolver.only_address()).await
+        else {
+            return false;
+        };
+        self.resolver.handshakes.with(address, &host).rejections() < REJECTIONS_OF_ONLY_ADDRESS
     }
 
     /// Probes a server that has granted a session without having answered its probe, because it may just have started.
@@ -375,7 +393,7 @@ impl Dial<'_> {
     async fn explain(&self, mut failures: HostFailures) -> DialError {
         if self.is_rejected().await {
             let err = DialError::of_session(ErrorKind::AuthFailed, self.rejections.to_string());
-            if self.rejections.has_rejected() {
+            if self.rejections.has_rejected() && !self.may_reach_another_server().await {
                 return err;
             }
             let advice = "calls continue when authentication works again";
@@ -514,10 +532,19 @@ pub(super) async fn version(
     version.await.ok()?
 }
 
-async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, String> {
-    match &options.tls {
-        None => Ok(None),
-        Some(tls) => Encryption::load(tls.clone()).await.map(Some),
+async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, DialError> {
+    let Some(tls) = &options.tls else { return Ok(None) };
+    match timeout(TLS_FILES_TIMEOUT, Encryption::load(tls.clone())).await {
+        Ok(loaded) => {
+            loaded.map(Some).map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why))
+        }
+        Err(_) => Err(DialError {
+            advice: "check that their file system responds",
+            ..DialError::of_session(
+                ErrorKind::NotSent,
+                "reading the TLS files has timed out".into(),
+            )
+        }),
     }
 }
 

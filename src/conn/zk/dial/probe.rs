@@ -347,19 +347,30 @@ async fn timed_probe(
     }
     let start = Instant::now();
     let result = timeout(contact.wait(), probe_once(address, &host, encryption.as_ref())).await;
-    (result.unwrap_or(ProbeResult::Silent), start.elapsed())
+    result.unwrap_or_else(|_| (ProbeResult::Silent, start.elapsed()))
 }
 
+/// Returns the result of a probe, and its duration. Abandoned connects do not count, because they say nothing about
+/// the round-trip time.
 async fn probe_once(
     address: SocketAddr,
     host: &str,
     encryption: Option<&Encryption>,
-) -> ProbeResult {
-    let connected = loop {
+) -> (ProbeResult, Duration) {
+    loop {
+        let start = Instant::now();
         if let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            break connected;
+            let result = probe_connection(connected, host, encryption).await;
+            return (result, start.elapsed());
         }
-    };
+    }
+}
+
+async fn probe_connection(
+    connected: io::Result<TcpStream>,
+    host: &str,
+    encryption: Option<&Encryption>,
+) -> ProbeResult {
     let stream = match connected {
         Ok(stream) => stream,
         // The connection was accepted, and closed at once. A reset after a half-close is a broken pipe.
@@ -492,7 +503,7 @@ mod tests {
         rustix::net::sockopt::set_socket_linger(&accepted, Some(Duration::ZERO)).unwrap();
         accepted.shutdown(std::net::Shutdown::Write).unwrap();
         drop(accepted);
-        assert_eq!(probe.await, ProbeResult::HungUp);
+        assert_eq!(probe.await.0, ProbeResult::HungUp);
     }
 
     #[test]

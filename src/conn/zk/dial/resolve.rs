@@ -1,5 +1,6 @@
 //! DNS lookups for `ZkConn`: resolves SRV records and hosts at each dial, and keeps old results if the resolver fails.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -154,20 +155,23 @@ impl HostResolver {
         }
     }
 
-    /// Counts the servers that are not among `these`. A host's addresses of the other IP version are the same servers.
-    pub(super) async fn count_others(&self, these: &[SocketAddr]) -> usize {
+    /// Counts the servers that are among `these`, and the others. A host's addresses of the other IP version are the
+    /// same servers.
+    pub(super) async fn count_servers(&self, these: &[SocketAddr]) -> (usize, usize) {
+        let mut among = HashSet::new();
         let mut others = 0;
         for (_, found) in futures::future::join_all(self.addresses().await).await {
             let mut found = found.unwrap_or_default();
             match found.iter().copied().find(|address| these.contains(address)) {
                 Some(one) => {
-                    found.retain(|it| it.is_ipv4() == one.is_ipv4() && !these.contains(it));
+                    found.retain(|it| it.is_ipv4() == one.is_ipv4());
+                    among.extend(found.extract_if(.., |it| these.contains(it)));
                     others += found.len();
                 }
                 None => others += 1,
             }
         }
-        others
+        (among.len(), others)
     }
 
     /// Replaces the hosts by the targets of the SRV records. Fails with the name and the reason if the records were
@@ -310,6 +314,16 @@ pub(super) fn error_text(err: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_dual_stack_host_is_one_server() {
+        let both: Vec<SocketAddr> =
+            ["10.0.0.1:1", "[fd00::1]:1"].map(|it| it.parse().unwrap()).into();
+        let found = both.clone();
+        let lookup: Lookup = Arc::new(move |_| ready(Ok(found.clone())).boxed());
+        let resolver = HostResolver::new(&"zk.test:1,10.0.0.2:1".parse().unwrap(), lookup);
+        assert_eq!(resolver.count_servers(&both).await, (1, 1));
+    }
 
     /// A resolver that returns these results in order, and then hangs.
     fn results(results: Vec<io::Result<Vec<SocketAddr>>>) -> Lookup {

@@ -17,6 +17,10 @@ use crate::runtime::backoff::Backoff;
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
+/// The pauses while credentials are rejected. Such a dial costs each server a handshake, and rarely helps.
+const PAUSES_AFTER_REJECTIONS: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(3));
+
 /// A call that fails this long after the last one starts with the shortest pause again.
 const FAILED_CALL_MEMORY: Duration = Duration::from_secs(3);
 
@@ -25,6 +29,7 @@ pub(crate) struct Dials {
     hosts: Arc<Hosts>,
     resolver: Arc<HostResolver>,
     pauses: Backoff,
+    after_rejections: Backoff,
     /// The pauses after connections on which a call has failed, and when the last of those has ended.
     after_failed_calls: (Backoff, Option<Moment>),
     /// Why the last dial has failed; `None` after a success.
@@ -49,6 +54,7 @@ impl Dials {
             resolver: HostResolver::new(&hosts, lookup),
             hosts,
             pauses: PAUSES,
+            after_rejections: PAUSES_AFTER_REJECTIONS,
             after_failed_calls: (PAUSES, None),
             failure: None,
             reach: Reachability::Untried,
@@ -70,6 +76,7 @@ impl Dials {
         self.resolver = self.resolver.with_hosts(&hosts);
         self.hosts = hosts;
         self.pauses.reset();
+        self.after_rejections.reset();
         if self.reach != Reachability::Reached {
             self.reach = Reachability::Untried;
         }
@@ -97,7 +104,10 @@ impl Dials {
 
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
-        self.pauses.next_delay()
+        match &self.failure {
+            Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
+            _ => self.pauses.next_delay(),
+        }
     }
 
     /// Returns the pause after a connection on which a call has failed with `ConnectionLoss`.
@@ -113,6 +123,7 @@ impl Dials {
 
     pub(crate) fn succeeded(&mut self) {
         self.pauses.reset();
+        self.after_rejections.reset();
         self.failure = None;
         self.reach = Reachability::Reached;
     }
@@ -213,6 +224,16 @@ mod tests {
         dials.move_to(hosts());
         dials.failed(refusal(), later);
         assert!(!dials.is_hopeless(Some(WAIT), later));
+    }
+
+    #[test]
+    fn pauses_grow_longer_while_credentials_are_rejected() {
+        let mut dials = Dials::new(hosts(), system());
+        dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
+        let longest = (0..5).map(|_| dials.next_pause()).max().unwrap();
+        assert!(longest > Duration::from_secs(1), "{longest:?}");
+        dials.failed(refusal(), Moment::now());
+        assert!(dials.next_pause() <= Duration::from_millis(500));
     }
 
     #[test]
