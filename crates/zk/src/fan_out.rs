@@ -3,6 +3,7 @@
 //! Subcommands limit how many paths they work on at once, to bound their memory. A cell that is down would occupy such
 //! a slot for a whole timeout, and the next one only afterwards. So the first request to a cell of a pattern sends a
 //! probe to all of its cells. Until a cell has answered, its requests end with that probe. No request waits for a probe.
+//! A failure counts for one timeout. After that, the next request probes all such cells again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,16 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::wildcard::Pattern;
-use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, Pending, Read, Stat, WithTimeout, ZkPath,
-};
+use zkcells::{CellName, Cells, Conn, ConnExt as _, Error, Pending, Read, WithTimeout, ZkPath};
 
 /// A connection on which the cells of a pattern share one deadline for their first reply.
 pub(crate) struct FanOut {
@@ -36,10 +35,38 @@ enum Unanswered {
     /// With the deadline of the probe.
     Probed(Probe, Instant),
     /// With the next probe, through which a subcommand that keeps running notices the recovery.
-    Down(Error, Option<Probe>),
+    Down(Failure, Option<Probe>),
 }
 
-type Probe = Pending<Option<Stat>>;
+/// Yields `None` if the cell has answered.
+type Probe = BoxFuture<'static, Option<Failure>>;
+
+struct Failure {
+    err: Error,
+    at: Instant,
+}
+
+impl Unanswered {
+    /// Takes the result of a probe that has ended. Returns whether the cell has answered.
+    fn poll_answer(&mut self) -> bool {
+        if let Unanswered::Probed(probe, _) | Unanswered::Down(_, Some(probe)) = self {
+            match probe.now_or_never() {
+                Some(Some(failure)) => *self = Unanswered::Down(failure, None),
+                Some(None) => return true,
+                None => {}
+            }
+        }
+        false
+    }
+
+    fn needs_probe(&self, timeout: Duration) -> bool {
+        match self {
+            Unanswered::Expected => true,
+            Unanswered::Probed(..) => false,
+            Unanswered::Down(failure, _) => failure.at.elapsed() > timeout,
+        }
+    }
+}
 
 impl FanOut {
     pub(crate) fn new(inner: Arc<dyn Conn>, timeout: Duration) -> Self {
@@ -73,23 +100,16 @@ impl FanOut {
             return None;
         }
         let name = Cells::cell_of(path).ok()?;
-        if let Unanswered::Expected = cells.get(&name)? {
-            let deadline = Instant::now() + self.timeout;
-            for (name, cell) in
-                cells.iter_mut().filter(|(_, it)| matches!(it, Unanswered::Expected))
-            {
-                *cell = Unanswered::Probed(self.probe(name), deadline);
-            }
-        }
         let cell = cells.get_mut(&name)?;
-        if let Unanswered::Probed(probe, _) | Unanswered::Down(_, Some(probe)) = cell {
-            match probe.now_or_never() {
-                Some(Err(err)) if err.is_unavailable() => *cell = Unanswered::Down(err, None),
-                Some(_) => {
-                    cells.remove(&name);
-                    return None;
-                }
-                None => {}
+        if cell.poll_answer() {
+            cells.remove(&name);
+            return None;
+        }
+        if cell.needs_probe(self.timeout) {
+            cells.retain(|_, cell| !cell.poll_answer());
+            let deadline = Instant::now() + self.timeout;
+            for (name, cell) in cells.iter_mut().filter(|(_, it)| it.needs_probe(self.timeout)) {
+                *cell = Unanswered::Probed(self.probe(name), deadline);
             }
         }
         Some(name)
@@ -98,8 +118,12 @@ impl FanOut {
     fn probe(&self, cell: &CellName) -> Probe {
         // A task, because a call can have further steps, which nobody else would poll before the deadline.
         let mut task = JoinSet::new();
-        task.spawn_on(self.inner.exists(Cells::path_of(cell)), &self.runtime);
-        Pending::new(async move { task.join_next().await.and_then(Result::ok).unwrap_or(Ok(None)) })
+        let failure = self.inner.exists(Cells::path_of(cell)).map(|reply| {
+            let err = reply.err().filter(Error::is_unavailable)?;
+            Some(Failure { err, at: Instant::now() })
+        });
+        task.spawn_on(failure, &self.runtime);
+        async move { task.join_next().await?.ok()? }.boxed()
     }
 
     /// Sends `request`, which concerns one `unanswered` cell, or only cells that have answered.
@@ -110,7 +134,7 @@ impl FanOut {
                 let left = deadline.saturating_duration_since(Instant::now());
                 WithTimeout::new(self.inner.clone(), left).call(request)
             }
-            Some(Unanswered::Down(err, probe)) => {
+            Some(Unanswered::Down(Failure { err, .. }, probe)) => {
                 probe.get_or_insert_with(|| self.probe(name));
                 Pending::ready(Err(err.clone().with_op(request.op.name()).at(&request.path)))
             }
@@ -186,6 +210,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    async fn a_cell_that_has_recovered_does_not_fail_with_an_old_error() {
+        let cells = Cells::builder().cell("up", "memory:").cell("late", "memory:").build().unwrap();
+        let late = Arc::new(MemoryConn::new());
+        late.lose_connection();
+        let tree = MetaConn::new(cells.clone()).with_conn("late", late.clone()).unwrap();
+        let conn = FanOut::new(Arc::new(tree), DEFAULT_TIMEOUT);
+        conn.expect(&cells, &[Pattern::new("/zk/*/motd").unwrap()]);
+        conn.exists("/zk/up/motd").await.unwrap();
+        tokio::time::sleep(3 * DEFAULT_TIMEOUT).await;
+        late.accept();
+        conn.exists("/zk/late/motd").await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn dead_cells_cost_one_timeout_even_if_they_are_asked_in_turn() {
         let names = ["a", "b", "c"];
         let cells = Cells::builder().cell("up", "memory:").cell("empty", "memory:");
@@ -209,6 +247,14 @@ mod tests {
             assert!(replies[0].is_err() && replies[1].is_ok());
         }
         assert_eq!(conn.exists("/zk/empty/motd").await.unwrap(), None);
+        assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
+
+        // Old failures are checked again, with one deadline for all cells.
+        tokio::time::sleep(3 * DEFAULT_TIMEOUT).await;
+        let start = Instant::now();
+        for name in names {
+            conn.exists(format!("/zk/{name}")).await.unwrap_err();
+        }
         assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
 
         down.accept();
