@@ -32,7 +32,7 @@ use crate::members::observed::{WriteTest, parse};
 use crate::members::roster::{Roster, Row};
 use crate::members::survey::{Surveyed, survey};
 use crate::members::words::Asker;
-use crate::members::{MAX_CONCURRENT_SURVEYS, Survey, by_servers, in_memory, in_order};
+use crate::members::{Survey, by_servers, in_memory, in_order, max_concurrent_surveys};
 use crate::model::text::{exact, grouped, share};
 use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
 
@@ -71,7 +71,7 @@ pub async fn doctor(
     let groups = by_servers(targets);
     let checks: Vec<_> =
         groups.iter().map(|group| check_group(group, options, &scans, on_progress)).collect();
-    in_order(stream::iter(checks).buffer_unordered(MAX_CONCURRENT_SURVEYS).concat().await)
+    in_order(stream::iter(checks).buffer_unordered(max_concurrent_surveys()).concat().await)
 }
 
 /// Like [`doctor`] for one target, but lists no watches and reads no nodes. So it can run every minute.

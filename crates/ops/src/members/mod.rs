@@ -14,12 +14,21 @@ use futures::stream::{self, StreamExt as _};
 pub use self::observed::Survey;
 use crate::model::{Check, CheckOptions, MemberState, MemberStatus, Report, Role, Target, Verdict};
 
-/// How many ensembles are surveyed at once. Each takes about two file descriptors for each member.
-pub(crate) const MAX_CONCURRENT_SURVEYS: usize = 128;
+/// The file descriptors that are set aside for a survey. It takes about two for each member.
+const FILES_PER_SURVEY: u64 = 16;
+
+/// How many ensembles are surveyed at once, however low the limit on open files is.
+const MIN_CONCURRENT_SURVEYS: usize = 128;
 
 /// The checks that explain the list of members, although they do not decide the verdict.
 const ALSO_IN_STATUS: [Check; 3] =
     [Check::StaleConnectString, Check::Reservation, Check::Configuration];
+
+/// Returns how many ensembles are surveyed at once. Without a file descriptor, a healthy member would seem down.
+pub(crate) fn max_concurrent_surveys() -> usize {
+    let files = zkcells_os::process::max_open_files().unwrap_or(u64::MAX);
+    usize::try_from(files / FILES_PER_SURVEY).unwrap_or(usize::MAX).max(MIN_CONCURRENT_SURVEYS)
+}
 
 /// Returns the members and the verdict of each of `targets`, in their order.
 ///
@@ -35,7 +44,7 @@ const ALSO_IN_STATUS: [Check; 3] =
 pub async fn status(targets: &[Target], options: &CheckOptions) -> Vec<Report> {
     let groups = by_servers(targets);
     let checks: Vec<_> = groups.iter().map(|group| status_of(group, options)).collect();
-    in_order(stream::iter(checks).buffer_unordered(MAX_CONCURRENT_SURVEYS).concat().await)
+    in_order(stream::iter(checks).buffer_unordered(max_concurrent_surveys()).concat().await)
 }
 
 async fn status_of(group: &[(usize, &Target)], options: &CheckOptions) -> Vec<(usize, Report)> {
