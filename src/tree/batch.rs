@@ -230,8 +230,7 @@ async fn write_individually(
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
-    let mut replies: FuturesOrdered<_> =
-        ops.iter().map(|op| conn.call(to_request(op.clone()).reorderable())).collect();
+    let mut replies: FuturesOrdered<_> = ops.iter().map(|op| send_one(conn, op.clone())).collect();
     let mut skipped = Vec::new();
     for op in &ops {
         match replies.next().await {
@@ -253,7 +252,12 @@ pub(super) fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
     conn.call(Request::new(Op::Multi(ops), path).reorderable())
 }
 
-pub(super) fn to_request(op: MultiOp) -> Request {
+/// Sends `op` in a request of its own. It is reorderable, so the caller awaits it before a dependent write.
+pub(super) fn send_one(conn: &dyn Conn, op: MultiOp) -> Pending<Reply> {
+    conn.call(to_request(op).reorderable())
+}
+
+fn to_request(op: MultiOp) -> Request {
     match op {
         MultiOp::Create { path, data, options } => Request::new(Op::Create { data, options }, path),
         MultiOp::Set { path, data, version } => Request::new(Op::Set { data, version }, path),

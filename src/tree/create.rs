@@ -9,8 +9,8 @@ use super::batch::{self, attribute_error};
 use super::{MAX_ATTEMPTS, ancestors, lost_write};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Result, Stat, Version,
-    ZkPath, create_path, null,
+    CreateOptions, Error, ErrorKind, IntoPath, Mode, MultiOp, MultiReply, Reply, Result, Stat,
+    Version, ZkPath, create_path, null,
 };
 use crate::runtime::backoff;
 
@@ -72,11 +72,14 @@ async fn create_with_ancestors(
     // Directly below the root, `NoNode` means that the chroot of the connection is missing.
     let has_ancestors = ancestors::ancestors(&path).next().is_some();
     let mut top_missing = path.clone();
+    let leaf = MultiOp::Create { path: path.clone(), data, options: options.clone() };
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
-        match conn.create(&path, &data, options).await {
+        match batch::send_one(conn, leaf.clone()).await {
+            Ok(Reply::Created(path, stat)) => return Ok((path, stat)),
+            Ok(_) => return Err(Error::unexpected_reply(operation, &path)),
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
-            other => return other.map_err(|err| err.with_op(operation)),
+            Err(err) => return Err(err.with_op(operation)),
         }
         let missing = ancestors::missing(conn, &path, operation).await?;
         let Some(top) = missing.first() else { continue };
@@ -85,19 +88,18 @@ async fn create_with_ancestors(
         let directory = ancestors::directory_options(options);
         let mut ops: Vec<MultiOp> =
             missing.into_iter().map(|path| ancestors::create(path, &directory)).collect();
-        let leaf =
-            MultiOp::Create { path: path.clone(), data: data.clone(), options: options.clone() };
         if !batch::fits_one_batch(ops.iter().chain([&leaf])) {
             batch::write(conn, ops, operation).await?;
             continue;
         }
-        ops.push(leaf);
-        match conn.multi(ops.clone()).await {
-            Ok(replies) => {
+        ops.push(leaf.clone());
+        match batch::send_batch(conn, ops.clone()).await {
+            Ok(Reply::Multi(replies)) => {
                 return last_created(conn, replies, &path, operation)
                     .await
                     .map_err(Error::after_write);
             }
+            Ok(_) => return Err(Error::unexpected_reply(operation, &path)),
             Err(err) if is_race(&err, &ops) => {}
             Err(err) => return Err(attribute_error(err, &ops, operation)),
         }
@@ -241,9 +243,13 @@ pub fn put(
         }
         for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
-            match conn.set(&path, &data, Version::Any).await {
+            let set =
+                MultiOp::Set { path: path.clone(), data: data.clone(), version: Version::Any };
+            match batch::send_one(conn, set).await {
+                Ok(Reply::Stat(stat)) => return Ok(stat),
+                Ok(_) => return Err(Error::unexpected_reply(OPERATION, &path)),
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
-                other => return other.map_err(|err| err.with_op(OPERATION)),
+                Err(err) => return Err(err.with_op(OPERATION)),
             }
             match create_with_ancestors(conn, path.clone(), data.clone(), &options, OPERATION).await
             {

@@ -9,6 +9,8 @@
 //! | all as the write expects them, and none is a new node of the same name | it is sent again |
 //! | anything else | another client has changed them, so the operation fails |
 //!
+//! A change of an ACL is sent again if the node's ACL version is unchanged, even to a new node of the same name.
+//!
 //! The first copy may still arrive (see `conn::engine::late_copy`). The writes are conditional, so only one copy
 //! succeeds, and the nodes are read again if the second one fails. Steps of a sequence counter have no condition:
 //! a late copy leaves the counter ahead, which is harmless.
@@ -16,13 +18,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 
-use super::batch::{COUNTER_STEP, send_batch, to_request};
+use super::batch::{COUNTER_STEP, send_batch, send_one};
 use super::read::{BatchReader, Window};
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, MultiOp, Node, Op, Read, ReadReply, Reply, Request, Result, Version,
-    ZkPath,
+    Acl, Error, ErrorKind, MultiOp, Node, Op, Perms, Read, ReadReply, Reply, Request, Result,
+    Version, ZkPath,
 };
 
 /// How often in a row an operation continues after an interruption without having made progress.
@@ -47,6 +50,18 @@ where
     }
 }
 
+/// Whether another `czxid` at `path` proves another node. On a replicated cell, a promotion changes all `czxid`s.
+pub(super) async fn has_stable_czxids(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
+    Ok(conn.session(path).await?.epoch() == 0)
+}
+
+/// What is known about the copies of a write that were sent so far.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Copies {
+    AllFailed,
+    SomeLost,
+}
+
 /// What the nodes of a write show.
 enum Found {
     Applied,
@@ -57,15 +72,19 @@ enum Found {
 /// Finishes a write that has ended in `failure`, as the table of this module says.
 async fn settle<F>(
     mut failure: Error,
-    inspect: impl Fn() -> F,
+    inspect: impl Fn(Copies) -> F,
     send: impl Fn() -> Pending<Reply>,
 ) -> Result<()>
 where
     F: Future<Output = Result<Found>>,
 {
+    let mut copies = Copies::AllFailed;
     for resends in 0.. {
+        if is_lost(&failure) {
+            copies = Copies::SomeLost;
+        }
         let may_resend = resends == 0 || (is_lost(&failure) && resends < MAX_INTERRUPTIONS);
-        match inspect().await {
+        match inspect(copies).await {
             Ok(Found::Applied) => return Ok(()),
             Ok(Found::Unapplied) if may_resend => {}
             _ => break,
@@ -105,18 +124,18 @@ impl Transaction {
     /// The error of the last copy, if the nodes cannot be read, if another client has changed them, or if the
     /// transaction keeps failing.
     pub async fn settle(&self, conn: &dyn Conn, failure: Error) -> Result<()> {
-        settle(failure, || self.inspect(conn), || self.send(conn)).await
+        settle(failure, |copies| self.inspect(conn, copies), || self.send(conn)).await
     }
 
     fn send(&self, conn: &dyn Conn) -> Pending<Reply> {
         match &self.ops[..] {
             // It may be too large for a `multi`.
-            [op] => conn.call(to_request(op.clone()).reorderable()),
+            [op] => send_one(conn, op.clone()),
             ops => send_batch(conn, ops.to_vec()),
         }
     }
 
-    async fn inspect(&self, conn: &dyn Conn) -> Result<Found> {
+    async fn inspect(&self, conn: &dyn Conn, copies: Copies) -> Result<Found> {
         let Some(any) = self.ops.first() else { return Ok(Found::Applied) };
         conn.sync(any.path()).await?;
         // The first and the last write of each node.
@@ -139,6 +158,7 @@ impl Transaction {
         let replies = BatchReader::new(conn, reads, Window::BULK).read_to_end().await?;
         let mut is_applied = true;
         let mut is_unapplied = true;
+        let mut new_acls = Vec::new();
         for ((first, last), reply) in writes.into_values().zip(replies) {
             let node = match reply {
                 Ok(ReadReply::Node(node)) => Some(node),
@@ -147,7 +167,9 @@ impl Transaction {
                 Err(err) => match (err.kind(), first) {
                     (ErrorKind::NoNode, _) => None,
                     // The ACL of the new node does not let this session read it.
-                    (ErrorKind::NoAuth, MultiOp::Create { .. }) => {
+                    (ErrorKind::NoAuth, MultiOp::Create { options, .. })
+                        if copies == Copies::SomeLost && !allows_all(&options.acl, Perms::READ) =>
+                    {
                         is_unapplied = false;
                         continue;
                     }
@@ -155,9 +177,27 @@ impl Transaction {
                 },
             };
             let original = self.originals.get(first.path());
-            let node = node.filter(|node| original.is_none_or(|czxid| node.stat.czxid == *czxid));
+            let is_replaced =
+                node.as_ref().zip(original).is_some_and(|(node, czxid)| node.stat.czxid != *czxid);
+            if is_replaced && !has_stable_czxids(conn, first.path()).await? {
+                return Ok(Found::Changed);
+            }
+            let node = node.filter(|_| !is_replaced);
+            if let (MultiOp::Create { path, options, .. }, Some(node)) = (first, &node) {
+                is_applied &= node.stat.is_ephemeral() == options.mode.is_ephemeral();
+                if !allows_all(&options.acl, Perms::ALL) {
+                    new_acls.push((path, &options.acl));
+                }
+            }
             is_unapplied &= is_expected_by(first, node.as_ref());
             is_applied &= is_result_of(last, node.as_ref());
+        }
+        if is_applied {
+            let found = try_join_all(new_acls.iter().map(|(path, _)| conn.acl(*path))).await?;
+            is_applied = new_acls
+                .iter()
+                .zip(found)
+                .all(|((_, sent), (found, _))| is_stored_as(sent, &found));
         }
         Ok(match (is_applied, is_unapplied) {
             (true, _) => Found::Applied,
@@ -199,6 +239,24 @@ fn is_result_of(op: &MultiOp, node: Option<&Node>) -> bool {
     }
 }
 
+/// Whether a node that is created with `acl` gives `perms` to all clients.
+fn allows_all(acl: &[Acl], perms: Perms) -> bool {
+    acl.is_empty() || acl.iter().any(|one| one.scheme == "world" && one.perms.has(perms))
+}
+
+/// Whether servers may store the ACL `sent` as `found`.
+fn is_stored_as(sent: &[Acl], found: &[Acl]) -> bool {
+    let has = |list: &[Acl], one: &Acl| {
+        list.iter().any(|other| other.is_same_identity(one) && other.perms == one.perms)
+    };
+    // Servers replace such an entry by the authenticated identities of the session.
+    let is_creator = |one: &Acl| one.scheme == "auth";
+    let has_creator = sent.iter().any(is_creator);
+    let may_be_creator = |one: &Acl| has_creator && !matches!(&*one.scheme, "world" | "ip");
+    sent.iter().all(|one| is_creator(one) || has(found, one))
+        && found.iter().all(|one| may_be_creator(one) || has(sent, one))
+}
+
 /// A new ACL for a node.
 #[derive(Debug)]
 pub(super) struct AclChange {
@@ -220,7 +278,7 @@ impl AclChange {
         match sent.await {
             Err(err) if is_lost(&err) => {
                 let resend = || self.send(conn, Version::Exact(self.aversion));
-                settle(err, || self.inspect(conn), resend).await
+                settle(err, |_| self.inspect(conn), resend).await
             }
             written => written.map(drop),
         }
@@ -232,14 +290,6 @@ impl AclChange {
         if stat.aversion == self.aversion {
             return Ok(Found::Unapplied);
         }
-        let has = |list: &[Acl], one: &Acl| {
-            list.iter().any(|other| other.is_same_identity(one) && other.perms == one.perms)
-        };
-        // Servers replace such an entry by the identities of the session.
-        let is_creator = |one: &Acl| one.scheme == "auth";
-        let has_all = self.acl.iter().all(|one| is_creator(one) || has(&found, one));
-        let has_no_other =
-            self.acl.iter().any(is_creator) || found.iter().all(|one| has(&self.acl, one));
-        Ok(if has_all && has_no_other { Found::Applied } else { Found::Changed })
+        Ok(if is_stored_as(&self.acl, &found) { Found::Applied } else { Found::Changed })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::future::Future;
 use std::time::Duration;
 
-use super::lost_write::{MAX_INTERRUPTIONS, is_lost};
+use super::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_lost};
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath};
@@ -34,7 +34,8 @@ use crate::runtime::backoff;
 ///
 /// - `NoNode` if `path` does not exist.
 /// - `Contended` if other clients create nodes below `path` on every try.
-/// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
+/// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them. On a replicated
+///   cell also if `path` then has another `czxid`, because a promotion looks like a new node.
 /// - All errors of [`delete`](ConnExt::delete), with the path of the node.
 ///
 /// After an error, part of the subtree may be deleted.
@@ -66,7 +67,11 @@ pub fn remove_all(
             }
             match (original, creation_zxid(conn, &path).await) {
                 (Some(original), Ok(Some(now))) if now == original => {}
-                (Some(_), Ok(_)) | (None, Ok(None)) => return Ok(tally.total()),
+                (_, Ok(None)) => return Ok(tally.total()),
+                (Some(_), Ok(Some(_))) => {
+                    let is_replaced = has_stable_czxids(conn, &path).await.unwrap_or(false);
+                    return if is_replaced { Ok(tally.total()) } else { Err(err) };
+                }
                 _ => return Err(err),
             }
         }
@@ -78,20 +83,20 @@ pub fn remove_all(
 struct Tally {
     removed: usize,
     /// The nodes that lost writes may have deleted. They count once they are gone.
-    in_doubt: HashSet<ZkPath>,
+    maybe_removed: HashSet<ZkPath>,
 }
 
 impl Tally {
     /// Returns the number of deleted nodes, once the whole subtree is gone.
     fn total(&self) -> usize {
-        self.removed + self.in_doubt.len()
+        self.removed + self.maybe_removed.len()
     }
 
-    /// Counts the nodes in doubt that are not among the `remaining` ones.
+    /// Counts the nodes of lost writes that are not among the `remaining` ones.
     fn settle(&mut self, remaining: &[ZkPath]) {
-        let in_doubt = std::mem::take(&mut self.in_doubt);
-        let stayed = remaining.iter().filter(|path| in_doubt.contains(*path)).count();
-        self.removed += in_doubt.len() - stayed;
+        let maybe_removed = std::mem::take(&mut self.maybe_removed);
+        let stayed = remaining.iter().filter(|path| maybe_removed.contains(*path)).count();
+        self.removed += maybe_removed.len() - stayed;
     }
 }
 
@@ -105,9 +110,10 @@ async fn creation_zxid(conn: &dyn Conn, path: &ZkPath) -> Result<Option<i64>> {
 
 /// Deletes the subtree `path`. The first delete shows whether this client may delete `path` at all.
 async fn remove(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()> {
-    let deleted = conn.delete(path, Version::Any).await;
+    let delete = MultiOp::Delete { path: path.clone(), version: Version::Any };
+    let deleted = batch::send_one(conn, delete).await.map(drop);
     if deleted.as_ref().err().is_none_or(is_lost) {
-        tally.in_doubt.insert(path.clone());
+        tally.maybe_removed.insert(path.clone());
     }
     match deleted {
         Err(err) if err.kind() == ErrorKind::NotEmpty => {
@@ -143,7 +149,7 @@ async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally)
         let ops = nodes.iter().map(delete).collect();
         let skipped = match batch::write(conn, ops, OPERATION).await {
             Err(err) if is_lost(&err) => {
-                tally.in_doubt.extend(nodes);
+                tally.maybe_removed.extend(nodes);
                 return Err(err);
             }
             written => written?,

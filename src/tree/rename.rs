@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::stream::TryStreamExt as _;
 
-use super::batch::{Batch, attribute_error, counter_step};
+use super::batch::{Batch, attribute_error, counter_step, send_batch};
 use super::diff::{Aspects, Pair, Subtree, pairs};
 use super::origin::{is_one_cell, scope_without_reserved};
 use super::read::{BatchReader, Window};
@@ -283,7 +283,7 @@ impl Move<'_> {
         for path in protected {
             // Servers check the permission first. A node cannot be deleted twice, so this never changes anything.
             let ops = vec![MultiOp::Delete { path, version: Version::Exact(i32::MAX) }; 2];
-            if let Err(err) = conn.multi(ops.clone()).await
+            if let Err(err) = send_batch(conn, ops.clone()).await
                 && err.kind() == ErrorKind::NoAuth
             {
                 return Err(delete_error(err, &ops));
@@ -304,7 +304,7 @@ impl Move<'_> {
         let first_delete = ops.len();
         ops.extend(originals.iter().rev().map(delete_op));
         check_unchanged(conn, &originals, self.options.aspects).await?;
-        let Err(err) = conn.multi(ops.clone()).await else { return Ok(true) };
+        let Err(err) = send_batch(conn, ops.clone()).await else { return Ok(true) };
         match (err.kind(), err.index()) {
             (ErrorKind::TooLarge | ErrorKind::CrossCell, _) => Ok(false),
             // The ACL of a new node forbids the next writes. `sync` can set that ACL last.
@@ -378,7 +378,9 @@ impl Move<'_> {
             }
             let (rest, next) = originals.split_at(originals.len() - batch.ops.len());
             check_unchanged(conn, next, self.options.aspects).await?;
-            conn.multi(batch.ops.clone()).await.map_err(|err| delete_error(err, &batch.ops))?;
+            send_batch(conn, batch.ops.clone())
+                .await
+                .map_err(|err| delete_error(err, &batch.ops))?;
             next.iter().for_each(|_| report(RenamePhase::Deleting));
             originals = rest;
         }

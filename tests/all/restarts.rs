@@ -7,8 +7,9 @@ use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode, MultiOp,
-    Pending, Perms, SessionOptions, Version, ZkConn, tree,
+    Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
+    MemoryConn, MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
+    tree,
 };
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_testkit::cells::fresh_root;
@@ -161,6 +162,77 @@ async fn a_sync_leaves_what_another_client_writes_after_the_lost_write() {
 }
 
 #[tokio::test]
+async fn a_node_of_another_client_does_not_pass_for_a_lost_create() {
+    let ephemeral: fn(&MemoryConn) = |other| drop(other.create("/b/c/n", "same", Mode::Ephemeral));
+    let open: fn(&MemoryConn) = |other| drop(other.create("/b/c/n", "same", Mode::Persistent));
+    let unreadable: fn(&MemoryConn) = |other| {
+        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::WRITE)]);
+        drop(other.create("/b/c/n", "same", options));
+    };
+    let private = vec![Acl::creator(Perms::ALL)];
+    for (case, acl, meddle) in [
+        ("ephemeral", Acl::open(), ephemeral),
+        ("open", private, open),
+        ("unreadable", Acl::open(), unreadable),
+    ] {
+        let conn = as_ann(&MemoryEnsemble::from_json(r#"{"/a/n": "same", "/b/c": ""}"#).unwrap());
+        conn.set_acl("/a/n", acl, Version::Any).await.unwrap();
+        let conn = lossy(conn, Fate::Dropped, first_multi(), meddle);
+        let err = sync(&conn, drop).await.expect_err(case);
+        assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{case}: {err}");
+    }
+}
+
+#[tokio::test]
+async fn a_secret_is_not_copied_to_a_node_that_stays_readable_after_a_lost_acl() {
+    let conn =
+        as_ann(&MemoryEnsemble::from_json(r#"{"/a/n": "secret", "/b/c/n": "old"}"#).unwrap());
+    conn.set_acl("/a/n", vec![Acl::creator(Perms::ALL)], Version::Any).await.unwrap();
+    let is_lost =
+        |request: &Request| matches!(request.op, Op::SetAcl { .. }) && request.path == "/b/c/n";
+    let conn = lossy(conn, Fate::Dropped, is_lost, |other| {
+        let acl = vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)];
+        drop(other.set_acl("/b/c/n", acl, Version::Any));
+    });
+    assert_eq!(sync(&conn, drop).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(conn.get("/b/c/n").await.unwrap().data, "old");
+}
+
+#[tokio::test]
+async fn a_promotion_does_not_pass_for_a_lost_delete() {
+    for operation in ["remove_all", "sync"] {
+        let replica = MemoryConn::new();
+        // The zxids of the replica are far ahead, so no node keeps its `czxid`.
+        for _ in 0..500 {
+            replica.create("/pad", "", Mode::Persistent).await.unwrap();
+            replica.delete("/pad", Version::Any).await.unwrap();
+        }
+        let global =
+            Arc::new(GlobalConn::new([MemoryConn::new(), replica], GlobalOptions::default()));
+        global.init().await.unwrap();
+        for path in ["/a", "/b/c/extra"] {
+            tree::ensure_path(&global, path).await.unwrap();
+        }
+        let mut operator = Some(global.clone());
+        let conn = Intercept::new(global).on(move |request| {
+            let is_delete = matches!(request.op, Op::Delete { .. } | Op::Multi(_));
+            let operator = operator.take_if(|_| is_delete && request.path == "/b/c/extra")?;
+            let lost = request.error(ErrorKind::OutcomeUnknown);
+            Some(Pending::new(async move {
+                operator.promote(Default::default()).await.unwrap();
+                Err(lost)
+            }))
+        });
+        let done = match operation {
+            "remove_all" => tree::remove_all(&conn, "/b/c/extra").await.map(drop),
+            _ => sync(&conn, drop).await,
+        };
+        assert_eq!(done.expect_err(operation).kind(), ErrorKind::OutcomeUnknown, "{operation}");
+        assert!(conn.exists("/b/c/extra").await.unwrap().is_some());
+    }
+}
+
+#[tokio::test]
 async fn remove_all_deletes_and_counts_each_node_whichever_write_is_lost() {
     for lost in 0..5 {
         for fate in FATES {
@@ -169,7 +241,7 @@ async fn remove_all_deletes_and_counts_each_node_whichever_write_is_lost() {
             let (is_lost, writes) = nth_write(lost);
             let conn = lossy(conn, fate, is_lost, |_| {});
             let removed = tree::remove_all(&conn, "/a").await.unwrap();
-            assert!(removed == 1204 || fate == Fate::Late, "write {lost}, {fate:?}: {removed}");
+            assert_eq!(removed, 1204, "write {lost}, {fate:?}");
             assert_eq!(conn.exists("/a").await.unwrap(), None);
             assert!(writes.load(Ordering::Relaxed) > lost);
         }
@@ -233,7 +305,8 @@ async fn a_copy_of_a_cut_deletes_although_the_session_ends() {
 
 #[tokio::test]
 async fn a_tree_is_read_again_after_a_gap_but_not_for_ever() {
-    for fault in [MemoryConn::cut, MemoryConn::expire] {
+    let cut: fn(&MemoryConn) = MemoryConn::cut;
+    for (fault, last_error) in [(cut, None), (MemoryConn::expire, Some(ErrorKind::Contended))] {
         for faults in [2, usize::MAX] {
             let conn = MemoryEnsemble::from_json(r#"{"/a": ""}"#).unwrap().connect();
             let source = Subtree::at(&conn, "/a").unwrap();
@@ -246,8 +319,12 @@ async fn a_tree_is_read_again_after_a_gap_but_not_for_ever() {
                 }
             };
             let found = Cut::take(&source, CutOptions::default(), on_node).await;
-            let has_cut = found.is_ok_and(|cut| matches!(cut.consistency(), Consistency::At(_)));
-            assert_eq!(has_cut, faults == 2);
+            match found.map(|cut| cut.consistency()) {
+                Ok(Consistency::At(_)) if faults == 2 => {}
+                Ok(Consistency::Inconsistent(_)) if faults > 2 && last_error.is_none() => {}
+                Err(err) if faults > 2 => assert_eq!(Some(err.kind()), last_error, "{err}"),
+                other => panic!("{faults} faults: {other:?}"),
+            }
         }
     }
 }

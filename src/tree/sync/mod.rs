@@ -94,7 +94,8 @@ pub enum Step {
 /// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
 /// - A node that is too large for the target is skipped.
 /// - After a lost request or reply, the nodes of that write are read. It is sent again only if they are still as it
-///   expects them, so the newer writes of other clients stay.
+///   expects them, so newer data of other clients stays. But if another client deletes a node that the lost write
+///   has created, the node is created again.
 ///
 /// No other client gains access to a copy that it lacks in the source, not even for a moment or after an
 /// error. While a protected node is written, its ACL may have one more entry, for the credentials of this

@@ -7,9 +7,11 @@ use futures::future::{join_all, try_join_all};
 use super::{OPERATION, SyncOptions};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Children, Error, ErrorKind, Rebase, Result, Stat, Version, ZkPath, if_exists};
+use crate::model::{
+    Children, Error, ErrorKind, Rebase, Reply, Result, Stat, Version, ZkPath, if_exists,
+};
 use crate::tree::diff::common_scope;
-use crate::tree::lost_write::repeat;
+use crate::tree::lost_write::{AclChange, repeat};
 use crate::tree::origin::{is_mount, is_one_cell};
 use crate::tree::{Scope, Source, Subtree};
 
@@ -217,7 +219,11 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     // apart. Writing the same ACL again changes `aversion` alone, and fires no watch.
     let rewrite = || async move {
         let (acl, stat) = target.conn.acl(target.path).await?;
-        target.conn.set_acl(target.path, acl, Version::Exact(stat.aversion)).await
+        let change = AclChange { path: target.path.clone(), acl, aversion: stat.aversion };
+        match change.send(target.conn, Version::Exact(stat.aversion)).await? {
+            Reply::Stat(stat) => Ok(stat),
+            _ => Err(Error::unexpected_reply(OPERATION, target.path)),
+        }
     };
     let written = repeat(rewrite).await.map_err(|err| match err.kind() {
         ErrorKind::NoAuth => err.with_op(OPERATION).with_detail(format!(

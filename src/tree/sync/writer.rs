@@ -314,9 +314,9 @@ impl<'a> SyncWriter<'a> {
                 probe = probe.set(path, "", Version::Any);
                 last += 1;
             }
-            let probe = probe.delete(path, Version::Exact(2));
+            let probe = probe.delete(path, Version::Exact(2)).into_ops()?;
             let conn = self.conn;
-            match repeat(|| conn.multi(probe.clone())).await {
+            match repeat(|| send_batch(conn, probe.clone())).await {
                 Err(err) if err.index() == Some(last) => {
                     missing = entry;
                     break;
