@@ -5,9 +5,12 @@
 
 use std::collections::HashMap;
 
+use tracing::{Level, warn};
+
 use super::entry::{Service, ServiceEntry, is_label, is_label_char};
 use super::lookup::is_member;
 use crate::model::{Node, ZkPath};
+use crate::runtime::reports;
 
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
@@ -48,9 +51,10 @@ impl Index {
         let (service, bad) = Service::parse(&node.data);
         if !bad.is_empty() {
             // The reasons quote the node's data.
-            let path = path.as_str();
             let entries = bad.len();
-            tracing::warn!(path, entries, "bad entries of a name; zk dns get shows them");
+            report(path, move |path| {
+                warn!(path, entries, "bad entries of a name; zk dns get shows them")
+            });
         }
         self.remove(cell, root, path);
         let labels = labels_of(path.name());
@@ -64,11 +68,10 @@ impl Index {
             let sources = self.0.entry(name.into()).or_default();
             let is_rival = |other: &NameSource| other.depth > 0 && other.depth != depth;
             if member.is_none() && depth > 0 && sources.iter().any(is_rival) {
-                tracing::warn!(
-                    path = path.as_str(),
-                    name,
-                    "two nodes have one DNS name; the longer path is used"
-                );
+                let name = name.to_owned();
+                report(path, move |path| {
+                    warn!(path, name, "two nodes have one DNS name; the longer path is used");
+                });
             }
             let path = path.clone();
             let member = member.map(Into::into);
@@ -132,10 +135,17 @@ fn warn_about_name(path: &ZkPath, labels: &str, is_member: bool) {
     // A first label with `_` asks for a port.
     if labels.starts_with('_') || !labels.split('.').all(is_label) {
         let reason = "a label is empty, has more than 63 characters, or starts with _";
-        tracing::warn!(path = path.as_str(), reason, "node has no DNS name");
+        report(path, move |path| warn!(path, reason, "node has no DNS name"));
     } else if !is_member && !labels.eq_ignore_ascii_case(path.name()) {
-        tracing::warn!(path = path.as_str(), name = labels, "node has another name in DNS");
+        let name = labels.to_owned();
+        report(path, move |path| warn!(path, name, "node has another name in DNS"));
     }
+}
+
+/// Logs a `warning` about `path` on another thread, because a blocked subscriber would freeze all views here.
+fn report(path: &ZkPath, warning: impl FnOnce(&str) + Send + 'static) {
+    let path = path.clone();
+    reports::send(Level::WARN, move || warning(path.as_str()));
 }
 
 #[cfg(test)]

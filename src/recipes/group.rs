@@ -32,6 +32,7 @@ use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Result, Stat, Z
 use crate::recipes::common::{
     ContenderName, PrimaryAckConn, Released, Token, Wait, directory, json, retry_after_expiry,
 };
+use crate::runtime::background::check_not_forked;
 use crate::tree;
 use crate::view::{self, Change, MergedViews, State, ViewOptions};
 use crate::wildcard::{self, Failed, IntoPattern, Pattern};
@@ -515,8 +516,8 @@ impl LiveMembers {
     pub fn get(&self) -> Arc<Members> {
         let has_ended = self.latest.has_changed().is_err();
         let mut members = self.latest.borrow().clone();
-        // The task has stopped, so the list must not look current.
-        if has_ended && members.failed.is_empty() {
+        // The task has stopped or has stayed in the parent of a fork, so the list must not look current.
+        if (has_ended && members.failed.is_empty()) || check_not_forked().is_err() {
             let closed = Error::new("members", "/", ErrorKind::Closed);
             Arc::make_mut(&mut members).fail(ZkPath::root(), closed);
         }

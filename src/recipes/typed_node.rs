@@ -20,6 +20,7 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{Wait, directory, json};
+use crate::runtime::background::check_not_forked;
 use crate::runtime::reports;
 use crate::view::{self, State, TreeView, ViewOptions};
 
@@ -135,15 +136,24 @@ impl<T: DeserializeOwned> TypedNode<T> {
             view.ready().await?;
             let first = Latest { value: Arc::new(value), mzxid: stat.mzxid, error: None };
             let (sender, latest) = watch::channel(first);
-            view::task::spawn(self.clone().publish(limit.path.clone(), view, sender));
+            view::task::spawn(self.clone().run(limit.path.clone(), view, sender));
             Ok(LiveValue { path: limit.path, latest })
         })
     }
 
-    /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
-    async fn publish(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>)
+    /// Publishes `view`, and then drops the last value on a helper thread, because its `Drop` is user code.
+    async fn run(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>)
     where
-        T: Send + 'static,
+        T: Send + Sync + 'static,
+    {
+        self.publish(path, view, &latest).await;
+        drop_aside((latest, self)).await;
+    }
+
+    /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
+    async fn publish(&self, path: ZkPath, view: TreeView, latest: &watch::Sender<Latest<T>>)
+    where
+        T: Send + Sync + 'static,
     {
         let error = |kind| Error::new("follow", &path, kind);
         let mut changes = view.changes();
@@ -170,7 +180,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
                 Err(err) => Err(err),
             };
             match decoded {
-                Ok(good) => drop(latest.send_replace(good)),
+                Ok(good) => drop_aside(latest.send_replace(good)).await,
                 Err(err) => {
                     // The connection reports its own outages.
                     if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
@@ -358,6 +368,12 @@ impl<T> fmt::Debug for TypedNode<T> {
     }
 }
 
+/// Drops `value` on a helper thread, so that a slow `Drop` does not freeze all views.
+async fn drop_aside(value: impl Send + 'static) {
+    // A panic in the user's `Drop` does not affect later values.
+    let _ = tokio::task::spawn_blocking(move || drop(value)).await;
+}
+
 /// The last good value of a node, and why it is not the current one.
 struct Latest<T> {
     value: Arc<T>,
@@ -381,8 +397,14 @@ impl<T> LiveValue<T> {
     }
 
     /// Why the value may be out of date: `BadData` for bad data, `NoNode`, `NoAuth`, or an error of the
-    /// connection. `None` while it is current. No I/O.
+    /// connection. No I/O.
+    ///
+    /// `None` does not prove that the value is current: newer data may still be in a slow
+    /// [check](TypedNode::with_check).
     pub fn error(&self) -> Option<Error> {
+        if let Err(why) = check_not_forked() {
+            return Some(Error::new("follow", &self.path, ErrorKind::Closed).with_detail(why));
+        }
         let has_ended = self.latest.has_changed().is_err();
         let error = self.latest.borrow().error.clone();
         error.or_else(|| has_ended.then(|| Error::new("follow", &self.path, ErrorKind::Closed)))

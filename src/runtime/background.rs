@@ -1,4 +1,4 @@
-//! Background threads of this process: timers, cleanup, log reports.
+//! Background threads of this process: timers, cleanup, views, log reports.
 //!
 //! Each thread has its own current-thread runtime. So its timers use real time even if the caller's
 //! runtime has a paused clock, and its tasks continue after the caller's runtime has ended. The

@@ -105,6 +105,13 @@ impl Mirror {
         tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, MirrorUpdater(&self)).await;
     }
 
+    /// Fails in the child of a `fork`, where no task updates the view.
+    pub(super) fn check_not_forked(&self) -> Result<()> {
+        crate::runtime::background::check_not_forked().map_err(|why| {
+            Error::new("view", &self.filter.root, ErrorKind::Closed).with_detail(why)
+        })
+    }
+
     /// Ends the view because its task has stopped, unless it has ended for another reason.
     pub(super) fn end(&self) {
         if !matches!(*self.state.borrow(), State::Ended(_)) {

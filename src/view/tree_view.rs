@@ -78,6 +78,7 @@ impl TreeView {
     ///
     /// Dropping the future changes nothing.
     pub async fn ready(&self) -> Result<()> {
+        self.0.mirror.check_not_forked()?;
         let mut states = self.0.mirror.state.subscribe();
         let is_decided = |state: &State| matches!(state, State::Live) || state.failure().is_some();
         // The sender lives as long as `self`.
@@ -85,8 +86,11 @@ impl TreeView {
         state.ok().and_then(|state| state.failure().cloned()).map_or(Ok(()), Err)
     }
 
-    /// Whether the view is up to date.
+    /// Whether the view is up to date. In the child of a `fork`, it has ended with `Closed`.
     pub fn state(&self) -> State {
+        if let Err(err) = self.0.mirror.check_not_forked() {
+            return State::Ended(err);
+        }
         self.0.mirror.state.borrow().clone()
     }
 

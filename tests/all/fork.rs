@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use fork::Fork;
 use futures::FutureExt as _;
+use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
-    Cells, Conn, ConnExt as _, GlobalConn, GlobalOptions, MemoryConn, MetaConn, SessionOptions,
-    ZkConn,
+    Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, GlobalOptions, MemoryConn, MetaConn,
+    SessionOptions, ZkConn,
 };
 use zkcells_testkit::cells::LocalCells;
 
@@ -34,6 +35,8 @@ fn calls_after_a_fork_fail_at_once_and_leave_the_parent_alone() {
         for (conn, path) in &old {
             conn.get(*path).await.unwrap();
         }
+        let view = TreeView::new(MemoryConn::new(), "/", ViewOptions::default()).unwrap();
+        view.ready().await.unwrap();
         let session = zk.session("/").await.unwrap().id();
         let Fork::Parent(child) = fork::fork().unwrap() else {
             let mut checks: Vec<_> =
@@ -41,11 +44,16 @@ fn calls_after_a_fork_fail_at_once_and_leave_the_parent_alone() {
             checks.push(fails_at_once(ZkConn::connect(&servers, SessionOptions::default())));
             checks.push(fails_at_once(MetaConn::new(cells).get("/zk/nyc")));
             checks.extend(old.iter().map(|(conn, _)| conn.close().now_or_never().is_some()));
+            checks.push(fails_at_once(view.ready()));
+            checks
+                .push(matches!(view.state(), State::Ended(err) if err.kind() == ErrorKind::Closed));
+            checks.push(!view.age().is_zero());
             let first_failure = checks.iter().position(|has_passed| !has_passed);
             std::process::exit(first_failure.map_or(0, |index| index as i32 + 1));
         };
         let status = fork::waitpid(child).unwrap();
         assert_eq!(status, 0, "check {} has failed", status >> 8);
+        assert!(matches!(view.state(), State::Live));
         zk.sync("/").await.unwrap();
         assert_eq!(zk.session("/").await.unwrap().id(), session);
     });
