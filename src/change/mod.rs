@@ -73,8 +73,8 @@ impl ChangeOptions {
     /// child. Writers need the permissions `CREATE` and `DELETE` on the node.
     ///
     /// The outcome can still be unknown if no server is reachable for a minute, or by the deadline of
-    /// [`retry_change_by`], or if the node takes no receipt: it is ephemeral, or its ACL denies `CREATE`. A client that
-    /// deletes the node with its receipt during the call can make the change apply again.
+    /// [`retry_change_by`], or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
+    /// that deletes the node with its receipt during the call can make the change apply again.
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.is_exactly_once = true;
@@ -104,8 +104,8 @@ impl From<Mode> for ChangeOptions {
 ///
 /// `compute` gets the current node, or `None` if it does not exist. It returns the new data, or `None`
 /// to write nothing. If another client writes at the same time, `compute` is called again with the new
-/// node. Data that has not changed is not written. The mode and the ACL in `options` are used only to
-/// create the node.
+/// node. Data that has not changed is not written. The mode and the ACL in `options` are used to create
+/// the node; the ACL of an existing node stays. With [`ChangeOptions::exactly_once`], the receipt gets that ACL, too.
 ///
 /// Servers compare only versions. So if another client deletes the node and creates it again between the read and
 /// the write, and the new node has the same version, its data is overwritten.

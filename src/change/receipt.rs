@@ -16,7 +16,7 @@ use crate::model::{
     Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, MultiReply, Op, Read,
     ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists, wall_clock,
 };
-use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
 
 const PREFIX: &str = "receipt-";
@@ -33,7 +33,7 @@ const VERSIONS_PER_SWEEP: i32 = 256;
 
 /// Sets the node `path` exactly once, if it still has the version of `old`. Returns its new stat.
 ///
-/// A node that takes no receipt is set without one: it is ephemeral, or its ACL denies `CREATE`. No request outlasts
+/// If the node is ephemeral, or its ACL denies `CREATE`, it is set without a receipt. The call does not outlast
 /// `limit`.
 pub(crate) async fn set_once(
     conn: &dyn Conn,
@@ -43,8 +43,8 @@ pub(crate) async fn set_once(
     acl: &[Acl],
     limit: Option<Moment>,
 ) -> Result<Stat> {
-    if old.num_children > 0 && old.version % VERSIONS_PER_SWEEP == 0 {
-        sweep(conn, path).await;
+    if old.num_children > 0 && old.version != 0 && old.version % VERSIONS_PER_SWEEP == 0 {
+        until_limit(limit, sweep(conn, path)).await;
     }
     let version = Version::Exact(old.version);
     let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
@@ -57,7 +57,7 @@ pub(crate) async fn set_once(
         Ok(Applied::Earlier(receipt)) => {
             Ok(Stat { version: old.version.wrapping_add(1), ..after(old, &receipt, &data) })
         }
-        Err(err) if takes_no_receipt(&err) => {
+        Err(err) if is_receipt_rejected(&err) => {
             match receipt.call(Request::new(Op::Set { data, version }, path.clone())).await? {
                 Reply::Stat(stat) => Ok(stat),
                 _ => Err(Error::unexpected_reply("set", path)),
@@ -67,7 +67,7 @@ pub(crate) async fn set_once(
     }
 }
 
-/// Creates the persistent node `path` exactly once, and returns its stat. `None` if it would take no receipt.
+/// Creates the persistent node `path` exactly once, and returns its stat. `None` if its ACL forbids a receipt.
 pub(super) async fn create_once(
     conn: &dyn Conn,
     path: &ZkPath,
@@ -85,9 +85,12 @@ pub(super) async fn create_once(
             Some(MultiReply::Created { stat: Some(stat), .. }) => *stat,
             // Servers before 3.8.2 return no stat for a create in a `multi`. The write has succeeded even if this
             // read fails.
-            _ => conn.exists(&receipt.path).await.ok().flatten().unwrap_or_default(),
+            _ => match until_limit(limit, conn.exists(&receipt.path)).await {
+                Some(Ok(Some(stat))) => stat,
+                _ => Stat::default(),
+            },
         },
-        Err(err) if takes_no_receipt(&err) => return Ok(None),
+        Err(err) if is_receipt_rejected(&err) => return Ok(None),
         Err(err) => return Err(err.at_index(None).at(path)),
     };
     let Stat { czxid, ctime, .. } = created;
@@ -95,8 +98,17 @@ pub(super) async fn create_once(
     Ok(Some(after(&empty, &created, &data)))
 }
 
+/// Awaits `optional` work, or returns `None` at `limit`.
+async fn until_limit<T>(limit: Option<Moment>, optional: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        done = optional => Some(done),
+        () = or_pending(limit.map(|limit| sleep(limit.remaining()))) => None,
+    }
+}
+
 /// Whether `err`, of [`write_once`], says that the receipt could not be created.
-fn takes_no_receipt(err: &Error) -> bool {
+fn is_receipt_rejected(err: &Error) -> bool {
     err.index().is_none()
         && matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::NoChildrenForEphemerals)
 }
@@ -282,7 +294,9 @@ async fn sweep_at(conn: &dyn Conn, dir: &ZkPath, now: SystemTime) {
         }
         _ => false,
     });
-    futures::future::join_all(abandoned.map(|(path, _)| conn.delete(path, Version::Any))).await;
+    let delete = |path: &ZkPath| Request::new(Op::Delete { version: Version::Any }, path.clone());
+    futures::future::join_all(abandoned.map(|(path, _)| conn.call(delete(path).reorderable())))
+        .await;
 }
 
 /// Whether `name` has the exact form of a receipt's. The other children of a node may have similar names.
