@@ -89,8 +89,9 @@
 //! - A session has room for about 15,000 guards with paths of 65 bytes. More need a larger
 //!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
-//! - Foreign children of a directory are ignored, except that semaphores refuse the paths of locks, and locks
-//!   those of native semaphores. If another client deletes this client's node, the guard reports it.
+//! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder; see [`LockNames`].
+//!   Other foreign children are ignored, except that semaphores refuse the paths of locks, and locks refuse the
+//!   paths of native semaphores. If another client deletes this client's node, the guard reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. A grant then waits until enough
 //!   replicas have shown that it is still the primary; a release waits for none. Replicas confirm the writes on which
 //!   a promise rests: the caller's writes through a guard, barriers, limits of semaphores, and the record of a lock

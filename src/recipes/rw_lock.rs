@@ -20,7 +20,7 @@
 //! free. The deletion wakes the readers that wait for the writer. There is no upgrade: two readers that tried
 //! it would wait for each other.
 //!
-//! When a session ends, its node is deleted, which releases the lock. Children that are no contenders (see
+//! When a session ends, its node is deleted, which releases the lock. Children that are not contenders (see
 //! [`LockNames`]) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a

@@ -321,8 +321,7 @@ impl Semaphore {
                         self.warn_if_different(dir, stored);
                         return Ok(found);
                     }
-                    let stat = &found.node.stat;
-                    store_first_limit(conn, &waiter.limit, self.layout, self.limit, stat)
+                    store_first_limit(conn, &waiter.limit, self.layout, self.limit, &found)
                         .await
                         .err()
                 }
@@ -398,9 +397,9 @@ impl Turn {
         let stored = LimitRecord::parse(&found.node.data);
         let limit = stored.unwrap_or(0);
         if *needed <= u64::from(limit) {
-            let strangers =
-                unknown::strangers_beside(&self.waiter, &wait.path, &found.names).await?;
-            return match unknown::wait_for_older(&mut self.waiter, &strangers).await? {
+            let unknown =
+                unknown::contenders_beside(&self.waiter, &wait.path, &found.names).await?;
+            return match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                 Older::Absent => self.unmark(found).await,
                 Older::Awaited => Ok(Step::ReadAgain),
                 Older::InTheWay => Ok(Step::WouldWait),

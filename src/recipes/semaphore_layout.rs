@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::common::node_names::{distance, sequence_of};
 use super::common::permits::{LimitRecord, PermitName};
+use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
     ContenderName, ContenderQueue, GrantRecord, Guard, Json, LockMode, LockNames, LockRole,
@@ -21,8 +22,8 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Stat,
-    Version, ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Version,
+    ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -116,8 +117,7 @@ impl SemaphoreLayout {
             ));
         }
         if let Some(lock) = found.names.iter().find_map(|name| ContenderName::parse(name)) {
-            let names = lock.names.name();
-            return Some(format!("it is a lock with the names of {names}; choose another path"));
+            return Some(lock_refusal(lock.names));
         }
         self.data_conflict(&found.node.data)
     }
@@ -192,14 +192,15 @@ impl Directory {
     }
 }
 
-/// Stores `limit` in the empty node that was read with `stat`, unless another client is first.
+/// Stores `limit` in the directory `found`, which has no data, unless another client is first.
 pub(super) async fn store_first_limit(
     conn: &dyn Conn,
     wait: &WaitLimit,
     layout: SemaphoreLayout,
     limit: u32,
-    stat: &Stat,
+    found: &Directory,
 ) -> Result<()> {
+    refuse_topo_lock(conn, wait, found).await?;
     let data = match layout {
         SemaphoreLayout::Kazoo => limit.to_string().into_bytes(),
         _ => {
@@ -207,10 +208,25 @@ pub(super) async fn store_first_limit(
             LimitRecord { permits: limit }.to_json()
         }
     };
-    match conn.set(&wait.path, data, Version::Exact(stat.version)).await {
+    match conn.set(&wait.path, data, Version::Exact(found.node.stat.version)).await {
         Err(err) if err.kind() != ErrorKind::BadVersion => Err(err),
         _ => Ok(()),
     }
+}
+
+/// The message for a client that finds a lock with `names` instead of a semaphore.
+fn lock_refusal(names: LockNames) -> String {
+    format!("it is a lock with the names of {}; choose another path", names.name())
+}
+
+/// Fails if `found` has a contender of zk2topo. Its name is a bare number, so only its stat identifies it.
+async fn refuse_topo_lock(conn: &dyn Conn, wait: &WaitLimit, found: &Directory) -> Result<()> {
+    let is_number = |name: &&String| name.bytes().all(|byte| byte.is_ascii_digit());
+    let numbers: Vec<String> = found.names.iter().filter(is_number).cloned().collect();
+    if unknown_contenders(conn, &wait.path, &numbers).await?.is_empty() {
+        return Ok(());
+    }
+    Err(wait.error(ErrorKind::BadArguments).with_detail(lock_refusal(LockNames::VitessTopo)))
 }
 
 /// The directory of Kazoo's mutex, if it exists. On a path that already existed, Kazoo leaves nothing else.
@@ -374,9 +390,7 @@ impl Semaphore {
                 }
                 // Kazoo's clients have a limit that they did not store, and would refuse a different one.
                 None if kazoo_mutex(conn, wait).await?.is_some() => return Ok(found),
-                None => match store_first_limit(conn, wait, layout, self.limit, &found.node.stat)
-                    .await
-                {
+                None => match store_first_limit(conn, wait, layout, self.limit, &found).await {
                     Err(err) if err.kind() != ErrorKind::OutcomeUnknown => return Err(err),
                     _ => {}
                 },

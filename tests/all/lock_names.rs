@@ -206,7 +206,13 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
     for recipe in RECIPES {
         let conn = Arc::new(MemoryConn::new());
         foreign(&conn, "").await;
-        try_once(&conn, recipe).await.expect_err(recipe);
+        let err = try_once(&conn, recipe).await.expect_err(recipe);
+        let expected = match recipe {
+            "lock" | "kazoo election" => ErrorKind::Timeout,
+            _ => ErrorKind::BadArguments,
+        };
+        assert_eq!(err.kind(), expected, "{recipe}: {err}");
+        assert_eq!(conn.get("/l").await.unwrap().data, "", "{recipe}");
     }
     let conn = Arc::new(MemoryConn::new());
     let holder = foreign(&conn, "").await;

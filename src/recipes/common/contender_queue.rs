@@ -6,7 +6,7 @@
 //!   create own node ◀─────────────── QueueAgain   others cannot see its name
 //!         │                              ▲
 //!         ▼                              │
-//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: strangers? rivals? ─▶ lock delay ─▶ lease ─▶ guard
+//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: unknown contenders? rivals? ─▶ lock delay ─▶ lease ─▶ guard
 //!         │ yes                     ▲  │   │
 //!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
 //!      an error                    WaitFor        the nearest contender ahead
@@ -36,7 +36,7 @@ use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
-use super::unknown::{self, Older, Stranger, is_unproven_contender};
+use super::unknown::{self, Older, UnknownContender, may_be_unknown_contender};
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -160,11 +160,11 @@ impl ContenderQueue {
                 Err(err) => waiter.pause_after(err).await?,
             }
         };
-        let strangers = unknown::strangers_beside(waiter, dir, &children).await?;
-        remove_unproven(&mut children, &strangers, "");
+        let unknown = unknown::contenders_beside(waiter, dir, &children).await?;
+        remove_non_contenders(&mut children, &unknown, "");
         let Some(name) = rival_names(self.names.configured(), &children).map(LockNames::name)
         else {
-            return Ok(Rivals::Unknown(strangers));
+            return Ok(Rivals::Unknown(unknown));
         };
         Ok(Rivals::Known(format!(
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
@@ -211,9 +211,11 @@ impl ContenderQueue {
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
             let stem = stem(&id)?;
+            // Only `VitessTopo` has bare numbers.
+            let is_topo = stem.is_empty();
             let conn = BoundConn::new(self.conn.clone(), &session);
             let data = match &self.info {
-                Some(info) if self.names.configured().has_id() && !stem.is_empty() => {
+                Some(info) if self.names.configured().has_id() && !is_topo => {
                     info.clone().into_bytes()
                 }
                 _ => Owner::here(&id).to_json(),
@@ -222,7 +224,7 @@ impl ContenderQueue {
             let listing = read(&conn);
             match Waiter::new(&conn, &session, limit, created).await {
                 Ok(mut waiter) => {
-                    if stem.is_empty() && dir.name() == TOPO_LOCKS {
+                    if is_topo && dir.name() == TOPO_LOCKS {
                         let removal = DirectoryRemoval { conn: conn.clone(), dir: dir.clone() };
                         waiter.own_node.set_cleanup(removal);
                     }
@@ -341,10 +343,10 @@ impl Place<'_> {
         }
         loop {
             let dir = &self.waiter.limit.path;
-            let mut strangers =
-                unknown::strangers_beside(&self.waiter, dir, &children.names).await?;
+            let mut unknown =
+                unknown::contenders_beside(&self.waiter, dir, &children.names).await?;
             let own = self.waiter.path.name();
-            remove_unproven(&mut children.names, &strangers, own);
+            remove_non_contenders(&mut children.names, &unknown, own);
             match self.queue.next_step(&self.waiter.limit, own, &children.names) {
                 Step::WaitFor { nearest, ahead } => {
                     children = self.wait_for(&nearest, ahead).await?
@@ -352,9 +354,9 @@ impl Place<'_> {
                 Step::TakeTurn => {
                     match self.queue.rivals(&self.waiter).await? {
                         Rivals::Known(why) => return Err(refuse(self.waiter, why).await),
-                        Rivals::Unknown(rivals) => strangers.extend(rivals),
+                        Rivals::Unknown(rivals) => unknown.extend(rivals),
                     }
-                    match unknown::wait_for_older(&mut self.waiter, &strangers).await? {
+                    match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                         Older::Absent => return self.take_turn().await.map(Turn::Granted),
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
                         Older::Awaited => {}
@@ -459,13 +461,13 @@ enum Rivals {
     /// One has known names. The text says how to join it.
     Known(String),
     /// There are only these, if any.
-    Unknown(Vec<Stranger>),
+    Unknown(Vec<UnknownContender>),
 }
 
-/// Removes the `names` that might have been contenders, but are neither `strangers` nor the node `own`.
-fn remove_unproven(names: &mut Vec<String>, strangers: &[Stranger], own: &str) {
-    let proven: HashSet<&str> = strangers.iter().map(|one| one.path.name()).collect();
-    names.retain(|name| name == own || !is_unproven_contender(name) || proven.contains(&**name));
+/// Removes the `names` that might have been contenders, but are neither `unknown` contenders nor the node `own`.
+fn remove_non_contenders(names: &mut Vec<String>, unknown: &[UnknownContender], own: &str) {
+    let proven: HashSet<&str> = unknown.iter().map(|one| one.path.name()).collect();
+    names.retain(|name| name == own || !may_be_unknown_contender(name) || proven.contains(&**name));
 }
 
 /// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.

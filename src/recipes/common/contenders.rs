@@ -7,7 +7,7 @@ use super::owner::Owner;
 use super::read_nodes::{NodeRead, read_nodes};
 use super::sequence_reset::is_ordered;
 use super::token::Token;
-use super::unknown::strangers;
+use super::unknown::unknown_contenders;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
 
@@ -70,11 +70,11 @@ pub(crate) async fn contenders_among(
     dir: &ZkPath,
     names: &[String],
 ) -> Result<Vec<Contender>> {
-    let strangers = strangers(conn, dir, names).await?;
+    let unknown = unknown_contenders(conn, dir, names).await?;
     let known = names.iter().filter(|name| ContenderName::parse(name).is_some());
     let mut paths: Vec<ZkPath> = known.map(|name| dir.child(name)).collect();
     let known = paths.len();
-    paths.extend(strangers.iter().map(|one| one.path.clone()));
+    paths.extend(unknown.iter().map(|one| one.path.clone()));
     if paths.is_empty() {
         return Ok(Vec::new());
     }
@@ -91,8 +91,14 @@ pub(crate) async fn contenders_among(
         Some(parsed) if is_ordered(parsed.sequence) => (parsed.sequence, 0),
         _ => (i32::MAX, czxid(found).unwrap_or(0)),
     });
-    for (stranger, node) in strangers.iter().zip(unplaced) {
-        let later = queue.iter().position(|(path, it)| stranger.is_before(path.name(), czxid(it)));
+    // A downgraded holder has a new node, but keeps its position.
+    let granted = |found: &NodeRead| match found {
+        NodeRead::Node(data, stat) => Some(grant_zxid(Owner::parse(data).as_ref(), stat)),
+        NodeRead::Hidden | NodeRead::Gone => None,
+    };
+    for (contender, node) in unknown.iter().zip(unplaced) {
+        let later =
+            queue.iter().position(|(path, it)| contender.is_before(path.name(), granted(it)));
         queue.insert(later.unwrap_or(queue.len()), node);
     }
     let mut contenders = Vec::with_capacity(queue.len());

@@ -36,7 +36,8 @@ impl fmt::Display for LockMode {
 ///
 /// An ephemeral child with any other name that ends in ten digits counts as an exclusive holder, if it is older than
 /// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
-/// trip, even if they are persistent.
+/// trip, even if they are persistent. A child whose stat this session may not read is assumed to be ephemeral, and
+/// its number gives its age. So an unreadable persistent child can block the lock until it is deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LockNames {
@@ -61,7 +62,8 @@ pub enum LockNames {
     Zksync,
     /// `0000000007`, as in `zk2topo`, the topology server of today's Vitess. The path of its lock is the child `locks`
     /// of a keyspace or a shard. Its `TryLock` fails while that directory exists, so the last contender to leave
-    /// deletes a directory of that name, unless its data was ever set. Only ephemeral nodes count as contenders.
+    /// deletes a directory of that name, if its data version is 0, even if it was created with data. Only
+    /// ephemeral nodes count as contenders.
     VitessTopo,
 }
 

@@ -17,7 +17,7 @@ use crate::tree::stats::stats;
 const DIGITS: usize = 10;
 
 /// Whether a child called `name` is a contender only if it is ephemeral. That includes the bare numbers of zk2topo.
-pub fn is_unproven_contender(name: &str) -> bool {
+pub fn may_be_unknown_contender(name: &str) -> bool {
     let last_part = name.rsplit('-').next().unwrap_or_default();
     // The nodes of other recipes are named by such ids, which can end in ten digits by chance.
     let is_random_id = last_part.len() == 32 && last_part.bytes().all(|it| it.is_ascii_hexdigit());
@@ -33,15 +33,15 @@ fn number_of(name: &str) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// An ephemeral child for which [`is_unproven_contender`] holds.
+/// An ephemeral child for which [`may_be_unknown_contender`] holds.
 #[derive(Debug)]
-pub(crate) struct Stranger {
+pub(crate) struct UnknownContender {
     pub(crate) path: ZkPath,
     /// `None` if it may not be read. The node is then assumed to be ephemeral.
     stat: Option<Stat>,
 }
 
-impl Stranger {
+impl UnknownContender {
     /// Whether it was created before the contender called `name`, which has `czxid`.
     pub(super) fn is_before(&self, name: &str, czxid: Option<i64>) -> bool {
         // Its ten digits need not be a sequence number, so they decide only without a stat.
@@ -51,47 +51,51 @@ impl Stranger {
         let sequence = |name| i32::try_from(number_of(name)?).ok();
         match (sequence(self.path.name()), sequence(name)) {
             (Some(own), Some(other)) => distance(own, other) > 0,
-            _ => true,
+            // Servers give out no such number.
+            (None, _) => false,
+            (_, None) => true,
         }
     }
 }
 
-/// Returns the strangers among the children `names` of `dir`.
-pub(super) async fn strangers(
+/// Returns the unknown contenders among the children `names` of `dir`.
+pub(crate) async fn unknown_contenders(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: &[String],
-) -> Result<Vec<Stranger>> {
-    let names = names.iter().filter(|name| is_unproven_contender(name));
+) -> Result<Vec<UnknownContender>> {
+    let names = names.iter().filter(|name| may_be_unknown_contender(name));
     let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
     let replies = stats(conn, &paths).await;
-    let mut strangers = Vec::new();
+    let mut unknown = Vec::new();
     for (path, reply) in paths.into_iter().zip(replies) {
         match reply {
             Ok(ReadReply::Exists(Some(stat))) if stat.is_ephemeral() => {
-                strangers.push(Stranger { path, stat: Some(stat) });
+                unknown.push(UnknownContender { path, stat: Some(stat) });
             }
             Ok(_) => {}
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                strangers.push(Stranger { path, stat: None });
+                unknown.push(UnknownContender { path, stat: None });
             }
             Err(err) => return Err(err),
         }
     }
-    Ok(strangers)
+    Ok(unknown)
 }
 
-/// Returns the strangers among the children `names` of `dir`, without the node of `waiter`. Retries after transient errors.
-pub(crate) async fn strangers_beside(
+/// Returns the unknown contenders among the children `names` of `dir`, without the node of `waiter`.
+///
+/// Retries after transient errors.
+pub(crate) async fn contenders_beside(
     waiter: &Waiter,
     dir: &ZkPath,
     names: &[String],
-) -> Result<Vec<Stranger>> {
-    let is_other = |name: &&String| *name != waiter.path.name() && is_unproven_contender(name);
+) -> Result<Vec<UnknownContender>> {
+    let is_other = |name: &&String| *name != waiter.path.name() && may_be_unknown_contender(name);
     let others: Vec<String> = names.iter().filter(is_other).cloned().collect();
     loop {
-        match strangers(&waiter.conn, dir, &others).await {
-            Ok(strangers) => return Ok(strangers),
+        match unknown_contenders(&waiter.conn, dir, &others).await {
+            Ok(unknown) => return Ok(unknown),
             Err(err) => waiter.pause_after(err).await?,
         }
     }
@@ -100,7 +104,7 @@ pub(crate) async fn strangers_beside(
 /// The result of [`wait_for_older`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Older {
-    /// No stranger is older than the waiter.
+    /// No unknown contender is older than the waiter.
     Absent,
     /// The waiter has waited for one, and must list the directory again.
     Awaited,
@@ -108,12 +112,21 @@ pub(crate) enum Older {
     InTheWay,
 }
 
-/// Waits until one of the `strangers` that are older than the node of `waiter` is deleted or changed.
-pub(crate) async fn wait_for_older(waiter: &mut Waiter, strangers: &[Stranger]) -> Result<Older> {
-    let is_older = |one: &&Stranger| one.is_before(waiter.path.name(), Some(waiter.stat.czxid));
-    let Some(older) = strangers.iter().rfind(is_older) else { return Ok(Older::Absent) };
-    let warning =
-        format!("{} has an unknown name, and counts as a holder because it is older", older.path);
+/// Waits until one of the `unknown` contenders that are older than the node of `waiter` is deleted or changed.
+pub(crate) async fn wait_for_older(
+    waiter: &mut Waiter,
+    unknown: &[UnknownContender],
+) -> Result<Older> {
+    let is_older =
+        |one: &&UnknownContender| one.is_before(waiter.path.name(), Some(waiter.stat.czxid));
+    let Some(older) = unknown.iter().rfind(is_older) else { return Ok(Older::Absent) };
+    let why = match older.stat {
+        Some(_) => "has an unknown name, and counts as a holder because it is older",
+        None => {
+            "cannot be read, and counts as a holder even if it is persistent; delete it if it is not in use"
+        }
+    };
+    let warning = format!("{} {why}", older.path);
     if !waiter.limit.may_wait {
         // A reason ends such a wait at once, so the node is deleted first.
         waiter.delete_node().await;

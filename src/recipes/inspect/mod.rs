@@ -63,7 +63,7 @@ pub fn is_contender(path: &ZkPath) -> bool {
     ContenderName::parse(path.name()).is_some()
 }
 
-/// Like [`contenders`](super::contenders), for a path that may be no lock: the list is empty unless a contender has
+/// Like [`contenders`](super::contenders), for a path that may not be a lock: the list is empty unless a contender has
 /// one of the [`LockNames`].
 ///
 /// # Errors
