@@ -11,7 +11,7 @@ pub use crate::conn::global::status::Report as ReplicationReport;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
 pub use crate::recipes::common::mixed_names_warning;
-pub use crate::recipes::common::unknown::may_be_unknown_contender as is_unproven_contender;
+pub use crate::recipes::common::unknown::may_be_unknown_contender;
 pub use crate::runtime::background::sleep;
 pub use crate::runtime::backoff::Backoff;
 pub use crate::spy::Spy;

@@ -17,8 +17,7 @@ use crate::model::{Error, ErrorKind, Reply, Request, Result};
 
 /// A session that never reconnects and never retries. So each reply proves that its one connection still works.
 ///
-/// It has no watches or leases. If it is dropped without
-/// [`close`](Conn::close), the session expires.
+/// It has no watches or leases. If it is dropped without [`close`](Conn::close), the session expires.
 pub struct ServerSession {
     host: String,
     options: SessionOptions,

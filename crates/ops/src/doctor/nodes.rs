@@ -11,7 +11,7 @@ use zkcells::conn::plumbing::Rebase;
 use zkcells::recipes::inspect::is_contender;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::unstable::{is_unproven_contender, mixed_names_warning, wall_clock};
+use zkcells::unstable::{may_be_unknown_contender, mixed_names_warning, wall_clock};
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 
 use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
@@ -129,7 +129,7 @@ impl<'a> NodeChecks<'a> {
         self.measure(&path, Gauge::Sequence, stat.next_sequence().into(), MAX_COUNTER);
         self.measure(&path, Gauge::Data, stat.data_length.unsigned_abs().into(), self.max_request);
         let is_contender = path.name().len() > 10 && is_contender(&path);
-        if (is_contender || (stat.is_ephemeral() && is_unproven_contender(path.name())))
+        if (is_contender || (stat.is_ephemeral() && may_be_unknown_contender(path.name())))
             && let Some(lock) =
                 self.ancestors.last_mut().filter(|it| it.contenders.len() < MAX_CONTENDERS)
         {
