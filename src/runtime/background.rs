@@ -18,8 +18,8 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::model::paused_clock;
 
-/// Drives the timers, Tokio sockets and tunnels of all [sessions](super::sessions). A blocked call here stops their deadlines and
-/// lease renewals.
+/// Drives the timers, Tokio sockets and tunnels of all [sessions](super::sessions). A blocked call here stops their
+/// deadlines and lease renewals.
 ///
 /// Therefore log subscribers do not run on this thread: `tracing` events from it are discarded,
 /// even from the client crate. Use [`reports`](crate::runtime::reports) instead.

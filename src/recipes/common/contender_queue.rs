@@ -6,7 +6,7 @@
 //!   create own node ◀─────────────── QueueAgain   others cannot see its name
 //!         │                              ▲
 //!         ▼                              │
-//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: unknown contenders? rivals? ─▶ lock delay ─▶ lease ─▶ guard
+//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: other names? ─▶ lock delay ─▶ lease ─▶ guard
 //!         │ yes                     ▲  │   │
 //!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
 //!      an error                    WaitFor        the nearest contender ahead

@@ -157,7 +157,6 @@ impl Driver {
         if self.dials.is_first_miss(&err) {
             self.report.unreached(&err);
         }
-        self.link = Link::pausing(self.dials.next_pause());
         // A read-only server cannot resume the session, so reading from it takes a new session.
         let prefers_read_only =
             self.options.allow_read_only && err.has_read_only && self.sessions.is_overdue(now);
@@ -165,6 +164,7 @@ impl Driver {
             return self.on_session_end();
         }
         self.dials.failed(err, now);
+        self.link = Link::pausing(self.dials.next_pause());
         if self.dials.is_hopeless(self.options.give_up_after, now) {
             while let Some((_, job)) = self.calls.pop_unsent() {
                 self.fail_unsent(job);

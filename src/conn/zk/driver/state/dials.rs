@@ -17,7 +17,7 @@ use crate::runtime::backoff::Backoff;
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
-/// The pauses while credentials are rejected. Such a dial costs each server a handshake, and rarely helps.
+/// The pauses while all servers reject the credentials. Such a dial costs each server a handshake, and rarely helps.
 const PAUSES_AFTER_REJECTIONS: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(3));
 
@@ -105,7 +105,7 @@ impl Dials {
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
         match &self.failure {
-            Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
+            Some(err) if err.kind == ErrorKind::AuthFailed => self.after_rejections.next_delay(),
             _ => self.pauses.next_delay(),
         }
     }
@@ -227,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_longer_while_credentials_are_rejected() {
+    fn pauses_grow_longer_only_while_all_servers_reject_the_credentials() {
         let mut dials = Dials::new(hosts(), system());
-        dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
+        dials.failed(DialError { kind: ErrorKind::AuthFailed, ..refusal() }, Moment::now());
         let longest = (0..5).map(|_| dials.next_pause()).max().unwrap();
         assert!(longest > Duration::from_secs(1), "{longest:?}");
-        dials.failed(refusal(), Moment::now());
+        dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
         assert!(dials.next_pause() <= Duration::from_millis(500));
     }
 
