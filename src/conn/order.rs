@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Conn, Pending};
-use crate::model::{Reply, Request, Result, WriteOrder, WriteTurn};
+use crate::model::{Reply, Request, Result, Seen, WriteOrder, WriteTurn};
 
 impl WriteOrder {
     /// Passes `request` to `send`. A write gets its turn first, unless it has one or is reorderable.
@@ -23,8 +23,9 @@ impl WriteOrder {
         if !is_first_connection {
             return reply;
         }
-        let write = UnfinishedWrite(turn);
-        if matches!(reply.peek(), Some(Ok(_))) {
+        let write = UnfinishedWrite { turn, seen: Seen::NoSuccess };
+        if let Some(result @ Ok(_)) = reply.peek() {
+            write.finish(result);
             return reply;
         }
         Pending::new(async move {
@@ -45,17 +46,23 @@ fn report(turn: &WriteTurn, result: &Result<Reply>) {
 }
 
 /// Finishes its turn when it is dropped.
-struct UnfinishedWrite(WriteTurn);
+struct UnfinishedWrite {
+    turn: WriteTurn,
+    seen: Seen,
+}
 
 impl UnfinishedWrite {
-    fn finish(self, result: &Result<Reply>) {
-        report(&self.0, result);
+    fn finish(mut self, result: &Result<Reply>) {
+        report(&self.turn, result);
+        if result.is_ok() {
+            self.seen = Seen::Success;
+        }
     }
 }
 
 impl Drop for UnfinishedWrite {
     fn drop(&mut self) {
-        self.0.finish();
+        self.turn.finish(self.seen);
     }
 }
 

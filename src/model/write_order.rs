@@ -8,7 +8,7 @@
 //! A write can be lost or stopped between two calls that a task makes in a row. So the new writes of that task are
 //! stopped, too, until it has seen one of the errors.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::thread::ThreadId;
 
@@ -25,8 +25,17 @@ struct Turns {
     last: u64,
     /// The writes that are not stopped, and whose callers have not seen a result.
     open: BTreeMap<u64, Caller>,
-    /// The callers that have a lost or stopped write, and have not seen the result of any such write since.
-    unaware: HashSet<Caller>,
+    /// The unfinished writes that are lost or stopped, by caller. A caller is removed when it sees one of them fail.
+    unaware: HashMap<Caller, HashSet<u64>>,
+}
+
+impl Turns {
+    /// Stops the write `number` and all later ones.
+    fn stop_from(&mut self, number: u64) {
+        for (stopped, caller) in self.open.split_off(&number) {
+            self.unaware.entry(caller).or_default().insert(stopped);
+        }
+    }
 }
 
 /// The Tokio task that has called a write, or else its thread.
@@ -53,6 +62,14 @@ pub(crate) struct WriteTurn {
     caller: Caller,
 }
 
+/// What the caller of a write has learned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Seen {
+    Success,
+    /// An error, or nothing because it has dropped the future.
+    NoSuccess,
+}
+
 impl WriteOrder {
     /// Returns the position after all earlier ones. The caller must [`finish`](WriteTurn::finish) it.
     pub(crate) fn next_turn(&self) -> WriteTurn {
@@ -60,7 +77,9 @@ impl WriteOrder {
         let mut turns = self.0.lock();
         turns.last += 1;
         let number = turns.last;
-        if !turns.unaware.contains(&caller) {
+        if let Some(stopped) = turns.unaware.get_mut(&caller) {
+            stopped.insert(number);
+        } else {
             turns.open.insert(number, caller);
         }
         WriteTurn { order: self.clone(), number, caller }
@@ -69,17 +88,11 @@ impl WriteOrder {
 
 impl WriteTurn {
     /// The error detail of a stopped write.
-    pub(crate) const STOPPED: &str = "it was queued behind a write that was lost or timed out; \
+    pub(crate) const STOPPED: &str = "it was queued behind a write that failed, or whose outcome is not known; \
         send it again unless it depends on that write";
 
     pub(crate) fn is_stopped(&self) -> bool {
         !self.order.0.lock().open.contains_key(&self.number)
-    }
-
-    /// Whether there is an unfinished write that was called before this one, and no later than `last`.
-    fn follows_unfinished(&self, last: &WriteTurn) -> bool {
-        let turns = self.order.0.lock();
-        turns.open.keys().next().is_some_and(|first| *first < self.number && *first <= last.number)
     }
 
     /// Stops the later writes if an error of this `kind` means that this write is lost.
@@ -88,15 +101,19 @@ impl WriteTurn {
         // If a stopped write stopped others by failing with `NotSent`, busy tasks would stop each other for good.
         let is_open = turns.open.contains_key(&self.number);
         if kind == ErrorKind::OutcomeUnknown || (kind == ErrorKind::NotSent && is_open) {
-            let stopped = turns.open.split_off(&self.number);
-            turns.unaware.extend(stopped.into_values());
+            turns.stop_from(self.number);
         }
     }
 
     /// Notes that the caller has seen the result, or has dropped its future.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn finish(&self, seen: Seen) {
         let mut turns = self.order.0.lock();
-        if turns.open.remove(&self.number).is_none() {
+        turns.open.remove(&self.number);
+        // A stopped write that was in flight can succeed. That tells its caller nothing about its other writes.
+        if let Some(stopped) = turns.unaware.get_mut(&self.caller)
+            && stopped.remove(&self.number)
+            && (seen == Seen::NoSuccess || stopped.is_empty())
+        {
             turns.unaware.remove(&self.caller);
         }
     }
@@ -117,11 +134,15 @@ impl<D> Default for LastDestination<D> {
 impl<D: PartialEq + Copy> LastDestination<D> {
     /// Records that the write with `turn` goes to `destination`. Stops it instead if that could break the order.
     pub(crate) fn record(&mut self, turn: &WriteTurn, destination: D) {
-        if let Some((last, old)) = self.0.replace((turn.clone(), destination))
-            && old != destination
-            && turn.follows_unfinished(&last)
+        let Some((last, old)) = self.0.replace((turn.clone(), destination)) else { return };
+        let mut turns = turn.order.0.lock();
+        if old != destination
+            && let Some(&first) = turns.open.keys().next()
+            && first < turn.number
+            && first <= last.number
         {
-            turn.failed(ErrorKind::NotSent);
+            // This includes the unfinished write, so that its own task cannot continue either.
+            turns.stop_from(first);
         }
     }
 }
@@ -141,7 +162,7 @@ mod tests {
         lost.failed(ErrorKind::OutcomeUnknown);
         let unaware = order.next_turn();
         let unrelated = of_another_thread(&order);
-        lost.finish();
+        lost.finish(Seen::NoSuccess);
         let aware = order.next_turn();
         queued.failed(ErrorKind::NotSent);
         let stopped = [earlier, queued, unaware, unrelated, aware].map(|turn| turn.is_stopped());
@@ -154,8 +175,30 @@ mod tests {
         let lost = of_another_thread(&order);
         let _data = order.next_turn();
         lost.failed(ErrorKind::NotSent);
-        lost.finish();
+        lost.finish(Seen::NoSuccess);
         assert!(order.next_turn().is_stopped());
+    }
+
+    #[test]
+    fn the_success_of_a_stopped_write_does_not_hide_the_failure_of_the_next() {
+        let order = WriteOrder::default();
+        let lost = of_another_thread(&order);
+        let [in_flight, _unsent] = [(); 2].map(|()| order.next_turn());
+        lost.failed(ErrorKind::OutcomeUnknown);
+        in_flight.finish(Seen::Success);
+        assert!(order.next_turn().is_stopped());
+    }
+
+    #[test]
+    fn no_task_writes_to_a_new_destination_behind_its_unfinished_write_to_the_old_one() {
+        let order = WriteOrder::default();
+        let mut last = LastDestination::default();
+        let data = order.next_turn();
+        last.record(&data, "old");
+        last.record(&of_another_thread(&order), "new");
+        let ready = order.next_turn();
+        last.record(&ready, "new");
+        assert!(ready.is_stopped());
     }
 
     #[test]
