@@ -31,8 +31,9 @@ use crate::sys::terminal;
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 
-/// How long a subcommand may still print after a signal.
-const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a subcommand may take to stop and print its summary after a signal. It may be computing, on a busy
+/// machine, or be blocked on a full pipe.
+const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
