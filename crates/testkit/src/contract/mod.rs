@@ -57,6 +57,8 @@ pub mod ephemerals;
 #[doc(hidden)]
 pub mod limits;
 #[doc(hidden)]
+pub mod lost_writes;
+#[doc(hidden)]
 pub mod multi;
 #[doc(hidden)]
 pub mod order;

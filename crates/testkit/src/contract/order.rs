@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use zkcells::{Acl, ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version, WithTimeout};
+use zkcells::{ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version, WithTimeout};
 
 use super::Bench;
 
@@ -130,20 +130,6 @@ pub async fn a_write_behind_one_that_was_not_sent_is_not_sent(b: Bench) {
     let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
     b.refused(ready.await, ErrorKind::NotSent);
     b.refused(data.await, ErrorKind::NotSent);
-    assert_eq!(b.data("/ready").await, "old", "{b}");
-    b.set("/ready", "later").await;
-}
-
-/// Needs a subject that loses its first `set_acl`, so it is not among the clauses for all subjects.
-pub async fn a_write_behind_one_of_unknown_outcome_is_not_applied(b: Bench) {
-    b.make("/data", "old").await;
-    b.make("/ready", "old").await;
-    let lost = b.conn.set_acl(b.at("/data"), Acl::open(), Version::Any);
-    let ready = b.conn.set(b.at("/ready"), "new", Version::Exact(0));
-    let read = b.conn.get(b.at("/data"));
-    assert!(ready.await.is_err(), "{b}");
-    b.refused(lost.await, ErrorKind::OutcomeUnknown);
-    b.ok(read.await);
     assert_eq!(b.data("/ready").await, "old", "{b}");
     b.set("/ready", "later").await;
 }

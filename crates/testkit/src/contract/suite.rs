@@ -19,7 +19,7 @@ macro_rules! contract_suite {
             use super::*;
             $crate::contract_suite! {
                 @tests $subject;
-                order::a_write_behind_one_of_unknown_outcome_is_not_applied,
+                lost_writes::a_write_behind_one_of_unknown_outcome_is_not_applied,
             }
         }
     };
@@ -145,11 +145,11 @@ macro_rules! contract_suite {
             order::writes_apply_in_the_order_of_the_calls,
             order::operations_of_all_kinds_keep_their_order,
             order::a_refused_call_does_not_delay_the_next,
-            order::a_write_behind_one_that_was_not_sent_is_not_sent,
             order::a_watch_is_set_in_the_order_of_the_calls,
             order::sync_shows_writes_confirmed_to_others,
             order::sync_needs_no_node,
             order::sync_changes_nothing,
+            order::a_write_behind_one_that_was_not_sent_is_not_sent,
             read::get_returns_the_data_of_the_last_set,
             read::get_needs_a_node,
             read::exists_returns_none_for_a_missing_node,
