@@ -16,6 +16,11 @@ pub use crate::runtime::background::sleep;
 pub use crate::runtime::backoff::Backoff;
 pub use crate::spy::Spy;
 
+/// Whether `request` is a `read_many` that must reach its server as one request.
+pub fn is_atomic(request: &crate::conn::plumbing::Request) -> bool {
+    request.is_atomic
+}
+
 /// Connections to the ensembles of a cell, without a `MetaConn`.
 pub mod dialer {
     pub use crate::conn::meta::dialer::{

@@ -11,6 +11,7 @@ use zkcells::conn::plumbing::Op;
 use zkcells::tree::{
     Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
 };
+use zkcells::unstable::is_atomic;
 use zkcells::unstable::tree::NODES_PER_REQUEST;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
@@ -459,16 +460,10 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         let last_dir = last_dir.clone();
         let mut random = fastrand::Rng::with_seed(1);
         let reader = busy(&conn, move |op, writer| {
-            // A real connection would split a `read_many`.
-            let requests = match op {
-                Op::ReadMany(reads) => reads.len().div_ceil(NODES_PER_REQUEST),
-                _ => 1,
-            };
-            counted.fetch_add(requests, Ordering::Relaxed);
             if load == Load::Idle || !matches!(op, Op::ReadMany(_)) {
                 return;
             }
-            for _ in 0..5 * requests.div_ceil(2) {
+            for _ in 0..5 {
                 let path = partition(random.usize(..1500));
                 now(writer.set(&path, "", Version::Any)).unwrap();
                 if load == Load::NeverSettles {
@@ -481,10 +476,21 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
                 now(tree::remove_all(writer, format!("/app/dir-{last}"))).unwrap();
             }
         });
+        let reader = Intercept::new(reader).on(move |request| {
+            // A real connection would split a `read_many`.
+            let requests = match &request.op {
+                Op::ReadMany(reads) if !is_atomic(request) => {
+                    reads.len().div_ceil(NODES_PER_REQUEST)
+                }
+                _ => 1,
+            };
+            counted.fetch_add(requests, Ordering::Relaxed);
+            None
+        });
         let live = at(&*reader, "/app");
         let found = Cut::take(&live, options, || {}).await.unwrap().consistency();
         assert_eq!(matches!(found, Consistency::At(_)), load != Load::NeverSettles, "{found:?}");
-        calls.load(Ordering::Relaxed) / 2
+        calls.load(Ordering::Relaxed)
     };
     for (no_acl, base) in [(false, None), (true, None), (false, Some(&base))] {
         let options = CutOptions { no_acl, base };
