@@ -43,7 +43,7 @@ pub(crate) struct UnknownContender {
 
 impl UnknownContender {
     /// Whether it was created before the contender called `name`, which has `czxid`.
-    pub(super) fn is_before(&self, name: &str, czxid: Option<i64>) -> bool {
+    pub(crate) fn is_before(&self, name: &str, czxid: Option<i64>) -> bool {
         // Its ten digits need not be a sequence number, so they decide only without a stat.
         if let (Some(own), Some(czxid)) = (self.stat, czxid) {
             return own.czxid < czxid;

@@ -5,6 +5,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::common::contenders;
 use crate::recipes::common::permits::PermitName;
+use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
 use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::{
     CURATOR_LEASES, Directory, SemaphoreLayout, curator_lease_number,
@@ -76,7 +77,11 @@ impl SemaphoreState {
                     || one.node.stat.czxid < node.stat.mzxid;
                 one.holds = may_hold && !PermitRecord::is_marked(&one.node.data);
             }
-            return Ok(Some(SemaphoreState { layout, limit, contenders }));
+            let mut state = SemaphoreState { layout, limit, contenders };
+            for unknown in unknown_contenders(conn, path, &names).await? {
+                state.add_unknown(conn, unknown).await?;
+            }
+            return Ok(Some(state));
         };
         let mut all = if layout == SemaphoreLayout::Kazoo {
             // A counter has a number too, and Kazoo's barriers have such children.
@@ -114,6 +119,29 @@ impl SemaphoreState {
         Ok(Some(SemaphoreState { layout, limit, contenders: all }))
     }
 
+    /// Adds `unknown` as a contender for all permits. If it cannot be read, only its effect on the others shows.
+    async fn add_unknown(&mut self, conn: &dyn Conn, unknown: UnknownContender) -> Result<()> {
+        let node = match conn.get(&unknown.path).await {
+            Ok(node) => Some(node),
+            Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
+            Err(err) if err.kind() == ErrorKind::NoAuth => None,
+            Err(err) => return Err(err),
+        };
+        let is_later =
+            |one: &PermitContender| unknown.is_before(one.path.name(), Some(one.node.stat.czxid));
+        let position = self.contenders.iter().position(is_later).unwrap_or(self.contenders.len());
+        for later in &mut self.contenders[position..] {
+            later.holds = false;
+        }
+        if let Some(node) = node {
+            let permits = self.limit.unwrap_or(1);
+            let contender =
+                PermitContender { path: unknown.path, node, permits, holds: position == 0 };
+            self.contenders.insert(position, contender);
+        }
+        Ok(())
+    }
+
     /// How many permits are held.
     pub fn held(&self) -> u64 {
         self.contenders.iter().filter(|one| one.holds).map(|one| u64::from(one.permits)).sum()
@@ -148,8 +176,22 @@ mod tests {
 
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::model::{Acl, Perms};
+    use crate::model::{Acl, Mode, Perms};
     use crate::recipes::Semaphore;
+
+    #[tokio::test]
+    async fn an_older_unknown_contender_holds_all_permits() {
+        let conn = Arc::new(MemoryConn::new());
+        let path = ZkPath::new("/s").unwrap();
+        let semaphore = Semaphore::new(conn.clone(), &path, 2);
+        semaphore.acquire().await.unwrap().release().await;
+        conn.create("/s/other-0000000000", "", Mode::Ephemeral).await.unwrap();
+        let mut waiter = semaphore.acquire();
+        assert!(futures::poll!(&mut waiter).is_pending());
+        let state = SemaphoreState::find(&*conn, &path).await.unwrap().unwrap();
+        assert_eq!((state.held(), state.waiting()), (2, 1));
+        assert_eq!(state.contenders[0].path.name(), "other-0000000000");
+    }
 
     #[tokio::test]
     async fn a_waiter_without_a_mark_is_told_from_a_holder_under_an_earlier_limit() {
