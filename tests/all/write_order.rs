@@ -147,6 +147,24 @@ async fn writes_that_are_proved_applied_stop_nothing() {
 }
 
 #[tokio::test]
+async fn a_read_is_not_repeated_behind_a_later_write_to_its_node() {
+    let (proxy, conn) = relayed().await;
+    let witness =
+        connect(&address_of(&conn).replace(&proxy.addr(), &first_server()), PATIENT).await;
+    proxy.black_hole(Direction::ToClient);
+    let (same, parent, other) = (conn.get("/data"), conn.children("/"), conn.get("/ready"));
+    let _set = conn.set("/data", "new", Version::Any);
+    let _create = conn.create("/new", "", Mode::Persistent);
+    until("the writes", || async { witness.exists("/new").await.unwrap().is_some() }).await;
+    disconnect(&proxy, &conn).await;
+    proxy.heal();
+    proxy.accept();
+    assert_eq!(failure(same.await), Some(ErrorKind::ConnectionLoss));
+    assert_eq!(failure(parent.await), Some(ErrorKind::ConnectionLoss));
+    assert_eq!(other.await.unwrap().data, "old");
+}
+
+#[tokio::test]
 async fn a_write_ahead_of_one_of_unknown_outcome_is_sent_again() {
     let (proxy, conn) = relayed().await;
     proxy.black_hole(Direction::ToServer);

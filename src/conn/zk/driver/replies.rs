@@ -64,6 +64,7 @@ impl Driver {
         self.closing.replied();
         self.ephemerals.unreserve(&job.request);
         let feed = self.settle_watch(seq, &job, &result);
+        let may_reread = job.state.rereads < MAX_REREADS && !job.state.is_overwritten;
         match result {
             // The read has overtaken a throttled call, so it may lack the effect of that call.
             Ok(result) if self.calls.is_behind_throttled(seq) && !job.request.op.is_write() => {
@@ -71,7 +72,7 @@ impl Driver {
                 drop(self.with_watch(&job, result, feed));
                 self.repeat_in_order(seq, job);
             }
-            Ok(_) if feed == WatchFeed::Raced && job.state.rereads < MAX_REREADS => {
+            Ok(_) if feed == WatchFeed::Raced && may_reread => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
             }

@@ -79,6 +79,12 @@ impl Driver {
             self.fail_unsent(job);
             return None;
         }
+        if job.state.is_overwritten {
+            let why =
+                "its reply was lost, and a later write may have changed its node; read it again";
+            job.fail(ErrorKind::ConnectionLoss, why);
+            return None;
+        }
         let refusal = job.check_order().err().map(Err);
         if let Some(result) = refusal.or_else(|| self.local_reply(&job.request)) {
             job.answer(result);

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::throttle::{Throttle, must_precede};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, UnsentCalls};
-use crate::model::{ErrorKind, Moment, Reply, Request};
+use crate::model::{ErrorKind, Moment, MultiOp, Op, Reply, Request, ZkPath};
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
@@ -102,6 +102,9 @@ impl Calls {
     pub(crate) fn sent(&mut self, seq: u64, mut job: Job) {
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
+            for earlier in self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier) {
+                earlier.state.is_overwritten |= overwrites(&job.request, &earlier.request);
+            }
         }
         self.nodes_in_flight += job.state.nodes;
         self.in_flight.insert(seq, job);
@@ -247,6 +250,31 @@ impl Calls {
         self.unsent.is_empty()
             && !self.has_unresolved()
             && self.in_flight.values().all(Job::is_withdrawn)
+    }
+}
+
+/// Whether `write` changes what `read` returns, and both must keep their order.
+fn overwrites(write: &Request, read: &Request) -> bool {
+    if write.is_reorderable || read.is_reorderable {
+        return false;
+    }
+    // A create or a delete also changes the children and the stat of the parent.
+    let changes = |node: &ZkPath| {
+        let is_near = |path: &ZkPath| path == node || path.parent().as_ref() == Some(node);
+        match &write.op {
+            Op::Create { .. } | Op::Delete { .. } => is_near(&write.path),
+            Op::Multi(ops) => ops.iter().any(|op| match op {
+                MultiOp::Check { .. } => false,
+                MultiOp::Set { path, .. } => path == node,
+                op => is_near(op.path()),
+            }),
+            _ => write.path == *node,
+        }
+    };
+    match &read.op {
+        Op::Get(_) | Op::Children(_) | Op::Exists(_) | Op::Acl => changes(&read.path),
+        Op::ReadMany(reads) => reads.iter().any(|read| changes(read.path())),
+        _ => false,
     }
 }
 
