@@ -64,7 +64,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   `ConnectionLoss`.
 /// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes of its
 ///   cell that are queued behind it are not sent or resent. Neither are new writes of their tasks, until a task has
-///   awaited or dropped one of the failed writes. These writes fail with `NotSent`, or with `OutcomeUnknown` if they
+///   awaited one such error, or has no such write left. These writes fail with `NotSent`, or with `OutcomeUnknown` if they
 ///   may have been applied. Reads and [`Reorderable`](crate::Reorderable) writes are exempt.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.

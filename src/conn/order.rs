@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Conn, Pending};
-use crate::model::{Reply, Request, Result, Seen, WriteOrder, WriteTurn};
+use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};
 
 impl WriteOrder {
     /// Passes `request` to `send`. A write gets its turn first, unless it has one or is reorderable.
@@ -23,7 +23,7 @@ impl WriteOrder {
         if !is_first_connection {
             return reply;
         }
-        let write = UnfinishedWrite { turn, seen: Seen::NoSuccess };
+        let write = UnfinishedWrite { turn, seen: Seen::NoLoss };
         if let Some(result @ Ok(_)) = reply.peek() {
             write.finish(result);
             return reply;
@@ -36,7 +36,7 @@ impl WriteOrder {
     }
 }
 
-/// Reports a failure, unless the connection has done that, which has stopped `turn`.
+/// Reports a failure, unless `turn` is stopped already.
 fn report(turn: &WriteTurn, result: &Result<Reply>) {
     if let Err(err) = result
         && !turn.is_stopped()
@@ -54,8 +54,10 @@ struct UnfinishedWrite {
 impl UnfinishedWrite {
     fn finish(mut self, result: &Result<Reply>) {
         report(&self.turn, result);
-        if result.is_ok() {
-            self.seen = Seen::Success;
+        if let Err(err) = result
+            && matches!(err.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotSent)
+        {
+            self.seen = Seen::Loss;
         }
     }
 }
@@ -102,5 +104,28 @@ impl<C: Conn> Conn for Reorderable<C> {
 impl<C: Conn> fmt::Display for Reorderable<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::model::{Op, Version, ZkPath};
+
+    #[test]
+    fn the_rejection_of_a_stopped_write_does_not_hide_the_loss_of_the_next() {
+        let order = WriteOrder::default();
+        let fail = |kind: ErrorKind| {
+            let delete = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
+            order.call(delete, |_| Pending::ready(Err(kind.into())))
+        };
+        let of_another = std::thread::scope(|scope| scope.spawn(|| order.next_turn()).join());
+        let rejected = fail(ErrorKind::NoNode);
+        let _unsent = order.next_turn();
+        of_another.unwrap().failed(ErrorKind::OutcomeUnknown);
+        assert!(rejected.now_or_never().unwrap().is_err());
+        assert!(order.next_turn().is_stopped());
     }
 }

@@ -6,7 +6,7 @@
 //! still counts.
 //!
 //! A write can be lost or stopped between two calls that a task makes in a row. So the new writes of that task are
-//! stopped, too, until it has seen one of the errors.
+//! stopped, too, until it has seen one of the errors. A change of destination also stops writes; see `LastDestination`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ struct Turns {
     last: u64,
     /// The writes that are not stopped, and whose callers have not seen a result.
     open: BTreeMap<u64, Caller>,
-    /// The unfinished writes that are lost or stopped, by caller. A caller is removed when it sees one of them fail.
+    /// The unfinished writes that are lost or stopped, by caller. A caller is removed when it sees a loss.
     unaware: HashMap<Caller, HashSet<u64>>,
 }
 
@@ -65,9 +65,10 @@ pub(crate) struct WriteTurn {
 /// What the caller of a write has learned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seen {
-    Success,
-    /// An error, or nothing because it has dropped the future.
-    NoSuccess,
+    /// The error `OutcomeUnknown` or `NotSent`.
+    Loss,
+    /// Another result, or nothing because it has dropped the future.
+    NoLoss,
 }
 
 impl WriteOrder {
@@ -109,10 +110,10 @@ impl WriteTurn {
     pub(crate) fn finish(&self, seen: Seen) {
         let mut turns = self.order.0.lock();
         turns.open.remove(&self.number);
-        // A stopped write that was in flight can succeed. That tells its caller nothing about its other writes.
+        // A stopped write that was in flight can get a reply. That tells its caller nothing about its other writes.
         if let Some(stopped) = turns.unaware.get_mut(&self.caller)
             && stopped.remove(&self.number)
-            && (seen == Seen::NoSuccess || stopped.is_empty())
+            && (seen == Seen::Loss || stopped.is_empty())
         {
             turns.unaware.remove(&self.caller);
         }
@@ -132,7 +133,8 @@ impl<D> Default for LastDestination<D> {
 }
 
 impl<D: PartialEq + Copy> LastDestination<D> {
-    /// Records that the write with `turn` goes to `destination`. Stops it instead if that could break the order.
+    /// Records that the write with `turn` goes to `destination`. If an earlier write to another destination is
+    /// unfinished, stops all unfinished writes.
     pub(crate) fn record(&mut self, turn: &WriteTurn, destination: D) {
         let Some((last, old)) = self.0.replace((turn.clone(), destination)) else { return };
         let mut turns = turn.order.0.lock();
@@ -162,7 +164,7 @@ mod tests {
         lost.failed(ErrorKind::OutcomeUnknown);
         let unaware = order.next_turn();
         let unrelated = of_another_thread(&order);
-        lost.finish(Seen::NoSuccess);
+        lost.finish(Seen::Loss);
         let aware = order.next_turn();
         queued.failed(ErrorKind::NotSent);
         let stopped = [earlier, queued, unaware, unrelated, aware].map(|turn| turn.is_stopped());
@@ -175,7 +177,7 @@ mod tests {
         let lost = of_another_thread(&order);
         let _data = order.next_turn();
         lost.failed(ErrorKind::NotSent);
-        lost.finish(Seen::NoSuccess);
+        lost.finish(Seen::Loss);
         assert!(order.next_turn().is_stopped());
     }
 
@@ -185,7 +187,7 @@ mod tests {
         let lost = of_another_thread(&order);
         let [in_flight, _unsent] = [(); 2].map(|()| order.next_turn());
         lost.failed(ErrorKind::OutcomeUnknown);
-        in_flight.finish(Seen::Success);
+        in_flight.finish(Seen::NoLoss);
         assert!(order.next_turn().is_stopped());
     }
 
