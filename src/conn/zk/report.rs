@@ -93,7 +93,7 @@ impl SessionReporter {
         let outage = self.outage();
         outage.reason = Some(err.why.clone());
         // Other reasons change often while servers restart, and need nobody's attention.
-        if err.is_about_credentials
+        if (err.is_about_credentials || err.has_rejecting_server)
             && !std::mem::replace(&mut outage.has_credentials_reason, true)
             && outage.is_reported
         {

@@ -88,6 +88,8 @@ pub(super) struct DialError {
     pub(super) has_read_only: bool,
     /// Whether somebody must act: authentication or TLS has failed, or the servers speak another protocol.
     pub(super) is_about_credentials: bool,
+    /// Whether a server rejects the credentials, while others cannot be reached.
+    pub(super) has_rejecting_server: bool,
 }
 
 impl DialError {
@@ -99,6 +101,7 @@ impl DialError {
             is_refusal: failures.are_all_refused(),
             has_read_only: failures.has_read_only(),
             is_about_credentials: failures.are_final(),
+            has_rejecting_server: false,
         }
     }
 
@@ -111,6 +114,7 @@ impl DialError {
             is_refusal: false,
             has_read_only: false,
             is_about_credentials,
+            has_rejecting_server: false,
         }
     }
 
@@ -402,7 +406,7 @@ impl Dial<'_> {
         failures.add_rejections(&self.rejections);
         let mut err = DialError::not_sent(&failures).transient_unless_first(&self.wanted);
         if !self.rejecting.is_empty() {
-            err.is_about_credentials = true;
+            err.has_rejecting_server = true;
             err.advice = "check the credentials, and that the other servers run";
         } else if err.has_read_only && self.options.allow_read_only {
             err.advice = match self.wanted {

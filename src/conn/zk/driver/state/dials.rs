@@ -105,7 +105,7 @@ impl Dials {
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
         match &self.failure {
-            Some(err) if err.kind == ErrorKind::AuthFailed => self.after_rejections.next_delay(),
+            Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
             _ => self.pauses.next_delay(),
         }
     }
@@ -205,6 +205,7 @@ mod tests {
             is_refusal: true,
             has_read_only: false,
             is_about_credentials: false,
+            has_rejecting_server: false,
         }
     }
 
@@ -229,10 +230,10 @@ mod tests {
     #[test]
     fn pauses_grow_longer_only_while_all_servers_reject_the_credentials() {
         let mut dials = Dials::new(hosts(), system());
-        dials.failed(DialError { kind: ErrorKind::AuthFailed, ..refusal() }, Moment::now());
+        dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
         let longest = (0..5).map(|_| dials.next_pause()).max().unwrap();
         assert!(longest > Duration::from_secs(1), "{longest:?}");
-        dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
+        dials.failed(DialError { has_rejecting_server: true, ..refusal() }, Moment::now());
         assert!(dials.next_pause() <= Duration::from_millis(500));
     }
 
