@@ -31,8 +31,8 @@ use crate::sys::terminal;
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 
-/// How long a subcommand may take to stop and print its summary after a signal. It may be computing, on a busy
-/// machine, or be blocked on a full pipe.
+/// How long a subcommand may take to stop and print its summary after a signal. A busy machine needs this
+/// long. The limit is reached if a full pipe blocks the output.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line, and returns the exit code.
@@ -150,7 +150,10 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         signal = signal_for_process(&mut signals, &owner) => {
             task.abort();
             // Lets the subcommand print what its destructors have to report, unless it blocks.
-            let _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task).await;
+            tokio::select! {
+                _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task) => {}
+                again = signals.recv() => return Ok(signals::exit_code(again)),
+            }
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
     };
