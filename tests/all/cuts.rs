@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use zkcells::conn::plumbing::Op;
+use zkcells::conn::plumbing::{Op, Request};
 use zkcells::tree::{
     Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
 };
@@ -109,14 +109,14 @@ async fn backup(source: &dyn Source) -> Archive {
 /// Returns a connection to the tree of `conn` that calls `write` before each request and before each reply.
 fn busy(
     conn: &MemoryConn,
-    mut write: impl FnMut(&Op, &MemoryConn) + Send + 'static,
+    mut write: impl FnMut(&Request, &MemoryConn) + Send + 'static,
 ) -> Arc<Intercept<MemoryConn>> {
     let reader = Arc::new(conn.ensemble().connect());
     let writer = conn.ensemble().connect();
     Intercept::new(reader.clone()).on(move |request| {
-        write(&request.op, &writer);
+        write(request, &writer);
         let reply = reader.call(request.clone());
-        write(&request.op, &writer);
+        write(request, &writer);
         Some(reply)
     })
 }
@@ -158,7 +158,7 @@ async fn compare_cuts_with_all_states(counter: Option<i32>) {
         record(&conn, &states);
         let recorded = states.clone();
         let odds = random.u8(3..12);
-        let reader = busy(&conn, move |op, writer| {
+        let reader = busy(&conn, move |Request { op, .. }, writer| {
             // There is an ACL request for each node, and the same rate for them would only cost time.
             let odds = if matches!(op, Op::Acl) { 12 * odds } else { odds };
             while bank.random.u8(..odds + 1) <= 1 {
@@ -235,7 +235,7 @@ async fn many_changes_during_a_scan_are_read_in_ordinary_batches_first() {
     let conn = MemoryConn::new();
     let mut bank = Bank::open(&conn, "/bank", "a", 5000, 1).await;
     let mut left = 6000;
-    let reader = busy(&conn, move |op, writer| {
+    let reader = busy(&conn, move |Request { op, .. }, writer| {
         while matches!(op, Op::Children(_)) && left > 0 {
             left -= 1;
             now(writer.multi(bank.transaction())).unwrap();
@@ -257,7 +257,7 @@ async fn large_changed_nodes_are_not_read_in_one_request() {
     let most = Arc::new(AtomicUsize::new(0));
     let largest = most.clone();
     let mut lists = 0;
-    let reader = busy(&conn, move |op, writer| match op {
+    let reader = busy(&conn, move |Request { op, .. }, writer| match op {
         Op::Children(_) => {
             lists += 1;
             for path in paths.take_if(|_| lists == 3).into_iter().flatten() {
@@ -300,7 +300,7 @@ async fn a_new_acl_is_in_the_cut_although_it_raises_no_event() {
     let mut new_acl = Some(closed.clone());
     // The scan has left `/app` when it lists the children of `/app/z`.
     let mut lists = 0;
-    let reader = busy(&conn, move |op, writer| {
+    let reader = busy(&conn, move |Request { op, .. }, writer| {
         lists += usize::from(matches!(op, Op::Children(_)));
         if let Some(acl) = new_acl.take_if(|_| lists == 3) {
             now(writer.set_acl("/app", acl, Version::Any)).unwrap();
@@ -341,7 +341,7 @@ async fn a_tree_that_never_settles_is_marked_with_its_busy_paths() {
     let conn = MemoryEnsemble::from_json(r#"{"/app/dir-0/a": ""}"#).unwrap().connect();
     let mut count = 0;
     // Each change is to a node that no read has found yet, and that is gone before the next read.
-    let reader = busy(&conn, move |op, writer| {
+    let reader = busy(&conn, move |Request { op, .. }, writer| {
         if !matches!(op, Op::ReadMany(_)) {
             return;
         }
@@ -425,7 +425,7 @@ async fn a_directory_with_a_full_counter_has_a_cut_while_it_grows() {
     let conn = MemoryEnsemble::from_json(r#"{"/log": ""}"#).unwrap().connect();
     conn.ensemble().set_sequence("/log", i32::MAX).unwrap();
     let mut count = 0;
-    let reader = busy(&conn, move |op, writer| {
+    let reader = busy(&conn, move |Request { op, .. }, writer| {
         if matches!(op, Op::ReadMany(_)) {
             count += 1;
             now(writer.create(format!("/log/{count}"), "", Mode::Persistent)).unwrap();
@@ -459,11 +459,19 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         let counted = calls.clone();
         let last_dir = last_dir.clone();
         let mut random = fastrand::Rng::with_seed(1);
-        let reader = busy(&conn, move |op, writer| {
-            if load == Load::Idle || !matches!(op, Op::ReadMany(_)) {
+        let reader = busy(&conn, move |request, writer| {
+            // A real connection would split a `read_many`.
+            let requests = match &request.op {
+                Op::ReadMany(reads) if !is_atomic(request) => {
+                    reads.len().div_ceil(NODES_PER_REQUEST)
+                }
+                _ => 1,
+            };
+            counted.fetch_add(requests, Ordering::Relaxed);
+            if load == Load::Idle || !matches!(request.op, Op::ReadMany(_)) {
                 return;
             }
-            for _ in 0..5 {
+            for _ in 0..5 * requests.div_ceil(2) {
                 let path = partition(random.usize(..1500));
                 now(writer.set(&path, "", Version::Any)).unwrap();
                 if load == Load::NeverSettles {
@@ -476,21 +484,10 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
                 now(tree::remove_all(writer, format!("/app/dir-{last}"))).unwrap();
             }
         });
-        let reader = Intercept::new(reader).on(move |request| {
-            // A real connection would split a `read_many`.
-            let requests = match &request.op {
-                Op::ReadMany(reads) if !is_atomic(request) => {
-                    reads.len().div_ceil(NODES_PER_REQUEST)
-                }
-                _ => 1,
-            };
-            counted.fetch_add(requests, Ordering::Relaxed);
-            None
-        });
         let live = at(&*reader, "/app");
         let found = Cut::take(&live, options, || {}).await.unwrap().consistency();
         assert_eq!(matches!(found, Consistency::At(_)), load != Load::NeverSettles, "{found:?}");
-        calls.load(Ordering::Relaxed)
+        calls.load(Ordering::Relaxed) / 2
     };
     for (no_acl, base) in [(false, None), (true, None), (false, Some(&base))] {
         let options = CutOptions { no_acl, base };

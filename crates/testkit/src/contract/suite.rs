@@ -315,5 +315,7 @@ mod tests {
             );
         }
         assert_eq!(written, clauses());
+        let lossy = include_str!("lost_writes.rs").matches("pub async fn ").count();
+        assert_eq!(include_str!("suite.rs").matches(concat!("lost_writes", "::")).count(), lossy);
     }
 }
