@@ -78,9 +78,7 @@ impl SemaphoreState {
                 one.holds = may_hold && !PermitRecord::is_marked(&one.node.data);
             }
             let mut state = SemaphoreState { layout, limit, contenders };
-            for unknown in unknown_contenders(conn, path, &names).await? {
-                state.add_unknown(conn, unknown).await?;
-            }
+            state.add_unknown(conn, &unknown_contenders(conn, path, &names).await?).await?;
             return Ok(Some(state));
         };
         let mut all = if layout == SemaphoreLayout::Kazoo {
@@ -119,27 +117,39 @@ impl SemaphoreState {
         Ok(Some(SemaphoreState { layout, limit, contenders: all }))
     }
 
-    /// Adds `unknown` as a contender for all permits. If it cannot be read, only its effect on the others shows.
-    async fn add_unknown(&mut self, conn: &dyn Conn, unknown: UnknownContender) -> Result<()> {
-        let node = match conn.get(&unknown.path).await {
-            Ok(node) => Some(node),
-            Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
-            Err(err) if err.kind() == ErrorKind::NoAuth => None,
-            Err(err) => return Err(err),
-        };
-        let is_later =
-            |one: &PermitContender| unknown.is_before(one.path.name(), Some(one.node.stat.czxid));
-        let position = self.contenders.iter().position(is_later).unwrap_or(self.contenders.len());
-        for later in &mut self.contenders[position..] {
-            later.holds = false;
+    /// Adds `unknown` as contenders for all permits. One that cannot be read is not listed, but later contenders are
+    /// shown as waiting.
+    async fn add_unknown(&mut self, conn: &dyn Conn, unknown: &[UnknownContender]) -> Result<()> {
+        let mut existing = Vec::new();
+        for one in unknown {
+            match conn.get(&one.path).await {
+                Ok(node) => {
+                    let position = self.position_after(one);
+                    let permits = self.limit.unwrap_or(1);
+                    let path = one.path.clone();
+                    let contender = PermitContender { path, node, permits, holds: position == 0 };
+                    self.contenders.insert(position, contender);
+                }
+                Err(err) if err.kind() == ErrorKind::NoNode => continue,
+                Err(err) if err.kind() == ErrorKind::NoAuth => {}
+                Err(err) => return Err(err),
+            }
+            existing.push(one);
         }
-        if let Some(node) = node {
-            let permits = self.limit.unwrap_or(1);
-            let contender =
-                PermitContender { path: unknown.path, node, permits, holds: position == 0 };
-            self.contenders.insert(position, contender);
+        for one in existing {
+            let position = self.position_after(one);
+            for later in &mut self.contenders[position..] {
+                later.holds = false;
+            }
         }
         Ok(())
+    }
+
+    /// The position of the first contender that is younger than `unknown`.
+    fn position_after(&self, unknown: &UnknownContender) -> usize {
+        let is_younger =
+            |one: &PermitContender| unknown.is_before(one.path.name(), Some(one.node.stat.czxid));
+        self.contenders.iter().position(is_younger).unwrap_or(self.contenders.len())
     }
 
     /// How many permits are held.
