@@ -61,11 +61,11 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
 ///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has
 ///   overtaken fails with `NotSent`. A read is not repeated once a later write to its node was sent, but fails with
-///   `ConnectionLoss`.
+///   `ConnectionLoss`, unless one of the two is reorderable.
 /// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes of its
-///   cell that are queued behind it are not sent or resent. Neither are new writes of their tasks, until a task has
-///   awaited one such error, or has no such write left. These writes fail with `NotSent`, or with `OutcomeUnknown` if they
-///   may have been applied. Reads and [`Reorderable`](crate::Reorderable) writes are exempt.
+///   cell that are queued behind it are not sent or resent. They fail with `NotSent`, or with `OutcomeUnknown` if
+///   they may have been applied. So do new writes of their tasks, until a task has awaited one of these errors, or has
+///   awaited or dropped all its stopped writes. Reads and [`Reorderable`](crate::Reorderable) writes are exempt.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its

@@ -121,10 +121,11 @@ mod tests {
             let delete = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
             order.call(delete, |_| Pending::ready(Err(kind.into())))
         };
-        let of_another = std::thread::scope(|scope| scope.spawn(|| order.next_turn()).join());
+        let other_turn =
+            std::thread::scope(|scope| scope.spawn(|| order.next_turn()).join().unwrap());
         let rejected = fail(ErrorKind::NoNode);
         let _unsent = order.next_turn();
-        of_another.unwrap().failed(ErrorKind::OutcomeUnknown);
+        other_turn.failed(ErrorKind::OutcomeUnknown);
         assert!(rejected.now_or_never().unwrap().is_err());
         assert!(order.next_turn().is_stopped());
     }

@@ -20,7 +20,8 @@ impl MetaConn {
     /// Splits the reads by cell and sends them at once. An error of one cell fails only the reads of that
     /// cell.
     pub(super) fn read_many(&self, request: Request) -> Pending<Reply> {
-        let Request { timing, session, is_atomic, has_timeout_per_reply, .. } = request;
+        let Request { timing, session, is_atomic, has_timeout_per_reply, is_reorderable, .. } =
+            request;
         let Op::ReadMany(reads) = request.op else {
             return Pending::ready(Err(request.error(ErrorKind::Unexpected)));
         };
@@ -39,8 +40,14 @@ impl MetaConn {
             .filter_map(|part| {
                 let path = part.reads.first()?.path().clone();
                 let request = Request::new(Op::ReadMany(part.reads.clone()), path);
-                let request =
-                    Request { timing, session, is_atomic, has_timeout_per_reply, ..request };
+                let request = Request {
+                    timing,
+                    session,
+                    is_atomic,
+                    has_timeout_per_reply,
+                    is_reorderable,
+                    ..request
+                };
                 let answer = part.route.conn.call(request);
                 Some(async move { (part, answer.await) })
             })

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::throttle::{Throttle, must_precede};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, UnsentCalls};
-use crate::model::{ErrorKind, Moment, MultiOp, Op, Reply, Request, ZkPath};
+use crate::model::{ErrorKind, Moment, Op, Reply, Request};
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
@@ -102,12 +102,22 @@ impl Calls {
     pub(crate) fn sent(&mut self, seq: u64, mut job: Job) {
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
-            for earlier in self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier) {
-                earlier.state.is_overwritten |= overwrites(&job.request, &earlier.request);
-            }
+            self.mark_overwritten(seq, &job.request);
         }
         self.nodes_in_flight += job.state.nodes;
         self.in_flight.insert(seq, job);
+    }
+
+    /// Marks the reads in flight that would show `write`, the call `seq`, if they were repeated.
+    fn mark_overwritten(&mut self, seq: u64, write: &Request) {
+        if write.is_reorderable {
+            return;
+        }
+        for (_, earlier) in self.in_flight.range_mut(..seq) {
+            let op = &earlier.request.op;
+            let returns_nodes = !op.is_write() && !matches!(op, Op::Sync | Op::Lease { .. });
+            earlier.state.is_overwritten |= returns_nodes && must_precede(&earlier.request, write);
+        }
     }
 
     pub(crate) fn nodes_in_flight(&self) -> usize {
@@ -153,7 +163,9 @@ impl Calls {
     // --- throttled ----------------------------------------------------------------------------
 
     /// Queues a call again that was throttled, or was behind such a call.
-    pub(crate) fn repeat_in_order(&mut self, seq: u64, job: Job, now: Moment) {
+    pub(crate) fn repeat_in_order(&mut self, seq: u64, mut job: Job, now: Moment) {
+        // The later write may be throttled, too. If it is not, `fail_overtaken` fails this call.
+        job.state.is_overwritten = false;
         self.throttle.repeat(seq, now);
         self.unsent.insert(seq, job);
     }
@@ -250,31 +262,6 @@ impl Calls {
         self.unsent.is_empty()
             && !self.has_unresolved()
             && self.in_flight.values().all(Job::is_withdrawn)
-    }
-}
-
-/// Whether `write` changes what `read` returns, and both must keep their order.
-fn overwrites(write: &Request, read: &Request) -> bool {
-    if write.is_reorderable || read.is_reorderable {
-        return false;
-    }
-    // A create or a delete also changes the children and the stat of the parent.
-    let changes = |node: &ZkPath| {
-        let is_near = |path: &ZkPath| path == node || path.parent().as_ref() == Some(node);
-        match &write.op {
-            Op::Create { .. } | Op::Delete { .. } => is_near(&write.path),
-            Op::Multi(ops) => ops.iter().any(|op| match op {
-                MultiOp::Check { .. } => false,
-                MultiOp::Set { path, .. } => path == node,
-                op => is_near(op.path()),
-            }),
-            _ => write.path == *node,
-        }
-    };
-    match &read.op {
-        Op::Get(_) | Op::Children(_) | Op::Exists(_) | Op::Acl => changes(&read.path),
-        Op::ReadMany(reads) => reads.iter().any(|read| changes(read.path())),
-        _ => false,
     }
 }
 

@@ -17,7 +17,8 @@ use crate::runtime::backoff::Backoff;
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
-/// The pauses while all servers reject the credentials. Such a dial costs each server a handshake, and rarely helps.
+/// The pauses while authentication or TLS fails on all servers. Such a dial costs each server a handshake, and
+/// rarely helps.
 const PAUSES_AFTER_REJECTIONS: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(3));
 
