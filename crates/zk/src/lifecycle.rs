@@ -31,9 +31,12 @@ use crate::sys::terminal;
 /// How long sessions may take to close after a signal or a lost lock, when cells may be unreachable.
 const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 
-/// How long a subcommand may take to stop and print its summary after a signal. A busy machine needs this
-/// long. The limit is reached if a full pipe blocks the output.
+/// How long a subcommand may take to stop and print its summary after a signal. It is long enough for a busy
+/// machine. The limit is reached if a full pipe blocks the output.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a second signal has no effect, because `timeout` and others deliver one signal twice.
+const SECOND_SIGNAL_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
@@ -149,10 +152,14 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         },
         signal = signal_for_process(&mut signals, &owner) => {
             task.abort();
+            let second_signal = async {
+                tokio::time::sleep(SECOND_SIGNAL_DELAY).await;
+                signals.recv().await
+            };
             // Lets the subcommand print what its destructors have to report, unless it blocks.
             tokio::select! {
                 _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task) => {}
-                again = signals.recv() => return Ok(signals::exit_code(again)),
+                again = second_signal => return Ok(signals::exit_code(again)),
             }
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
