@@ -5,7 +5,7 @@
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
 use zkcells::Reorderable;
@@ -141,6 +141,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         }
         code
     });
+    let mut ignored_until = Instant::now();
     let (code, close_timeout) = tokio::select! {
         ended = &mut task => match ended {
             // The caller should learn soon that a lock was lost. The cell is probably unreachable, too.
@@ -152,14 +153,11 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         },
         signal = signal_for_process(&mut signals, &owner) => {
             task.abort();
-            let second_signal = async {
-                tokio::time::sleep(SECOND_SIGNAL_DELAY).await;
-                signals.recv().await
-            };
+            ignored_until = Instant::now() + SECOND_SIGNAL_DELAY;
             // Lets the subcommand print what its destructors have to report, unless it blocks.
             tokio::select! {
                 _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task) => {}
-                again = second_signal => return Ok(signals::exit_code(again)),
+                again = signal_after(&mut signals, ignored_until) => return Ok(signals::exit_code(again)),
             }
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
@@ -172,7 +170,17 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     tokio::select! {
         // If a session cannot be closed, it expires. The exit code does not change.
         _ = tokio::time::timeout(close_timeout, closed) => Ok(code),
-        signal = signals.recv() => Ok(signals::exit_code(signal)),
+        signal = signal_after(&mut signals, ignored_until) => Ok(signals::exit_code(signal)),
+    }
+}
+
+/// Waits for a signal, and ignores those that arrive before `start`.
+async fn signal_after(signals: &mut Signals, start: Instant) -> Signal {
+    loop {
+        let signal = signals.recv().await;
+        if Instant::now() >= start {
+            return signal;
+        }
     }
 }
 
