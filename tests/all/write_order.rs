@@ -154,6 +154,8 @@ async fn a_read_is_not_repeated_behind_a_later_write_to_its_node() {
     proxy.black_hole(Direction::ToClient);
     let (same, parent, other) = (conn.get("/data"), conn.children("/"), conn.get("/ready"));
     let _set = conn.set("/data", "new", Version::Any);
+    let _check = conn.multi(Multi::new().check("/ready", Version::Any));
+    let _set_child = conn.set("/ready/child", "", Version::Any);
     let _create = conn.create("/new", "", Mode::Persistent);
     until("the writes", || async { witness.exists("/new").await.unwrap().is_some() }).await;
     disconnect(&proxy, &conn).await;

@@ -115,7 +115,8 @@ impl Calls {
         }
         for (_, earlier) in self.in_flight.range_mut(..seq) {
             let op = &earlier.request.op;
-            let returns_nodes = !op.is_write() && !matches!(op, Op::Sync | Op::Lease { .. });
+            let returns_nodes =
+                !op.is_write() && !matches!(op, Op::Sync | Op::Lease { .. } | Op::WhoAmI);
             earlier.state.is_overwritten |= returns_nodes && must_precede(&earlier.request, write);
         }
     }

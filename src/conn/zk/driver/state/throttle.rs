@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
-use crate::model::{Moment, Request};
+use crate::model::{Moment, MultiOp, Op, Request, ZkPath};
 use crate::runtime::backoff::Backoff;
 
 /// How long after a throttled call a write waits for the replies to earlier calls.
@@ -89,12 +89,23 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     if earlier.is_reorderable {
         return false;
     }
+    if earlier.op.is_write() {
+        return true;
+    }
     let read = earlier.paths();
-    earlier.op.is_write()
-        || write.paths().into_iter().any(|written| {
-            read.contains(&written)
-                || written.parent().is_some_and(|parent| read.contains(&&parent))
-        })
+    // A create or a delete also changes the children and the stat of the parent.
+    let shows_entry = |path: &ZkPath| {
+        read.contains(&path) || path.parent().is_some_and(|parent| read.contains(&&parent))
+    };
+    match &write.op {
+        Op::Create { .. } | Op::Delete { .. } => shows_entry(&write.path),
+        Op::Multi(ops) => ops.iter().any(|op| match op {
+            MultiOp::Check { .. } => false,
+            MultiOp::Set { path, .. } => read.contains(&path),
+            op => shows_entry(op.path()),
+        }),
+        _ => read.contains(&&write.path),
+    }
 }
 
 #[cfg(test)]
