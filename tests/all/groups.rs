@@ -366,7 +366,8 @@ mod real_time {
     }
 }
 
-#[tokio::test]
+/// Under a paused clock, the task of the list cannot run before the first `get`.
+#[tokio::test(start_paused = true)]
 async fn a_shared_list_is_current_without_next_and_ends_with_its_last_clone() {
     let conn = Arc::new(MemoryConn::new());
     let _me = Group::new(conn.ensemble().connect(), "/g").join_json("a", "hunter2").await.unwrap();
