@@ -152,7 +152,9 @@ async fn a_read_is_not_repeated_behind_a_later_write_to_its_node() {
     let witness =
         connect(&address_of(&conn).replace(&proxy.addr(), &first_server()), PATIENT).await;
     proxy.black_hole(Direction::ToClient);
-    let (same, parent, other) = (conn.get("/data"), conn.children("/"), conn.get("/ready"));
+    let same = conn.get("/data");
+    let parent = conn.children("/");
+    let other = conn.get("/ready");
     let _set = conn.set("/data", "new", Version::Any);
     let _check = conn.multi(Multi::new().check("/ready", Version::Any));
     let _set_child = conn.set("/ready/child", "", Version::Any);
