@@ -54,7 +54,8 @@
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
 //! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`WithTimeout`], [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
-//! | many nodes | [`tree`], [`wildcard`], [`view`]; [`rollout`] changes many cells by a plan |
+//! | many nodes | [`tree`], [`wildcard`], [`view`] |
+//! | copies, renames, and changes of many cells by a plan | the crate `zkcells-change` |
 //! | coordination | [`change`]; [`recipes`]: locks, read-write locks, semaphores, elections, barriers, queues, counters, groups, typed nodes, shard locks, PID nodes, fenced registers |
 //! | service discovery | [`naming`] |
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
@@ -134,7 +135,6 @@ pub mod naming;
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 pub mod recipes;
-pub mod rollout;
 mod runtime;
 #[cfg(any(test, feature = "unstable"))]
 mod spy;

@@ -65,22 +65,27 @@ pub mod tls {
 
 /// The steps of the operations on subtrees.
 pub mod tree {
-    pub use crate::tree::batch::write as write_in_batches;
+    pub use crate::tree::batch::{
+        Batch, COUNTER_STEP, attribute_error, counter_step, send_batch, send_one,
+        write as write_in_batches,
+    };
     pub use crate::tree::cut::{INTERRUPTED, Tracker, Value, some_of};
-    pub use crate::tree::diff::{common_scope, compared_scope, no_acls, pairs};
+    pub use crate::tree::diff::{
+        check_root_identity, common_scope, compared_scope, no_acls, pairs, root_identity,
+    };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
-    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, Transaction};
-    pub use crate::tree::openness::{is_more_open, is_open, is_same_acl_version, reveals};
+    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_lost, repeat};
+    pub use crate::tree::openness::{
+        hidden_acl, is_more_open, is_open, is_same_acl_version, may_replace, reveals,
+    };
     pub use crate::tree::origin::{
-        CellList, Reserved, is_above_cells, is_mount, looks_virtual, scope_without_reserved,
+        CellList, Reserved, is_above_cells, is_mount, is_one_cell, looks_virtual,
+        scope_without_reserved,
     };
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
     };
     pub use crate::tree::scan::{get_all, scan_all};
     pub use crate::tree::stats::{is_large, stats, stats_by_size};
-    pub use crate::tree::sync::overlap::target_inside;
-    pub use crate::tree::sync::writer::create_large;
-    pub use crate::tree::sync::{check_root_identity, hidden_acl, root_identity};
     pub use crate::tree::walk::depth_first;
 }

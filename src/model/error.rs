@@ -264,6 +264,7 @@ impl Error {
 
     /// Records that another request of the same call may have written something.
     #[must_use]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn after_write(mut self) -> Self {
         Arc::make_mut(&mut self.0).is_after_write = true;
         self
@@ -271,6 +272,7 @@ impl Error {
 
     /// Calls [`after_write`](Self::after_write) if `has_written`.
     #[must_use]
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn after_write_if(self, has_written: bool) -> Self {
         if has_written { self.after_write() } else { self }
     }
@@ -310,7 +312,7 @@ impl Error {
     /// If this is `false`, none of it was. Missing ancestors that the call has created do not count, and neither
     /// do the nodes with which a recipe waits, or the attempt that an interrupted `Queue::take` has used up.
     /// `true` proves nothing: calls of several requests, such as
-    /// [`tree::sync`](crate::tree::sync), may report it as soon as they have sent a write.
+    /// [`tree::remove_all`](crate::tree::remove_all), may report it as soon as they have sent a write.
     ///
     /// After `NotReplicated`, the primary has the write, but the promotion of a replica can lose it. After
     /// `Unexpected`, do not rely on `false`, because the reply was not understood.

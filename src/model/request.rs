@@ -495,6 +495,7 @@ impl Request {
     }
 
     /// Declares that this request is independent of the requests before and after it.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn reorderable(self) -> Self {
         Request { is_reorderable: true, turn: None, ..self }
     }

@@ -24,19 +24,21 @@ const MAX_BATCH_BYTES: usize = MAX_REQUEST - 64;
 
 /// The writes of one `multi` request.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
-    pub(crate) ops: Vec<MultiOp>,
+pub struct Batch {
+    /// The writes, in order.
+    pub ops: Vec<MultiOp>,
     bytes: usize,
 }
 
 impl Batch {
     /// Whether the batch is empty, or stays small enough with `ops` for servers with a low `jute.maxbuffer`.
-    pub(crate) fn can_add(&self, ops: &[MultiOp]) -> bool {
+    pub fn can_add(&self, ops: &[MultiOp]) -> bool {
         let bytes: usize = ops.iter().map(MultiOp::wire_size).sum();
         self.ops.is_empty() || self.bytes + bytes <= 60_000
     }
 
-    pub(crate) fn extend(&mut self, ops: impl IntoIterator<Item = MultiOp>) {
+    /// Adds `ops`, however large the batch becomes.
+    pub fn extend(&mut self, ops: impl IntoIterator<Item = MultiOp>) {
         for op in ops {
             self.bytes += op.wire_size();
             self.ops.push(op);
@@ -62,10 +64,10 @@ impl Batch {
 }
 
 /// The name of the node that a step of a sequence counter creates and deletes.
-pub(super) const COUNTER_STEP: &str = ".zkcells-counter";
+pub const COUNTER_STEP: &str = ".zkcells-counter";
 
 /// Returns a create and a delete that raise the sequence counter of `parent` by one. Send both in one batch.
-pub(crate) fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
+pub fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
     create_and_delete(parent.child(COUNTER_STEP))
 }
 
@@ -245,7 +247,7 @@ async fn write_individually(
 }
 
 /// Sends `ops` as one multi. A later batch may overtake it, because a batch that depends on it fails without it.
-pub(super) fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
+pub fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
     let Some(path) = ops.first().map(|op| op.path().clone()) else {
         return Pending::ready(Ok(Reply::Multi(Vec::new())));
     };
@@ -253,7 +255,7 @@ pub(super) fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
 }
 
 /// Sends `op` in a request of its own. It is reorderable, so the caller awaits it before a dependent write.
-pub(super) fn send_one(conn: &dyn Conn, op: MultiOp) -> Pending<Reply> {
+pub fn send_one(conn: &dyn Conn, op: MultiOp) -> Pending<Reply> {
     conn.call(to_request(op).reorderable())
 }
 
@@ -268,7 +270,7 @@ fn to_request(op: MultiOp) -> Request {
 }
 
 /// Turns the error of a batch into the error of the operation that failed.
-pub(crate) fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> Error {
+pub fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> Error {
     let err = err.with_op(operation);
     match err.index().and_then(|index| ops.get(index)) {
         None => err,

@@ -143,7 +143,7 @@ impl CellList {
 }
 
 /// Whether two paths are known to be in the same cell.
-pub(super) async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
+pub async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
     let (source, target, cells) =
         tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
     Ok(cells.history_of(from, &source) == cells.history_of(to, &target))

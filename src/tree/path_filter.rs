@@ -8,12 +8,12 @@ use crate::model::ZkPath;
 /// A rule that selects nodes by their paths: a [`Pattern`](crate::wildcard::Pattern), or any function.
 ///
 /// ```
-/// use zkcells::tree::{PathFilter, SyncOptions};
+/// use zkcells::tree::PathFilter;
 /// use zkcells::wildcard::Pattern;
-/// let mut options = SyncOptions::default();
-/// options.containers.push(Pattern::new("/app/locks/*")?.into());
-/// options.versions_of.push(PathFilter::new(|path| path.name() == "epoch"));
-/// assert!(options.containers[0].matches(&"/app/locks/backup".parse()?));
+/// let locks = PathFilter::from(Pattern::new("/app/locks/*")?);
+/// assert!(locks.matches(&"/app/locks/backup".parse()?));
+/// let epochs = PathFilter::new(|path| path.name() == "epoch");
+/// assert!(epochs.matches(&"/app/epoch".parse()?));
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 #[derive(Clone)]

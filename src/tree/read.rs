@@ -135,7 +135,7 @@ impl<'a> BatchReader<'a> {
     }
 
     /// Returns all replies, or the error of the first batch that fails as a whole.
-    pub(crate) async fn read_to_end(mut self) -> Result<Replies> {
+    pub async fn read_to_end(mut self) -> Result<Replies> {
         let mut replies = Vec::with_capacity(self.unsent.len());
         while let Some(batch) = self.next().await {
             replies.extend(batch.replies?);

@@ -59,6 +59,8 @@ impl Entry {
         Entry { mode, ..self }
     }
 
+    /// Returns the entry of a node whose ACL was not read.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
         Entry::new(path, data, stat)
     }

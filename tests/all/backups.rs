@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::tree::{Aspects, ScanOptions, Source, Step, Subtree, SyncOptions};
+use zkcells::tree::{self, Aspects, ScanOptions, Source, Subtree};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
-    Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
+    Pending, Perms, SessionOptions, Version, ZkConn, null,
 };
-use zkcells_data::archive;
-use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions};
+use zkcells_change::{Step, SyncOptions};
+use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
 use zkcells_testkit::servers::Ensemble;
@@ -39,7 +39,7 @@ fn at<'a>(conn: &'a dyn Conn, path: &str) -> Subtree<'a> {
 }
 
 async fn sync(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
-    tree::sync(source, target, &SyncOptions::default(), |step| {
+    zkcells_change::sync(source, target, &SyncOptions::default(), |step| {
         assert!(!matches!(step, Step::Skipped(_)), "{step:?}")
     })
     .await
@@ -175,7 +175,7 @@ async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
         let to = at(&target, top);
         let options = SyncOptions::default();
         let mut compared = 0;
-        let synced = tree::sync(&from, &to, &options, |_| {
+        let synced = zkcells_change::sync(&from, &to, &options, |_| {
             compared += 1;
             if compared == 10 {
                 source.replace(Arc::new(memory()));
@@ -192,7 +192,9 @@ async fn ephemeral_nodes_of_the_target_and_their_parents_stay() {
     tree::ensure_path(&conn, "/a").await.unwrap();
     tree::ensure_path(&conn, "/b/old").await.unwrap();
     tree::create_all(&conn, "/b/lock/holder", "", Mode::Ephemeral).await.unwrap();
-    tree::sync(&at(&conn, "/a"), &at(&conn, "/b"), &SyncOptions::default(), drop).await.unwrap();
+    zkcells_change::sync(&at(&conn, "/a"), &at(&conn, "/b"), &SyncOptions::default(), drop)
+        .await
+        .unwrap();
     assert_eq!(tree::walk(&conn, "/b").await.unwrap(), ["/b/lock", "/b/lock/holder"]);
 }
 
@@ -211,7 +213,9 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     std::fs::write(&file, lines.join("\n")).unwrap();
     let mut options = SyncOptions::default();
     options.containers.push(tree::PathFilter::new(|path| path.name().starts_with("lo")));
-    tree::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop).await.unwrap();
+    zkcells_change::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop)
+        .await
+        .unwrap();
     assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
     conn.ensemble().advance(std::time::Duration::from_secs(200));
     assert_eq!(conn.children("/a").await.unwrap().names, ["plain"]);
@@ -359,7 +363,7 @@ mod real_time {
             let to = at(&faulty, "/b");
             let options = SyncOptions::default();
             let mut left = random.i32(1..600);
-            let synced = tree::sync(&from, &to, &options, |step| {
+            let synced = zkcells_change::sync(&from, &to, &options, |step| {
                 if let Step::Deleted(path) = step {
                     assert!(path.name().parse::<usize>().unwrap() >= 600, "{path}");
                 }

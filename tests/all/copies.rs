@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use zkcells::tree::{Step, Subtree, SyncOptions};
+use zkcells::tree::{self, Subtree};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
+    MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn,
 };
+use zkcells_change::{Step, SyncOptions};
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::servers::addrs;
@@ -22,7 +23,7 @@ async fn sync(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Vec<Erro
             skipped.push(err);
         }
     };
-    tree::sync(&source, &target, &SyncOptions::default(), report).await?;
+    zkcells_change::sync(&source, &target, &SyncOptions::default(), report).await?;
     Ok(skipped)
 }
 
@@ -190,7 +191,7 @@ async fn a_copy_of_protected_nodes_is_protected() {
         let ensemble = MemoryEnsemble::from_json(tree).unwrap();
         let ann = spied(&ensemble, Some("ann"), i32::MAX);
         create_vault(&ann.inner()).await;
-        tree::copy(&ann, "/vault", "/copy", Mode::Persistent).await.unwrap();
+        zkcells_change::copy(&ann, "/vault", "/copy", Mode::Persistent).await.unwrap();
         for path in ["/copy", "/copy/key"] {
             assert_eq!(ann.acl(path).await.unwrap().0, only_ann());
         }
@@ -244,7 +245,7 @@ async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
         for (path, acl) in [("/from", &source), ("/to", &target)] {
             ann.create(path, path, CreateOptions::default().with_acl(acl.clone())).await.unwrap();
         }
-        let copied = tree::copy(&ann, "/from", "/to", Mode::Persistent).await;
+        let copied = zkcells_change::copy(&ann, "/from", "/to", Mode::Persistent).await;
         assert_eq!(ann.acl("/to").await.unwrap().0, target, "{source:?}");
         assert_eq!(copied.is_ok(), is_copied, "{source:?}");
         assert_eq!(ann.get("/to").await.unwrap().data == "/from", is_copied);

@@ -8,18 +8,15 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::tree::{
-    Aspects, Consistency, Entry, ScanOptions, Source, Subtree, SyncOptions, Versions,
-};
+use zkcells::tree::{self, Aspects, Consistency, Entry, ScanOptions, Source, Subtree, Versions};
 use zkcells::unstable::is_atomic;
 use zkcells::unstable::tree::NODES_PER_REQUEST;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
-    tree,
 };
-use zkcells_data::archive;
-use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions};
+use zkcells_change::SyncOptions;
+use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
@@ -288,8 +285,8 @@ async fn a_ttl_node_becomes_persistent_and_is_reported_if_the_target_has_no_ttls
     });
     let saved = Archive::open(file.path()).unwrap();
     let mut reports = 0;
-    let count = |step| reports += usize::from(matches!(step, tree::Step::Skipped(_)));
-    tree::sync(&saved, &at(&*conn, "/a"), &SyncOptions::default(), count).await.unwrap();
+    let count = |step| reports += usize::from(matches!(step, zkcells_change::Step::Skipped(_)));
+    zkcells_change::sync(&saved, &at(&*conn, "/a"), &SyncOptions::default(), count).await.unwrap();
     assert!(reports == 1 && conn.exists("/a/b").await.unwrap().is_some());
 }
 
@@ -538,7 +535,7 @@ async fn kafka_gives_no_broker_id_twice_after_a_restore() {
         let mut options = SyncOptions::default();
         options.aspects.versions = versions;
         let target = at(&conn, &new);
-        tree::sync(&saved, &target, &options, |_| {}).await.unwrap();
+        zkcells_change::sync(&saved, &target, &options, |_| {}).await.unwrap();
         let found: Vec<_> =
             tree::diff(&saved, &target, Aspects::default()).try_collect().await.unwrap();
         assert_eq!((found.is_empty(), next_id(&new).await), (id == 1004, id));
@@ -561,14 +558,14 @@ async fn versions_of_read_only_and_large_nodes_are_raised_exactly() {
     let source = at(&conn, "/old");
     let target = at(&conn, "/new");
     let mut options = SyncOptions::default();
-    tree::sync(&source, &target, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&source, &target, &options, |_| {}).await.unwrap();
     let versions =
         async |tree| nodes(tree).await.iter().map(|it| it.stat.version).collect::<Vec<_>>();
     assert_eq!(versions(&target).await, [0, 0, 1300]);
 
     options.aspects.versions = Versions::All;
     let target = at(&conn, "/all");
-    tree::sync(&source, &target, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&source, &target, &options, |_| {}).await.unwrap();
     let found: Vec<_> = tree::diff(&source, &target, options.aspects).try_collect().await.unwrap();
     assert!(found.is_empty());
     assert_eq!(conn.get("/all/large").await.unwrap().stat.version, 3);

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use zkcells::recipes::{Lock, ShardLock};
-use zkcells::tree::{Aspects, Subtree, SyncOptions};
+use zkcells::tree::{self, Aspects, Subtree};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions,
-    MemoryEnsemble, Mode, Multi, Version, tree,
+    MemoryEnsemble, Mode, Multi, Version,
 };
-use zkcells_data::archive;
-use zkcells_data::archive::{BackupOptions, Format};
+use zkcells_change::SyncOptions;
+use zkcells_data::archive::{self, BackupOptions, Format};
 
 use crate::support::command::{Outcome, Workdir};
 use crate::support::keeper::{Flag, Keeper};
@@ -112,8 +112,8 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     let here = Subtree::at(&conn, "/a").unwrap();
     let there = Subtree::at(&other, "/a").unwrap();
     let mut options = SyncOptions::default();
-    tree::sync(&there, &here, &options, |_| {}).await.unwrap();
-    tree::sync(&here, &there, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&here, &there, &options, |_| {}).await.unwrap();
     for _ in 0..10 {
         conn.set("/a/b", "", Version::Any).await.unwrap();
     }
@@ -122,9 +122,9 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     // Keeper's counter is now behind, but looks ahead.
     other.create("/a/c", "", Mode::Persistent).await.unwrap();
     other.delete("/a/c", Version::Any).await.unwrap();
-    assert_names(tree::sync(&there, &here, &options, |_| {}).await, "sequence counters");
+    assert_names(zkcells_change::sync(&there, &here, &options, |_| {}).await, "sequence counters");
     options.aspects.counters = false;
-    tree::sync(&there, &here, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
 }
 
 #[tokio::test]
@@ -136,9 +136,9 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
     let there = Subtree::at(&other, "/").unwrap();
     let mut options = SyncOptions::default();
     options.aspects.counters = false;
-    tree::sync(&there, &here, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
     assert_eq!(conn.children("/").await.unwrap().names, ["a", "keeper", "zookeeper"]);
-    tree::sync(&here, &there, &options, |_| {}).await.unwrap();
+    zkcells_change::sync(&here, &there, &options, |_| {}).await.unwrap();
     assert_eq!(other.exists("/keeper").await.unwrap(), None);
 
     other.create("/keeper", "", Mode::Persistent).await.unwrap();

@@ -8,8 +8,9 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The sources of all crates but `os`.
-const FOLDERS: [&str; 7] = [
+const FOLDERS: [&str; 8] = [
     "src",
+    "crates/change/src",
     "crates/data/src",
     "crates/ops/src",
     "crates/server/src",
@@ -32,7 +33,6 @@ const LAYERS: &[&str] = &[
     "conn::meta",
     "conn::cached",
     "change",
-    "rollout",
     "wildcard",
     "view",
     "recipes",

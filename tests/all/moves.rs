@@ -6,11 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::tree::{RenameOptions, Renamed, ScanOptions, Subtree};
+use zkcells::tree::{self, ScanOptions, Subtree};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
+    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null,
 };
+use zkcells_change::{RenameOptions, Renamed};
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::servers::addrs;
@@ -18,7 +19,7 @@ use crate::support::servers::addrs;
 async fn rename(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Renamed, Error> {
     let source = Subtree::at(from.0, from.1)?;
     let target = Subtree::at(to.0, to.1)?;
-    tree::rename(&source, &target, &RenameOptions::default(), |_| {}).await
+    zkcells_change::rename(&source, &target, &RenameOptions::default(), |_| {}).await
 }
 
 async fn resume(from: &dyn Conn, to: &dyn Conn) {
@@ -26,7 +27,7 @@ async fn resume(from: &dyn Conn, to: &dyn Conn) {
     let target = Subtree::at(to, "/new").unwrap();
     let mut options = RenameOptions::default();
     options.resume = true;
-    tree::rename(&source, &target, &options, |_| {}).await.unwrap();
+    zkcells_change::rename(&source, &target, &options, |_| {}).await.unwrap();
 }
 
 fn ann() -> SessionOptions {
@@ -227,7 +228,8 @@ async fn a_refused_move_changes_nothing() {
     let target = Subtree::at(&alias, "/old");
     let mut options = RenameOptions::default();
     options.resume = true;
-    let onto_itself = tree::rename(&source.unwrap(), &target.unwrap(), &options, |_| {}).await;
+    let onto_itself =
+        zkcells_change::rename(&source.unwrap(), &target.unwrap(), &options, |_| {}).await;
     assert_eq!(onto_itself.unwrap_err().kind(), ErrorKind::BadArguments);
     assert_eq!(tree::walk(&conn, "/").await.unwrap(), before);
 }

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
+use zkcells::tree::{self, Consistency, ScanOptions, Source as _, Subtree, Versions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
     MemoryConn, MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
-    tree,
 };
+use zkcells_change::{Step, SyncOptions};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, OpKind};
@@ -85,7 +85,8 @@ async fn dump(conn: &dyn Conn, top: &str) -> Vec<(String, Vec<u8>, Vec<Acl>)> {
 async fn sync(conn: &dyn Conn, report: impl FnMut(Step) + Send) -> zkcells::Result<()> {
     let mut options = SyncOptions::default();
     options.aspects.versions = Versions::All;
-    tree::sync(&Subtree::at(conn, "/a")?, &Subtree::at(conn, "/b/c")?, &options, report).await
+    zkcells_change::sync(&Subtree::at(conn, "/a")?, &Subtree::at(conn, "/b/c")?, &options, report)
+        .await
 }
 
 fn as_ann(ensemble: &MemoryEnsemble) -> MemoryConn {
@@ -299,7 +300,7 @@ async fn a_copy_of_a_cut_deletes_although_the_session_ends() {
     let conn = lossy(conn, Fate::Applied, is_create, MemoryConn::expire);
     let [source, target] = ["/a", "/b"].map(|path| Subtree::at(&conn, path).unwrap());
     let cut = Cut::take(&source, CutOptions::default(), || {}).await.unwrap();
-    tree::sync(&cut, &target, &SyncOptions::default(), drop).await.unwrap();
+    zkcells_change::sync(&cut, &target, &SyncOptions::default(), drop).await.unwrap();
     assert_eq!(conn.children("/b").await.unwrap().names, ["n"]);
 }
 
@@ -387,7 +388,7 @@ mod real_time {
             while !is_over.load(Ordering::Relaxed) {
                 if copy == "library" {
                     tree::ensure_path(&conn, format!("{to}/0")).await.unwrap();
-                    tree::copy(&conn, "/app/a", to, Mode::Persistent).await.unwrap();
+                    zkcells_change::copy(&conn, "/app/a", to, Mode::Persistent).await.unwrap();
                     assert!(dump(&conn, to).await == original);
                     assert_eq!(tree::remove_all(&conn, to).await.unwrap(), original.len());
                 } else {

@@ -32,9 +32,9 @@ async fn a_subtree_can_be_created_listed_copied_and_removed() {
 
     let from = format!("/zk/local/{root}");
     let to = format!("/zk/sjc/{root}/new/place");
-    let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
+    let done = zkcells_change::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.overwritten, done.ephemerals), (5011, 0, 1));
-    let done = tree::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
+    let done = zkcells_change::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.overwritten, done.ephemerals), (0, 0, 1));
 
     let names = |paths: Vec<ZkPath>, top: &str| -> HashSet<String> {

@@ -4,10 +4,8 @@
 
 pub mod archive;
 pub mod decode;
-pub mod fields;
 pub mod inspect;
 pub mod offline;
-pub mod plans;
 mod snapshot_file;
 
 #[cfg(doctest)]

@@ -55,7 +55,8 @@ pub struct CutOptions<'a> {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::archive::{Cut, CutOptions};
-/// use zkcells::tree::{self, Consistency, Source, Subtree, SyncOptions};
+/// use futures::StreamExt;
+/// use zkcells::tree::{self, Aspects, Consistency, Source, Subtree};
 /// use zkcells::{ConnExt, MemoryEnsemble, Version};
 /// let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let live = Subtree::at(&conn, "/app")?;
@@ -63,8 +64,7 @@ pub struct CutOptions<'a> {
 /// assert!(matches!(cut.consistency(), Consistency::At(_)));
 ///
 /// conn.set("/app/motd", "bye", Version::Any).await?;
-/// tree::sync(&cut, &Subtree::at(&conn, "/copy")?, &SyncOptions::default(), |_| {}).await?;
-/// assert_eq!(conn.get("/copy/motd").await?.data, "hello");
+/// assert_eq!(tree::diff(&cut, &live, Aspects::default()).count().await, 1);
 /// # Ok(()) }
 /// ```
 pub struct Cut<'a> {

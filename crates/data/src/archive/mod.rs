@@ -2,21 +2,22 @@
 //!
 //! # Example
 //!
-//! An [`Archive`] is a [`Source`], so [`tree::sync`](zkcells::tree::sync) restores it and
+//! An [`Archive`] is a [`Source`], so `zkcells_change::sync` restores it and
 //! [`tree::diff`](zkcells::tree::diff) compares it. This module reads and writes files with blocking calls.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use zkcells_data::archive::{self, Archive, BackupOptions};
-//! use zkcells::tree::{self, Subtree, SyncOptions};
-//! use zkcells::{ConnExt, MemoryEnsemble};
+//! use futures::StreamExt;
+//! use zkcells::MemoryEnsemble;
+//! use zkcells::tree::{self, Aspects, Subtree};
 //! let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 //! let file = tempfile::NamedTempFile::new()?;
 //! archive::backup(&Subtree::at(&conn, "/app")?, file.as_file(), BackupOptions::default(), |_| {}).await?;
 //!
 //! let saved = Archive::open(file.path())?;
-//! tree::sync(&saved, &Subtree::at(&conn, "/restored")?, &SyncOptions::default(), |_| {}).await?;
-//! assert_eq!(conn.get("/restored/motd").await?.data, "hello");
+//! let live = Subtree::at(&conn, "/app")?;
+//! assert_eq!(tree::diff(&saved, &live, Aspects::default()).count().await, 0);
 //! # Ok(()) }
 //! ```
 

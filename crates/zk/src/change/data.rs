@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use zkcells::rollout::{Edit, plan_change};
 use zkcells::{Conn, Error, ErrorKind, Node, ZkPath};
+use zkcells_change::rollout::{Edit, plan_change};
 
 use super::targets::{Matches, cell_of};
 use super::{JsonArgs, Planner};

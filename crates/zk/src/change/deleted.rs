@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use zkcells::conn::plumbing::Rebase;
-use zkcells::rollout::Edit;
 use zkcells::tree::{Entry, ScanOptions, Source as _};
 use zkcells::unstable::tree::depth_first;
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_change::rollout::Edit;
 use zkcells_data::offline::{Deletion, Point};
 
 use super::journal::applied;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::rollout::{CellReport, Edit, EditState, Plan, Receipt, Rollout, RolloutEvent};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use zkcells_change::rollout::{CellReport, Edit, EditState, Plan, Receipt, Rollout, RolloutEvent};
 use zkcells_os::files;
 
 use super::targets::cell_of;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
-use zkcells::rollout::{CellOutcome, CellPlan, Edit, Plan, Rollout, RolloutOptions};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
-use zkcells_data::fields::check_json;
+use zkcells_change::fields::check_json;
+use zkcells_change::rollout::{CellOutcome, CellPlan, Edit, Plan, Rollout, RolloutOptions};
 use zkcells_data::inspect::item::Item;
 
 use self::journal::{Ending, Journal, JournalFile, Listed};

@@ -1,9 +1,9 @@
 //! Prints plans, and the results of rollouts.
 
-use zkcells::rollout::{CellOutcome, CellPlan, CellReport};
 use zkcells::{Error, ZkPath};
+use zkcells_change::plans::{self, Group};
+use zkcells_change::rollout::{CellOutcome, CellPlan, CellReport};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::plans::{self, Group};
 
 use crate::context::Context;
 use crate::exit::Stop;

@@ -4,8 +4,8 @@ use std::process::Stdio;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
-use zkcells::rollout::{CellPlan, EditState, RolloutEvent, Supervisor};
 use zkcells::{Error, ErrorKind};
+use zkcells_change::rollout::{CellPlan, EditState, RolloutEvent, Supervisor};
 
 use super::journal::{Ending, JournalFile};
 use super::waves::CheckSettings;

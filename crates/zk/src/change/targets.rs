@@ -1,8 +1,8 @@
 //! Expands the PATH of a write, whose nodes need not exist yet.
 
 use bytes::Bytes;
-use zkcells::rollout::{Edit, plan_create};
 use zkcells::{Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath, wildcard};
+use zkcells_change::rollout::{Edit, plan_create};
 
 use super::Planner;
 use crate::context::Context;

@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use sha1::{Digest as _, Sha1};
 use zkcells::conn::plumbing::Rebase;
-use zkcells::rollout::{Edit, plan_create, plan_sync};
-use zkcells::tree::{Entry, Scope, Source, Subtree, SyncOptions};
+use zkcells::tree::{Entry, Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
 use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
+use zkcells_change::SyncOptions;
+use zkcells_change::rollout::{Edit, plan_create, plan_sync};
 
 use super::{JsonArgs, Planner, is_record};
 use crate::context::Context;

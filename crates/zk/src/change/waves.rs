@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::rollout::{CellPlan, RolloutOptions};
+use zkcells_change::rollout::{CellPlan, RolloutOptions};
 
 use crate::term::describe::{counted, printable};
 

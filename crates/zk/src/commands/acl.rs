@@ -4,11 +4,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use futures::stream;
-use futures::stream::StreamExt as _;
-use zkcells::rollout::Edit;
-use zkcells::tree::Entry;
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath, tree};
+use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{self, Entry};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath};
+use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::Recorder;
@@ -18,10 +17,8 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::acl::{parse_acl, split_entries};
 use crate::input::args::PathArgs;
-use crate::input::target;
-use crate::input::target::NodeTarget;
-use crate::term::names;
-use crate::term::names::display_name;
+use crate::input::target::{self, NodeTarget};
+use crate::term::names::{self, display_name};
 use crate::term::observed::ObservedConn;
 use crate::term::progress::Progress;
 

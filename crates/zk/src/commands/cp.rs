@@ -6,17 +6,17 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use futures::stream;
-use futures::stream::StreamExt as _;
-use zkcells::rollout::{Edit, plan_change};
-use zkcells::tree::{Consistency, ScanOptions, Source as _, SyncOptions};
+use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{self, Consistency, ScanOptions, Source as _};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{
-    create_large, get_all, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
+    get_all, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
 };
 use zkcells::{
-    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree,
+    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath,
 };
+use zkcells_change::rollout::{Edit, plan_change};
+use zkcells_change::{SyncOptions, create_large};
 use zkcells_data::archive::Cut;
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
@@ -31,16 +31,15 @@ use crate::input::args::PathArgs;
 use crate::input::directory::DirectoryWriter;
 use crate::input::endpoint::Endpoint;
 use crate::input::location::Location;
-use crate::input::new_file::{Readers, file_error};
+use crate::input::new_file::{self, Readers, file_error};
 use crate::input::read_ahead::ReadAhead;
 use crate::input::side::{Side, is_pattern, node_path};
-use crate::input::{new_file, target};
+use crate::input::target;
 use crate::options::SideOptions;
 use crate::sys::directory::{IGNORES_CASE, folded};
 use crate::term::describe::counted;
 use crate::term::output::print_message;
-use crate::term::sync_report;
-use crate::term::sync_report::GuardArgs;
+use crate::term::sync_report::{self, GuardArgs};
 
 /// The largest number of copies in one batch.
 const MAX_BATCH_NODES: usize = 4000;

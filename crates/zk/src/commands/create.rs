@@ -1,8 +1,8 @@
 //! `zk create`: creates one node in any mode.
 
-use zkcells::rollout::Edit;
-use zkcells::tree::Entry;
-use zkcells::{ConnExt as _, ErrorKind, Mode, tree};
+use zkcells::tree::{self, Entry};
+use zkcells::{ConnExt as _, ErrorKind, Mode};
+use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::Recorder;

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use tokio::process::Command;
-use zkcells::naming::{Service, ServiceEntry};
-use zkcells::rollout::{Edit, plan_removal};
+use zkcells::naming::{self, Service, ServiceEntry};
 use zkcells::tree::ScanOptions;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath, naming};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath};
+use zkcells_change::rollout::{Edit, plan_removal};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::targets::spans_cells;

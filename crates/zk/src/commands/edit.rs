@@ -1,28 +1,26 @@
 //! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
 
-use std::io::Write as _;
+use std::fs;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use bytes::Bytes;
 use similar::TextDiff;
 use tokio::process::Command;
-use zkcells::rollout::Edit;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::get_all;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Stat, Version, ZkPath};
-use zkcells_data::decode;
-use zkcells_data::decode::{Compression, MAX_UNPACKED};
-use zkcells_data::fields::{edits_between, patch};
+use zkcells_change::fields::{edits_between, patch};
+use zkcells_change::rollout::Edit;
+use zkcells_data::decode::{self, Compression, MAX_UNPACKED};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
 use crate::change::journal::Recorder;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
-use crate::child::signals;
-use crate::child::signals::{SignalHandler, Signals};
+use crate::child::signals::{self, SignalHandler, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::endpoint::Endpoint;

@@ -120,7 +120,7 @@ fn lines(change: &LoggedOp) -> Vec<Line<'_>> {
             Line { data: Some(data), ..line("set", Some(path), details) }
         }
         LoggedOp::SetAcl { path, acl, .. } => {
-            line("set-acl", Some(path), zkcells_data::plans::acl_text(acl))
+            line("set-acl", Some(path), zkcells_change::plans::acl_text(acl))
         }
         LoggedOp::Delete(path) => line("delete", Some(path), String::new()),
         LoggedOp::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),

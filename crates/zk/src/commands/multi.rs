@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use zkcells::rollout::Edit;
 use zkcells::unstable::tree::get_all;
 use zkcells::{ConnExt as _, Error, ErrorKind, MultiOp, MultiReply, Version};
-use zkcells_data::fields::is_json;
+use zkcells_change::fields::is_json;
+use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
 use crate::change::JsonArgs;

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 
-use zkcells::tree::{RenameOptions, RenamePhase, Renamed, Subtree, Versions};
+use zkcells::tree::{Subtree, Versions};
 use zkcells::unstable::tree::Reserved;
-use zkcells::{Error, ErrorKind, ZkPath, tree};
+use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::{RenameOptions, RenamePhase, Renamed};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::targets::spans_cells;
@@ -152,7 +153,7 @@ async fn move_one(
     let to = target.scope.top();
     let mut advice = Advice { from: &from, to: &to, phase: RenamePhase::Checking };
     let mut progress = Some(Progress::new("nodes checked"));
-    let renamed = tree::rename(source, target, options, |phase| {
+    let renamed = zkcells_change::rename(source, target, options, |phase| {
         if std::mem::replace(&mut advice.phase, phase) != phase {
             progress.take();
             progress = Some(Progress::new(match phase {

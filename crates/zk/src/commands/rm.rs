@@ -2,17 +2,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures::stream;
-use futures::stream::StreamExt as _;
+use futures::stream::{self, StreamExt as _};
 use zkcells::conn::plumbing::Reply;
-use zkcells::rollout::{Edit, plan_removal};
-use zkcells::tree::ScanOptions;
+use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::Transaction;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Multi, MultiOp, Pending, Read, ReadReply, Version,
-    ZkPath, tree,
+    Conn, ConnExt as _, Error, ErrorKind, Multi, MultiOp, Pending, Read, ReadReply, Version, ZkPath,
 };
+use zkcells_change::Transaction;
+use zkcells_change::rollout::{Edit, plan_removal};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::Recorder;
@@ -21,14 +19,13 @@ use crate::change::{MAX_PLAN_BYTES, PlanArgs, Planner, warning};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::target;
-use crate::input::target::NodeTarget;
+use crate::input::target::{self, NodeTarget};
 use crate::term::describe::counted;
+use crate::term::names;
 use crate::term::observed::{ObservedConn, count_children};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
-use crate::term::prompt::MAX_UNCONFIRMED_DELETES;
-use crate::term::{names, prompt};
+use crate::term::prompt::{self, MAX_UNCONFIRMED_DELETES};
 
 /// How many nodes are deleted at the same time.
 const MAX_CONCURRENT_DELETES: usize = 64;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use zkcells::change::{Outcome, retry_change};
-use zkcells::rollout::{Edit, plan_create};
 use zkcells::tree::{self, Entry};
 use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Node, Version, ZkPath};
-use zkcells_data::fields::{self, FieldEdit, FieldName};
+use zkcells_change::fields::{self, FieldEdit, FieldName};
+use zkcells_change::rollout::{Edit, plan_create};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::Recorder;

@@ -6,11 +6,10 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{
-    Aspects, Origin, PathFilter, Place, ScanOptions, Scope, Source as _, SyncOptions,
-};
+use zkcells::tree::{Aspects, Origin, PathFilter, Place, ScanOptions, Scope, Source as _};
 use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_change::SyncOptions;
 use zkcells_data::archive::SnapshotOptions;
 
 use crate::change::journal::Recorder;
@@ -28,8 +27,8 @@ use crate::options::SideOptions;
 use crate::term::describe::{printable, time};
 use crate::term::names::{display_name, is_node};
 use crate::term::output::print_message;
-use crate::term::sync_report::GuardArgs;
-use crate::term::{prompt, snapshot_report, sync_report};
+use crate::term::sync_report::{self, GuardArgs};
+use crate::term::{prompt, snapshot_report};
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use zkcells::rollout::Edit;
-use zkcells::tree::Entry;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Stat, Version, ZkPath, tree};
+use zkcells::tree::{self, Entry};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Stat, Version, ZkPath};
+use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::Recorder;

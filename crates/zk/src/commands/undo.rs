@@ -1,7 +1,7 @@
 //! `zk undo` and `zk resume`: take back or finish a change in the journal.
 
-use zkcells::rollout::{CellOutcome, Unsupervised};
 use zkcells::{Error, ErrorKind};
+use zkcells_change::rollout::{CellOutcome, Unsupervised};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::journal::{Ending, Journal, Listed, Loaded};

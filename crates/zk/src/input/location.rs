@@ -215,7 +215,7 @@ impl Location {
         let (Some(source), Some(target)) = (self.subtree(), target.subtree()) else {
             return Ok(());
         };
-        let inside = zkcells::unstable::tree::target_inside(&source, &target).await?;
+        let inside = zkcells_change::target_inside(&source, &target).await?;
         self.scope.excluded.extend(inside);
         Ok(())
     }

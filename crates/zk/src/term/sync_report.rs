@@ -1,11 +1,12 @@
-//! Runs `tree::sync` for `zk sync`, `restore` and `cp -r`, and prints its plan or summary.
+//! Runs `zkcells_change::sync` for `zk sync`, `restore` and `cp -r`, and prints its plan or summary.
 
 use std::time::Duration;
 
 use indicatif::DecimalBytes;
-use zkcells::rollout::Edit;
-use zkcells::tree::{Consistency, ScanOptions, Source as _, Step, Subtree, SyncOptions, Versions};
-use zkcells::{Error, ErrorKind, ZkPath, tree};
+use zkcells::tree::{self, Consistency, ScanOptions, Source as _, Subtree, Versions};
+use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::rollout::Edit;
+use zkcells_change::{Step, SyncOptions};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_data::inspect::item::Item;
 
@@ -101,8 +102,10 @@ impl GuardArgs {
         let mut plan = options.clone();
         plan.dry_run = true;
         let mut steps = 0;
-        tree::sync(source, target, &plan, |step| steps += u64::from(steps_of(&step).unwrap_or(0)))
-            .await?;
+        zkcells_change::sync(source, target, &plan, |step| {
+            steps += u64::from(steps_of(&step).unwrap_or(0))
+        })
+        .await?;
         if steps <= self.max_steps {
             return Ok(());
         }
@@ -178,7 +181,7 @@ pub(crate) async fn run(
     progress.add_total(source.node_count().max(cut.nodes()));
     let mut printed = Ok(());
     let mut steps = 0;
-    let synced = tree::sync(&cut, &target, options, |step| {
+    let synced = zkcells_change::sync(&cut, &target, options, |step| {
         let (count, action, path) = match &step {
             Step::Compared => return progress.add(1),
             Step::Differs(pair) if pair.source.is_none() && options.keep_extra => return,

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::rollout::{
+use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
+use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, Rollout, RolloutOptions, RolloutReport, Unsupervised, plan_change,
 };
-use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
-use zkcells_data::{fields, plans};
+use zkcells_change::{fields, plans};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;

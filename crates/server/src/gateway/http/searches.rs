@@ -211,7 +211,7 @@ const MAX_FIELD_BYTES: usize = 1 << 16;
 
 /// Returns the fields of `data`, unless it is compressed. Unpacking it could hold up the gateway.
 fn plain_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
-    str::from_utf8(data).ok().and_then(|_| zkcells_data::fields::fields_of(data))
+    str::from_utf8(data).ok().and_then(|_| zkcells_change::fields::fields_of(data))
 }
 
 /// Sends the items of `zk who --json` for the subtrees of the matching nodes.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use zkcells::{Error, ErrorKind};
-use zkcells_data::fields::{self, FieldValues};
+use zkcells_change::fields::{self, FieldValues};
+use zkcells_change::plans::{below_cell, is_secret, one_line};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::plans::{below_cell, is_secret, one_line};
 
 use crate::change::targets::{cell_of, has_cell_wildcard};
 use crate::context::Context;

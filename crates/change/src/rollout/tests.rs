@@ -3,11 +3,12 @@ use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
+use zkcells::tree::{self, ScanOptions};
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, Intercept, MemoryConn, Mode, Pending, Perms, Version, ZkPath,
+};
 
 use super::*;
-use crate::conn::{ConnExt as _, Intercept, MemoryConn, Pending};
-use crate::model::{Acl, CreateOptions, Mode, Perms, Version, ZkPath};
-use crate::tree::{self, ScanOptions};
 
 const CELLS: [&str; 3] = ["a", "b", "c"];
 
@@ -379,7 +380,7 @@ async fn a_deleted_node_that_is_back_with_another_acl_is_reported() {
 async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_any_lost_reply() {
     for number in 0..8 {
         let conn = fleet().await;
-        let large = vec![7; crate::model::MAX_REQUEST - 50];
+        let large = vec![7; zkcells::conn::plumbing::MAX_REQUEST - 50];
         conn.set(path("a", "jobs/kept"), large, Version::Any).await.unwrap();
         let acl = vec![Acl::world(Perms::READ | Perms::DELETE | Perms::ADMIN)];
         conn.set_acl(path("a", "jobs"), acl, Version::Any).await.unwrap();

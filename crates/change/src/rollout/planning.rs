@@ -4,18 +4,21 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{self, Entry, Pair, ScanOptions, Source, Subtree};
+use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::{get_all, is_same_acl_version};
+use zkcells::{
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Node, Result, Stat, ZkPath,
+};
 
 use super::apply::{MAX_CONCURRENT_ACLS, read_acl};
 use super::{Edit, MAX_COUNTER_STEPS, OPERATION};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CreateOptions, Error, ErrorKind, Mode, Node, Result, Stat, ZkPath, if_exists};
-use crate::tree::openness::is_same_acl_version;
-use crate::tree::{self, Entry, Pair, ScanOptions, Source, Step, Subtree, SyncOptions, get_all};
+use crate::sync::{Step, SyncOptions, sync};
 
 /// The most bytes that the edits of one delete or sync may hold. They stay in memory.
 const MAX_PLAN_BYTES: usize = 128 << 20;
 
-/// Returns the edits for what [`retry_change`](crate::change::retry_change) would do now.
+/// Returns the edits for what [`retry_change`](zkcells::change::retry_change) would do now.
 ///
 /// `compute` gets the node, or `None` if it does not exist. It returns the new data, or `None` to write nothing.
 /// Data that has not changed gives no edit. A missing node is created with its missing ancestors.
@@ -46,7 +49,8 @@ pub async fn plan_change<D: Into<Bytes>>(
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{MemoryConn, Mode, ZkPath, rollout};
+/// use zkcells::{MemoryConn, Mode, ZkPath};
+/// use zkcells_change::rollout;
 /// let path = ZkPath::new("/app/config")?;
 /// let edits = rollout::plan_create(&MemoryConn::new(), &path, "on".into(), &Mode::Persistent.into()).await?;
 /// assert_eq!(edits[0].path(), "/app");
@@ -104,7 +108,8 @@ async fn missing_ancestors(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Edit>> 
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{MemoryEnsemble, ZkPath, rollout};
+/// use zkcells::{MemoryEnsemble, ZkPath};
+/// use zkcells_change::rollout;
 /// let conn = MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
 /// let edits = rollout::plan_removal(&conn, &ZkPath::new("/app")?, Default::default()).await?;
 /// assert_eq!(edits[0].path(), "/app/config");
@@ -153,15 +158,16 @@ pub struct PlannedSync {
     pub kept: usize,
 }
 
-/// Returns the edits for what [`tree::sync`] would do now. Extra nodes are deleted only if `may_delete` allows it.
+/// Returns the edits for what [`sync`] would do now. Extra nodes are deleted only if `may_delete` allows it.
 ///
-/// Unlike `tree::sync`, a rollout never changes an ACL temporarily. So the ACL of a new node must allow this client to
+/// Unlike `sync`, a rollout never changes an ACL temporarily. So the ACL of a new node must allow this client to
 /// create its children.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::Subtree;
-/// use zkcells::{MemoryEnsemble, rollout};
+/// use zkcells::MemoryEnsemble;
+/// use zkcells_change::rollout;
 /// let conn = MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
 /// let source = Subtree::at(&conn, "/a")?;
 /// let target = Subtree::at(&conn, "/b")?;
@@ -172,7 +178,7 @@ pub struct PlannedSync {
 ///
 /// # Errors
 ///
-/// The errors of `tree::sync`, and the first reason for which it would skip a subtree. `TooLarge` for more than
+/// The errors of `sync`, and the first reason for which it would skip a subtree. `TooLarge` for more than
 /// 128 MiB, or for a counter that is more than [`MAX_COUNTER_STEPS`] behind.
 ///
 /// # Cancel safety
@@ -186,7 +192,7 @@ pub async fn plan_sync(
 ) -> Result<PlannedSync> {
     let options = SyncOptions { dry_run: true, report_differences: true, ..options.clone() };
     let mut collector = Collector { options: &options, may_delete, state: Collected::default() };
-    tree::sync(source, target, &options, |step| collector.add(step)).await?;
+    sync(source, target, &options, |step| collector.add(step)).await?;
     let Collected { mut edits, mut counters, mut deletes, failure, bytes, mut kept, .. } =
         collector.state;
     failure.map_or(Ok(()), Err)?;
@@ -267,7 +273,7 @@ impl Collector<'_> {
             if source.acl.is_empty() && pair.target.is_none() {
                 source.acl = self.options.acl.clone();
             }
-            state.last_source = Some(Entry { path: pair.path.clone(), ..source.clone() });
+            state.last_source.insert(source.clone()).path = pair.path.clone();
         }
         if let Some(source) = pair.source.as_ref().filter(|_| pair.counter_lag() > 0) {
             state.sequences.insert(pair.path.clone(), source.stat.next_sequence());

@@ -1,19 +1,21 @@
-//! The write side of `tree::sync`: packs writes into `multi` requests and pipelines them in order.
+//! The write side of `sync`: packs writes into `multi` requests and pipelines them in order.
 
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use zkcells::conn::plumbing::{MAX_REQUEST, Reply};
+use zkcells::tree::{Entry, ensure_path};
+use zkcells::unstable::tree::{Batch, counter_step, is_lost, repeat, send_batch};
+use zkcells::{
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Pending,
+    Perms, Result, Version, ZkPath, null,
+};
 
 use super::{OPERATION, Step, SyncOptions};
-use crate::cells::Cells;
-use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Mode, Multi, MultiOp, Perms, Reply, Result,
-    Version, ZkPath, null,
-};
-use crate::tree::batch::{Batch, counter_step, send_batch};
-use crate::tree::lost_write::{AclChange, Transaction, is_lost, repeat};
-use crate::tree::{Entry, MAX_IN_FLIGHT, ensure_path};
+use crate::lost_write::{AclChange, Transaction};
+
+/// How many batches may wait for their replies at the same time.
+const MAX_IN_FLIGHT: usize = 8;
 
 /// The maximum number of queued ACLs, and of cached results of `missing_permissions`.
 const MAX_ACLS: usize = 1000;

@@ -3,11 +3,12 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
+use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::tree::Entry;
+use zkcells::{Acl, Result, Stat, ZkPath};
 
 use super::plan::cell_name;
 use super::{CellPlan, Edit, Supervisor};
-use crate::model::{Acl, MAX_REQUEST, Result, Stat, ZkPath};
-use crate::tree::Entry;
 
 /// How far one edit has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,17 +3,16 @@
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
 
 use futures::future::{join_all, try_join_all};
+use zkcells::conn::plumbing::{Rebase, Reply};
+use zkcells::tree::{Scope, Source, Subtree};
+use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::{common_scope, is_mount, is_one_cell, repeat};
+use zkcells::{
+    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
+};
 
 use super::{OPERATION, SyncOptions};
-use crate::cells::Cells;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    Children, Error, ErrorKind, Rebase, Reply, Result, Stat, Version, ZkPath, if_exists,
-};
-use crate::tree::diff::common_scope;
-use crate::tree::lost_write::{AclChange, repeat};
-use crate::tree::origin::{is_mount, is_one_cell};
-use crate::tree::{Scope, Source, Subtree};
+use crate::lost_write::AclChange;
 
 /// How many nodes a search reads at the same time.
 const MAX_CONCURRENT_READS: usize = 256;

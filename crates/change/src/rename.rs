@@ -7,20 +7,18 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures::stream::TryStreamExt as _;
-
-use super::batch::{Batch, attribute_error, counter_step, send_batch};
-use super::diff::{Aspects, Pair, Subtree, pairs};
-use super::origin::{is_one_cell, scope_without_reserved};
-use super::read::{BatchReader, Window};
-use super::scan::Entry;
-use super::sync::{Step, SyncOptions, hidden_acl, overlap, sync};
-use super::versions::Versions;
-use super::{MAX_ATTEMPTS, ensure_path};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read, ReadReply, Result, Stat,
-    Version, ZkPath,
+use zkcells::tree::{Aspects, Entry, Pair, Subtree, Versions, ensure_path};
+use zkcells::unstable::tree::{
+    Batch, BatchReader, Window, attribute_error, counter_step, hidden_acl, is_one_cell, pairs,
+    scope_without_reserved, send_batch,
 };
+use zkcells::{
+    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read,
+    ReadReply, Result, Stat, Version, ZkPath,
+};
+
+use crate::MAX_ATTEMPTS;
+use crate::sync::{Step, SyncOptions, overlap, sync};
 
 /// The largest transaction. Its reply and its log record are larger, and must fit `jute.maxbuffer`, too.
 const MAX_TRANSACTION_BYTES: usize = 512 << 10;
@@ -89,11 +87,12 @@ pub struct Renamed {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::tree::{self, RenameOptions, Subtree};
+/// use zkcells::tree::{self, Subtree};
+/// use zkcells_change::RenameOptions;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
 /// let old = Subtree::at(&conn, "/old")?;
 /// let new = Subtree::at(&conn, "/new")?;
-/// assert!(tree::rename(&old, &new, &RenameOptions::default(), |_| {}).await?.is_atomic);
+/// assert!(zkcells_change::rename(&old, &new, &RenameOptions::default(), |_| {}).await?.is_atomic);
 /// assert_eq!(tree::walk(&conn, "/new").await?, ["/new/motd"]);
 /// # Ok(()) }
 /// ```

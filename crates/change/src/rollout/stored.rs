@@ -6,10 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use zkcells::tree::Entry;
+use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath, null};
 
 use super::{Edit, OPERATION};
-use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath, null};
-use crate::tree::Entry;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -3,12 +3,11 @@
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
+use zkcells::tree::{Entry, Pair, Versions};
+use zkcells::unstable::tree::{hidden_acl, reveals};
+use zkcells::{Acl, Cells, Error, ErrorKind, ZkPath};
 
 use super::OPERATION;
-use crate::cells::Cells;
-use crate::model::{Acl, Error, ErrorKind, ZkPath};
-use crate::tree::openness::reveals;
-use crate::tree::{Entry, Pair, Versions, hidden_acl};
 
 /// The most steps by which one counter is raised. Each step is a write.
 pub const MAX_COUNTER_STEPS: u32 = 1_000_000;
@@ -85,7 +84,10 @@ impl Edit {
         let data_differs = pair.data_differs();
         let acl_differs = pair.acl_differs();
         match (pair.source, pair.target) {
-            (Some(source), None) => vec![Edit::Create(Entry { path: pair.path, ..source })],
+            (Some(mut source), None) => {
+                source.path = pair.path;
+                vec![Edit::Create(source)]
+            }
             (None, Some(target)) => vec![Edit::Delete(target)],
             (Some(source), Some(target)) => {
                 // New data must not be readable under the old ACL if the new one hides it.

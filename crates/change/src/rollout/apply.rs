@@ -4,16 +4,17 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{Entry, ensure_path};
+use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::{Batch, attribute_error, get_all};
+use zkcells::{
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Version, ZkPath,
+};
 
 use super::progress::{CellProgress, is_as_planned, is_half_created, is_result_of};
 use super::{Edit, EditState, OPERATION, Receipt, Supervisor};
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Version, ZkPath, if_exists,
-};
-use crate::tree::batch::{Batch, attribute_error};
-use crate::tree::sync::writer::{SyncWriter, VersionRaise, create_large};
-use crate::tree::{Entry, SyncOptions, ensure_path, get_all};
+use crate::sync::SyncOptions;
+use crate::sync::writer::{SyncWriter, VersionRaise, create_large};
 
 /// How often a cell is read and written again after lost replies.
 pub(super) const MAX_ROUNDS: usize = 4;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
-use zkcells::rollout::{CellPlan, Edit};
 use zkcells::{Acl, ZkPath};
+use zkcells_data::decode::{self, Decoded};
 
-use crate::decode::{self, Decoded};
 use crate::fields::{compare, fields_of};
+use crate::rollout::{CellPlan, Edit};
 
 /// The most lines that describe one change.
 const MAX_LINES: usize = 20;
@@ -201,10 +201,10 @@ pub fn acl_text(acl: &[Acl]) -> String {
 #[cfg(test)]
 mod tests {
     use zkcells::Stat;
-    use zkcells::rollout::Plan;
     use zkcells::tree::Entry;
 
     use super::*;
+    use crate::rollout::Plan;
 
     fn set(path: &str, old: &'static str, new: &'static str) -> Edit {
         let before = Entry::new(ZkPath::new(path).unwrap(), old.into(), Stat::default());

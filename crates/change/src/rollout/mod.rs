@@ -5,7 +5,7 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use zkcells::rollout::{self, Plan, Rollout, RolloutOptions, Unsupervised};
+//! use zkcells_change::rollout::{self, Plan, Rollout, RolloutOptions, Unsupervised};
 //! use zkcells::{ConnExt, MemoryEnsemble, wildcard};
 //! let conn = MemoryEnsemble::from_json(r#"{"/zk/nyc/pool": "10", "/zk/sjc/pool": "12"}"#)?.connect();
 //!
@@ -58,8 +58,7 @@ pub use self::planning::{PlannedSync, plan_change, plan_create, plan_removal, pl
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Receipt, RolloutEvent};
 pub use self::reverse::Reversal;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, Result};
+use zkcells::{Conn, Error, ErrorKind, Result};
 
 const OPERATION: &str = "rollout";
 
@@ -339,7 +338,7 @@ impl Rollout {
     /// Takes back what was applied, in all cells at once. Nodes that other clients have written since are left.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
-    /// their versions, except for [known counters](crate::tree::Versions::Counters). Ephemeral nodes do not return.
+    /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
     /// Containers and TTL nodes return as persistent nodes, because servers do not show these modes.
     ///
     /// # Cancel safety

@@ -7,18 +7,17 @@ pub(crate) mod overlap;
 pub(crate) mod writer;
 
 use futures::stream::StreamExt as _;
-
-use self::writer::{Needs, SyncWriter, VersionRaise};
-use super::PathFilter;
-use super::diff::{Aspects, Consistency, Pair, Source, Subtree, compared_scope, pairs};
-use super::lost_write::AclChange;
-use super::openness::{is_more_open, is_open, may_replace, reveals};
-use super::origin::Reserved;
-use super::scan::Entry;
-use crate::conn::ConnExt as _;
-use crate::model::{
+use zkcells::tree::{Aspects, Consistency, Entry, Pair, PathFilter, Source, Subtree};
+use zkcells::unstable::tree::{
+    Reserved, check_root_identity, compared_scope, hidden_acl, is_more_open, is_open, may_replace,
+    pairs, reveals, root_identity,
+};
+use zkcells::{
     Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
 };
+
+use self::writer::{Needs, SyncWriter, VersionRaise};
+use crate::lost_write::AclChange;
 
 /// How many deletes one pass remembers. If there are more, another pass follows.
 const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
@@ -83,10 +82,10 @@ pub enum Step {
 
 /// Makes `target` equal to `source`, and passes each step to `report`.
 ///
-/// - Data and ACLs are exact, and so is [null data](crate::model::null) if both connections keep it.
+/// - Data and ACLs are exact, and so is [null data](zkcells::null) if both connections keep it.
 /// - Sequence counters are raised to the source's values, by creating and deleting a child once for
 ///   each missing number.
-/// - [Versions](super::Versions) are raised to the source's values, by one write for each missing number.
+/// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
@@ -104,7 +103,8 @@ pub enum Step {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::tree::{self, Subtree, SyncOptions};
+/// use zkcells::tree::{self, Subtree};
+/// use zkcells_change::SyncOptions;
 /// use zkcells::{ConnExt, MemoryConn, Mode, Version};
 /// let old = MemoryConn::new();
 /// let new = MemoryConn::new();
@@ -113,7 +113,7 @@ pub enum Step {
 ///
 /// let source = Subtree::at(&old, "/jobs")?;
 /// let target = Subtree::at(&new, "/jobs")?;
-/// tree::sync(&source, &target, &SyncOptions::default(), |step| println!("{step:?}")).await?;
+/// zkcells_change::sync(&source, &target, &SyncOptions::default(), |step| println!("{step:?}")).await?;
 /// let (next, _) = new.create("/jobs/job-", "", Mode::PersistentSequential).await?;
 /// assert_eq!(next, "/jobs/job-0000000001");
 /// # Ok(()) }
@@ -487,48 +487,12 @@ fn needs_credentials(path: &ZkPath) -> Error {
     )
 }
 
-/// Returns an error if the ACL of `entry` lacks its password hashes. A copy would lock the owner out.
-pub fn hidden_acl(entry: &Entry) -> Option<Error> {
-    entry.acl.iter().any(Acl::is_hidden).then(|| {
-        Error::new(OPERATION, &entry.path, ErrorKind::NoAuth).with_detail(
-            "only clients with the ADMIN permission see its whole ACL; \
-             use such credentials, or leave out ACLs",
-        )
-    })
-}
-
-/// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
-pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
-    let Some(conn) = source.conn() else { return Ok((0, 0)) };
-    // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
-    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
-        (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
-        (_, stat, session) => {
-            Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))
-        }
-    }
-}
-
-/// Fails if `root` was deleted or the session has changed since `before`.
-///
-/// Unread nodes would otherwise look deleted.
-pub async fn check_root_identity(
-    source: &dyn Source,
-    root: &ZkPath,
-    before: (i64, i64),
-) -> Result<()> {
-    if root_identity(source, root).await? == before {
-        return Ok(());
-    }
-    let why = "it was deleted or its session ended while it was read; try again";
-    Err(Error::new(OPERATION, root, ErrorKind::Contended).with_detail(why))
-}
-
 #[cfg(test)]
 mod tests {
+    use zkcells::MemoryConn;
+    use zkcells::tree::{create_many, ensure_path, walk};
+
     use super::*;
-    use crate::conn::MemoryConn;
-    use crate::tree::{create_many, ensure_path, walk};
 
     #[tokio::test]
     async fn more_deletes_than_one_pass_remembers_are_planned_and_done() {

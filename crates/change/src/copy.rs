@@ -2,9 +2,10 @@
 
 use std::future::Future;
 
-use super::{Step, Subtree, SyncOptions, sync};
-use crate::conn::Conn;
-use crate::model::{CreateOptions, Error, ErrorKind, IntoPath, Mode, Result};
+use zkcells::tree::Subtree;
+use zkcells::{Conn, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result};
+
+use crate::sync::{Step, SyncOptions, sync};
 
 /// The result of [`copy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub struct Copied {
 /// use zkcells::{ConnExt, MemoryConn, Mode, tree};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/zk/nyc/app/motd", "hello", Mode::Persistent).await?;
-/// let done = tree::copy(&conn, "/zk/nyc/app", "/zk/lax/app", Mode::Persistent).await?;
+/// let done = zkcells_change::copy(&conn, "/zk/nyc/app", "/zk/lax/app", Mode::Persistent).await?;
 /// assert_eq!(done.created, 2);
 /// assert_eq!(conn.get("/zk/lax/app/motd").await?.data, "hello");
 /// # Ok(()) }
@@ -119,11 +120,13 @@ fn is_conflict(kind: ErrorKind) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use zkcells::conn::plumbing::Op;
+    use zkcells::tree::{create_all, walk};
+    use zkcells::unstable::Spy;
+    use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, Read, Version};
+    use zkcells_testkit::cells::aged_ensemble;
+
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{Acl, Mode, Op, Perms, Read, Version};
-    use crate::spy::{Spy, aged_ensemble};
-    use crate::tree::{create_all, walk};
 
     async fn source() -> MemoryConn {
         let conn = aged_ensemble().connect();
@@ -179,7 +182,7 @@ mod tests {
     async fn a_large_tree_is_copied_in_chunks() {
         let conn = aged_ensemble().connect();
         let nodes = (0..2000).map(|n| (format!("/from/{}/{n}", n % 5), format!("{n}")));
-        crate::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        zkcells::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         let done = copy(&spy, "/from", "/to", Mode::Persistent).await.unwrap();
         assert_eq!((done.created, spy.count("get")), (2006, 2006));
@@ -224,23 +227,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_subtree_can_be_copied_to_another_cell() {
-        let cells = crate::Cells::builder()
+        let cells = zkcells::Cells::builder()
             .cell("ny", "memory:")
             .cell("nj", "memory:")
             .local_cell("ny")
             .build()
             .unwrap();
-        let conn = crate::MetaConn::new(cells);
+        let conn = zkcells::MetaConn::new(cells);
         let nodes = [("/zk/ny/app/a", "1"), ("/zk/ny/app/b", "2"), ("/zk/nj/x", "3")];
-        crate::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        zkcells::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let done = copy(&conn, "/zk/local/app", "/zk/nj/new/app", Mode::Persistent).await.unwrap();
         assert_eq!(done, Copied { created: 3, overwritten: 0, ephemerals: 0 });
         let all = walk(&conn, "/zk").await.unwrap();
         let of_nj =
             ["/zk/nj", "/zk/nj/new", "/zk/nj/new/app", "/zk/nj/new/app/a", "/zk/nj/new/app/b"];
         assert_eq!(all[..5], of_nj);
-        assert_eq!(crate::tree::remove_all(&conn, "/zk/nj/new").await.unwrap(), 4);
-        let err = crate::tree::remove_all(&conn, "/zk").await.unwrap_err();
+        assert_eq!(zkcells::tree::remove_all(&conn, "/zk/nj/new").await.unwrap(), 4);
+        let err = zkcells::tree::remove_all(&conn, "/zk").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::ReadOnly);
     }
 }

@@ -10,8 +10,7 @@ use std::str::FromStr;
 
 use serde::de::IgnoredAny;
 use zkcells::{Error, ErrorKind, ZkPath};
-
-use crate::decode::{Compression, Decoded};
+use zkcells_data::decode::{Compression, Decoded};
 
 /// Objects that are nested deeper than this are compared as one value.
 const MAX_DEPTH: usize = 16;
@@ -296,7 +295,7 @@ fn insertion(
 /// Returns `data` with `edits` applied in order. Compressed data is compressed again if it has changed.
 ///
 /// ```
-/// use zkcells_data::fields::patch;
+/// use zkcells_change::fields::patch;
 /// let path = zkcells::ZkPath::new("/config")?;
 /// let new = patch(&path, br#"{"z": 1.50, "pool": 10}"#, &["pool=20".parse().unwrap()])?;
 /// assert_eq!(new, br#"{"z": 1.50, "pool": 20}"#);

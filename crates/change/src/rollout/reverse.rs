@@ -7,6 +7,8 @@ use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{Entry, Versions};
+use zkcells::{Acl, Conn, Error, ErrorKind, Perms, Result, Stat, ZkPath};
 
 use super::apply::{MAX_CONCURRENT_ACLS, MAX_ROUNDS, groups, read, read_acl, send, stale};
 use super::plan::{counter_too_high, unrestorable};
@@ -14,9 +16,6 @@ use super::progress::{CellProgress, is_as_planned, is_half_created, is_result_of
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, OPERATION, Plan, Receipt, Supervisor,
 };
-use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, Perms, Result, Stat, ZkPath};
-use crate::tree::{Entry, Versions};
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
