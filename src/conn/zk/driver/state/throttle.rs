@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
-use crate::model::{Moment, MultiOp, Op, Request, ZkPath};
+use crate::model::{CreateOptions, Moment, MultiOp, Op, Request, ZkPath};
 use crate::runtime::backoff::Backoff;
 
 /// How long after a throttled call a write waits for the replies to earlier calls.
@@ -95,14 +95,23 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     let read = earlier.paths();
     // A create or a delete also changes the children and the stat of the parent.
     let shows_entry = |path: &ZkPath| {
-        read.contains(&path) || path.parent().is_some_and(|parent| read.contains(&&parent))
+        read.contains(&path)
+            || path.parent().is_some_and(|parent| read.contains(&&parent))
+            || (matches!(earlier.op, Op::Ephemerals) && path.is_in(&earlier.path))
+    };
+    // The path of a sequential create is only the start of its node's path.
+    let shows_new = |path: &ZkPath, options: &CreateOptions| {
+        let may_be_named = |read: &&ZkPath| read.as_str().starts_with(path.as_str());
+        shows_entry(path) || (options.mode.is_sequential() && read.iter().any(may_be_named))
     };
     match &write.op {
-        Op::Create { .. } | Op::Delete { .. } => shows_entry(&write.path),
+        Op::Create { options, .. } => shows_new(&write.path, options),
+        Op::Delete { .. } => shows_entry(&write.path),
         Op::Multi(ops) => ops.iter().any(|op| match op {
             MultiOp::Check { .. } => false,
             MultiOp::Set { path, .. } => read.contains(&path),
-            op => shows_entry(op.path()),
+            MultiOp::Create { path, options, .. } => shows_new(path, options),
+            MultiOp::Delete { path, .. } => shows_entry(path),
         }),
         _ => read.contains(&&write.path),
     }
@@ -111,6 +120,19 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{LeaveWatch, Mode};
+
+    #[test]
+    fn a_read_precedes_a_create_whose_node_it_may_show() {
+        let request = |op, path| Request::new(op, ZkPath::new(path).unwrap());
+        let create = |mode: Mode| {
+            request(Op::Create { data: Default::default(), options: mode.into() }, "/a/b/k")
+        };
+        let numbered = request(Op::Exists(LeaveWatch::No), "/a/b/k0000000000");
+        assert!(must_precede(&numbered, &create(Mode::PersistentSequential)));
+        assert!(!must_precede(&numbered, &create(Mode::Persistent)));
+        assert!(must_precede(&request(Op::Ephemerals, "/"), &create(Mode::Ephemeral)));
+    }
 
     #[test]
     fn the_window_starts_again_at_one_and_grows_with_each_reply() {
