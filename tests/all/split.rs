@@ -261,6 +261,19 @@ fn the_status_of_a_cell_without_may_move_to_points_to_from() {
     assert_refused(workdir.run(&["split", "nyc", "--status"]), "--from");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forged_move_to_the_same_servers_does_not_make_the_cell_an_old_copy() {
+    let pair = Pair::start().await;
+    let address = pair.old.connect_string();
+    let forged = State::Moved { to: address.clone(), copy: "1".into() };
+    pair.on_old.create(STATE, forged.to_json(), Mode::Persistent).await.unwrap();
+    let workdir = Workdir::new(&json!({"nyc": {"addrs": address, "root": "/app"}}).to_string());
+    let alias = address.replace("127.0.0.1", "localhost");
+    let words = ["split", "nyc", "--delete-old", "--yes", "--force", "--from", &alias];
+    assert_refused(workdir.run(&words), "the same servers");
+    assert!(pair.on_old.exists("/app/motd").await.unwrap().is_some());
+}
+
 /// Sessions outlive any stall of the machine.
 const SETTINGS: &str = "minSessionTimeout=600000\nmaxSessionTimeout=600000";
 const TTL_NODES: &str =

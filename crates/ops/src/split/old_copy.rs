@@ -100,6 +100,13 @@ impl OldEnsemble {
                     if_exists(new.conn.delete(&self.paths.state, Version::Any).await)?;
                     Ok(())
                 }
+                // A real copy was taken before the commit, so it cannot have this node.
+                Some(State::Moved { copy: there, .. }) if there == copy => {
+                    Err(SplitError::Refused(format!(
+                        "{to} and {} lead to the same servers, so the cell has not moved",
+                        self.config.address
+                    )))
+                }
                 // It may have moved on.
                 Some(State::Moved { .. }) if is_copy => Ok(()),
                 Some(State::Arriving { .. }) => {
