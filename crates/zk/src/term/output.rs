@@ -199,8 +199,19 @@ impl Output {
             0 => "[]\n",
             _ => "\n]\n",
         };
+        self.count = 0;
         write!(self.writer, "{end}").map_err(Stop::Output)?;
         self.flush()
+    }
+}
+
+impl Drop for Output {
+    /// Ends a JSON array that an error or a signal has left open.
+    fn drop(&mut self) {
+        if self.format == OutputFormat::Array && self.count > 0 {
+            // The exit code already reports a failure.
+            let _ = self.finish();
+        }
     }
 }
 
