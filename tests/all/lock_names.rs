@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use zkcells::recipes::inspect::SemaphoreState;
 use zkcells::recipes::{Election, Lock, LockNames, RwLock, Semaphore, contenders};
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version, ZkPath, tree};
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath, tree,
+};
 use zkcells_data::inspect::who;
 use zkcells_testkit::cells::fresh_root;
 
@@ -241,4 +244,40 @@ async fn a_later_contender_of_zk2topo_waits_and_finds_no_directory_afterwards() 
     conn.delete(&later, Version::Any).await.unwrap();
     lock.acquire().await.unwrap().release().await;
     assert_eq!(conn.exists("/shard/locks").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn an_unreadable_unknown_contender_is_shown_as_the_holder_of_all_permits() {
+    let conn = Arc::new(MemoryConn::new());
+    Semaphore::new(conn.clone(), "/permits", 2).acquire().await.unwrap().release().await;
+    conn.create("/permits/x-", "", unreadable()).await.unwrap();
+    let state =
+        SemaphoreState::find(&conn, &ZkPath::new("/permits").unwrap()).await.unwrap().unwrap();
+    assert_eq!(state.held(), 2);
+}
+
+fn unreadable() -> CreateOptions {
+    CreateOptions::from(Mode::EphemeralSequential).with_acl(vec![Acl::world(Perms::WRITE)])
+}
+
+mod real_time {
+    use zkcells::{SessionOptions, ZkConn};
+
+    use super::*;
+
+    /// Debian's ZooKeeper 3.8.0 accepts the watch, but sends no event. Only the recheck after 30 s would notice.
+    #[tokio::test]
+    async fn a_lock_is_handed_over_soon_after_an_unreadable_contender_has_left() {
+        let conn = Arc::new(ZkConn::new(&nyc(), SessionOptions::default()).unwrap());
+        let dir = format!("/{}", fresh_root());
+        let (holder, _) =
+            tree::create_all(&conn, format!("{dir}/x-"), "", unreadable()).await.unwrap();
+        let lock = Lock::new(conn.clone(), &dir);
+        let waiter = tokio::spawn(async move { lock.acquire().await });
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(!waiter.is_finished());
+        conn.delete(holder, Version::Any).await.unwrap();
+        let acquired = tokio::time::timeout(Duration::from_secs(15), waiter).await;
+        drop(acquired.unwrap().unwrap().unwrap());
+    }
 }

@@ -8,8 +8,9 @@ use tracing::warn;
 
 use super::node_names::{ContenderName, distance};
 use super::permits::PermitName;
+use super::retry::LONG_PAUSE;
 use super::waiter::{Waiter, Woken};
-use crate::conn::Conn;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, ReadReply, Result, Stat, ZkPath};
 use crate::tree::stats::stats;
 
@@ -38,7 +39,7 @@ fn number_of(name: &str) -> Option<u64> {
 pub(crate) struct UnknownContender {
     pub(crate) path: ZkPath,
     /// `None` if it may not be read. The node is then assumed to be ephemeral.
-    stat: Option<Stat>,
+    pub(crate) stat: Option<Stat>,
 }
 
 impl UnknownContender {
@@ -137,6 +138,10 @@ pub(crate) async fn wait_for_older(
     let path = waiter.limit.path.as_str();
     warn!(target: "zkcells::recipes", path, warning, "a contender must wait");
     waiter.watch().await;
+    // Some servers accept a watch on a node that this client may not read, but send no event for it.
+    while waiter.conn.get(&older.path).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
+        waiter.pause(LONG_PAUSE).await?;
+    }
     while waiter.until_deleted(&older.path, &warning).await? == Woken::ForRecheck {}
     Ok(Older::Awaited)
 }

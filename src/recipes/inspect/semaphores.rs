@@ -117,30 +117,24 @@ impl SemaphoreState {
         Ok(Some(SemaphoreState { layout, limit, contenders: all }))
     }
 
-    /// Adds `unknown` as contenders for all permits. One that cannot be read is not listed, but later contenders are
-    /// shown as waiting.
+    /// Adds `unknown` as contenders for all permits. A node that cannot be read is listed without its data.
     async fn add_unknown(&mut self, conn: &dyn Conn, unknown: &[UnknownContender]) -> Result<()> {
-        let mut existing = Vec::new();
         for one in unknown {
-            match conn.get(&one.path).await {
-                Ok(node) => {
-                    let position = self.position_after(one);
-                    let permits = self.limit.unwrap_or(1);
-                    let path = one.path.clone();
-                    let contender = PermitContender { path, node, permits, holds: position == 0 };
-                    self.contenders.insert(position, contender);
-                }
+            let node = match conn.get(&one.path).await {
                 Err(err) if err.kind() == ErrorKind::NoNode => continue,
-                Err(err) if err.kind() == ErrorKind::NoAuth => {}
-                Err(err) => return Err(err),
-            }
-            existing.push(one);
-        }
-        for one in existing {
+                Err(err) if err.kind() == ErrorKind::NoAuth => {
+                    Node { stat: one.stat.unwrap_or_default(), ..Node::default() }
+                }
+                node => node?,
+            };
             let position = self.position_after(one);
             for later in &mut self.contenders[position..] {
                 later.holds = false;
             }
+            let permits = self.limit.unwrap_or(1);
+            let path = one.path.clone();
+            let contender = PermitContender { path, node, permits, holds: position == 0 };
+            self.contenders.insert(position, contender);
         }
         Ok(())
     }

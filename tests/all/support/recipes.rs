@@ -8,6 +8,7 @@ mod any_guard;
 pub mod rw;
 pub mod semaphore;
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use zkcells::recipes::{
     QueueLock, Released, ShardGuard, ShardLock, Token,
 };
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Pending, ZkPath, tree};
+use zkcells_testkit::proxy::LogEntry;
 
 use self::rw::TheWriter;
 use self::semaphore::TheSemaphore;
@@ -56,6 +58,11 @@ pub trait Recipe: Send + Sync + 'static {
     /// The number of reads before a contender only waits: of the list, its predecessor and its own node.
     fn reads_to_wait(&self) -> usize {
         3
+    }
+
+    /// How many of the [`reads_to_wait`](Self::reads_to_wait) the requests `reads` are.
+    fn count_reads(&self, reads: &[&LogEntry]) -> usize {
+        reads.len()
     }
 
     /// The kind of write that a contender sends on its turn if its last write is too old to back a lease.
@@ -274,9 +281,14 @@ impl Recipe for TheQueue {
         .boxed()
     }
 
-    /// This client's node twice, the queue, the list, and the predecessor.
+    /// This client's node, the queue, and the predecessor.
     fn reads_to_wait(&self) -> usize {
-        5
+        3
+    }
+
+    /// It counts nodes, because the connection may or may not merge the two reads of the queue.
+    fn count_reads(&self, reads: &[&LogEntry]) -> usize {
+        reads.iter().flat_map(|read| &read.paths).collect::<HashSet<_>>().len()
     }
 
     /// The grant.
