@@ -74,7 +74,9 @@ pub mod tree {
         check_root_identity, common_scope, compared_scope, no_acls, pairs, root_identity,
     };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
-    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_lost, repeat};
+    pub use crate::tree::lost_write::{
+        MAX_INTERRUPTIONS, has_stable_czxids, is_interrupted, is_lost, repeat,
+    };
     pub use crate::tree::openness::{
         hidden_acl, is_more_open, is_open, is_same_acl_version, may_replace, reveals,
     };
@@ -82,6 +84,7 @@ pub mod tree {
         CellList, Reserved, is_above_cells, is_mount, is_one_cell, looks_virtual,
         scope_without_reserved,
     };
+    pub use crate::tree::pin::TreePin;
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
     };

@@ -38,6 +38,8 @@ pub(crate) struct Commits {
     pub(crate) last_sent: Moment,
     /// The time until which servers keep the session.
     pub(crate) until: Moment,
+    /// How often the session has lost its connection.
+    pub(crate) interruptions: u64,
     /// The writes over the current connection, oldest first.
     recent: VecDeque<Commit>,
 }
@@ -47,7 +49,14 @@ impl Commits {
     pub(crate) fn new(timeout: Duration, opened: Moment) -> Self {
         let tick = timeout / 2;
         let until = opened.plus(timeout / 2);
-        Commits { timeout, tick, last_sent: opened, until, recent: VecDeque::new() }
+        Commits {
+            timeout,
+            tick,
+            last_sent: opened,
+            until,
+            interruptions: 0,
+            recent: VecDeque::new(),
+        }
     }
 
     pub(crate) fn set_tick(&mut self, tick: Duration) {
@@ -87,6 +96,7 @@ impl Commits {
 
     /// Forgets the commits of this connection: later ones may use another server.
     pub(crate) fn disconnected(&mut self) {
+        self.interruptions += 1;
         self.recent.clear();
     }
 

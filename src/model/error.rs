@@ -127,8 +127,8 @@ pub enum ErrorKind {
     /// A newer token has been used, so the holder of this token has lost the lock.
     #[error("stale token")]
     StaleToken,
-    /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Nothing was
-    /// written there.
+    /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Or an operation on a
+    /// subtree has lost its session, and cannot recognize the tree in the next one. Nothing was written there.
     #[error("wrong ensemble")]
     WrongEnsemble,
     /// The primary of a replicated cell has the write, but too few replicas confirmed it.

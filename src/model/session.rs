@@ -124,6 +124,12 @@ impl Session {
         self.0.epoch
     }
 
+    /// A number that grows whenever the session loses its connection or ends.
+    #[cfg_attr(feature = "unstable", visibility::make(pub))]
+    pub(crate) fn interruptions(&self) -> u64 {
+        self.0.commits.lock().interruptions
+    }
+
     /// The same session, with the name and the epoch of a replicated cell.
     pub(crate) fn in_epoch(&self, cell: &str, epoch: u64) -> Session {
         Session(Arc::new(SessionData { cell: cell.into(), epoch, ..SessionData::clone(&self.0) }))

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use futures::stream::{FuturesOrdered, StreamExt, TryStreamExt};
 
+use super::pin::TreePin;
 use super::{MAX_IN_FLIGHT, ancestors};
 use crate::cells::Cells;
 use crate::conn::{Conn, Pending};
@@ -158,6 +159,16 @@ pub async fn write(
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
+    write_pinned(conn, &TreePin::default(), ops, operation).await
+}
+
+/// Like [`write`], for the tree of `pin`.
+pub(super) async fn write_pinned(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    ops: Vec<MultiOp>,
+    operation: &'static str,
+) -> Result<Vec<Skipped>> {
     // A batch cannot span cells.
     let mut cells: BTreeMap<Option<CellName>, Vec<MultiOp>> = BTreeMap::new();
     for op in ops {
@@ -170,7 +181,7 @@ pub async fn write(
         // One batch is atomic, but others may be applied although it fails.
         let describe = |err: Error| err.after_write_if(batches > 1);
         let writes: Vec<_> =
-            wave.into_iter().map(|batch| write_batch(conn, batch.ops, operation)).collect();
+            wave.into_iter().map(|batch| write_batch(conn, pin, batch.ops, operation)).collect();
         let mut writes = futures::stream::iter(writes).buffer_unordered(MAX_IN_FLIGHT);
         while let Some(more) = writes.try_next().await.map_err(describe)? {
             skipped.extend(more);
@@ -185,12 +196,13 @@ pub async fn write(
 /// clients write.
 async fn write_batch(
     conn: &dyn Conn,
+    pin: &TreePin,
     mut ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
-        match send_batch(conn, ops.clone()).await {
+        match send_batch(conn, pin, ops.clone()).await {
             Ok(_) => return Ok(skipped),
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
@@ -201,7 +213,7 @@ async fn write_batch(
             Err(_) => (ops, skipped) = remove_unneeded(conn, ops, operation).await?,
         }
     }
-    skipped.extend(write_individually(conn, ops, operation).await?);
+    skipped.extend(write_individually(conn, pin, ops, operation).await?);
     Ok(skipped)
 }
 
@@ -229,10 +241,12 @@ async fn remove_unneeded(
 /// Sends each operation alone, without waiting for replies. The connection keeps their order.
 async fn write_individually(
     conn: &dyn Conn,
+    pin: &TreePin,
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
-    let mut replies: FuturesOrdered<_> = ops.iter().map(|op| send_one(conn, op.clone())).collect();
+    let mut replies: FuturesOrdered<_> =
+        ops.iter().map(|op| send_one(conn, pin, op.clone())).collect();
     let mut skipped = Vec::new();
     for op in &ops {
         match replies.next().await {
@@ -247,16 +261,16 @@ async fn write_individually(
 }
 
 /// Sends `ops` as one multi. A later batch may overtake it, because a batch that depends on it fails without it.
-pub fn send_batch(conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
+pub fn send_batch(conn: &dyn Conn, pin: &TreePin, ops: Vec<MultiOp>) -> Pending<Reply> {
     let Some(path) = ops.first().map(|op| op.path().clone()) else {
         return Pending::ready(Ok(Reply::Multi(Vec::new())));
     };
-    conn.call(Request::new(Op::Multi(ops), path).reorderable())
+    pin.send(conn, Request::new(Op::Multi(ops), path).reorderable())
 }
 
 /// Sends `op` in a request of its own. It is reorderable, so the caller awaits it before a dependent write.
-pub fn send_one(conn: &dyn Conn, op: MultiOp) -> Pending<Reply> {
-    conn.call(to_request(op).reorderable())
+pub fn send_one(conn: &dyn Conn, pin: &TreePin, op: MultiOp) -> Pending<Reply> {
+    pin.send(conn, to_request(op).reorderable())
 }
 
 fn to_request(op: MultiOp) -> Request {

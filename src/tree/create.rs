@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::batch::{self, attribute_error};
+use super::pin::TreePin;
 use super::{MAX_ATTEMPTS, ancestors, lost_write};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -75,7 +76,7 @@ async fn create_with_ancestors(
     let leaf = MultiOp::Create { path: path.clone(), data, options: options.clone() };
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
-        match batch::send_one(conn, leaf.clone()).await {
+        match batch::send_one(conn, &TreePin::default(), leaf.clone()).await {
             Ok(Reply::Created(path, stat)) => return Ok((path, stat)),
             Ok(_) => return Err(Error::unexpected_reply(operation, &path)),
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
@@ -93,7 +94,7 @@ async fn create_with_ancestors(
             continue;
         }
         ops.push(leaf.clone());
-        match batch::send_batch(conn, ops.clone()).await {
+        match batch::send_batch(conn, &TreePin::default(), ops.clone()).await {
             Ok(Reply::Multi(replies)) => {
                 return last_created(conn, replies, &path, operation)
                     .await
@@ -245,7 +246,7 @@ pub fn put(
             backoff::after_conflicts(round, Duration::MAX).await;
             let set =
                 MultiOp::Set { path: path.clone(), data: data.clone(), version: Version::Any };
-            match batch::send_one(conn, set).await {
+            match batch::send_one(conn, &TreePin::default(), set).await {
                 Ok(Reply::Stat(stat)) => return Ok(stat),
                 Ok(_) => return Err(Error::unexpected_reply(OPERATION, &path)),
                 Err(err) if err.kind() == ErrorKind::NoNode => {}

@@ -11,6 +11,11 @@ pub fn is_lost(err: &Error) -> bool {
     err.kind() == ErrorKind::OutcomeUnknown
 }
 
+/// Whether `err` is about a write that was lost, or whose [`TreePin`](super::pin::TreePin) needs a new session.
+pub fn is_interrupted(err: &Error) -> bool {
+    is_lost(err) || err.kind() == ErrorKind::SessionExpired
+}
+
 /// Calls `attempt` again after a lost write. It must be harmless to apply twice.
 pub async fn repeat<T, F>(attempt: impl Fn() -> F) -> Result<T>
 where

@@ -33,6 +33,7 @@ pub(crate) mod lost_write;
 pub(crate) mod openness;
 pub(crate) mod origin;
 mod path_filter;
+pub(crate) mod pin;
 pub(crate) mod read;
 mod remove;
 pub(crate) mod scan;

@@ -4,7 +4,10 @@ use std::collections::HashSet;
 use std::future::Future;
 use std::time::Duration;
 
-use super::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_lost};
+use futures::TryFutureExt as _;
+
+use super::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_interrupted, is_lost};
+use super::pin::TreePin;
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath};
@@ -36,6 +39,8 @@ use crate::runtime::backoff;
 /// - `Contended` if other clients create nodes below `path` on every try.
 /// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them. On a replicated
 ///   cell also if `path` then has another `czxid`, because a promotion looks like a new node.
+/// - `WrongEnsemble` if the session ends, and neither `path` nor an ancestor shows that the next session reaches the
+///   same tree.
 /// - All errors of [`delete`](ConnExt::delete), with the path of the node.
 ///
 /// After an error, part of the subtree may be deleted.
@@ -51,26 +56,30 @@ pub fn remove_all(
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        let original = match creation_zxid(conn, &path).await {
-            Err(err) if err.is_unavailable() => return Err(err.with_op(OPERATION)),
-            // The delete reports other errors, if they matter.
-            found => found.ok().flatten(),
-        };
+        let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
         let mut tally = Tally::default();
         let mut interruptions = 0;
         loop {
             let before = tally.removed;
-            let Err(err) = remove(conn, &path, &mut tally).await else { return Ok(tally.total()) };
+            let Err(err) = remove(conn, &pin, &path, &mut tally).await else {
+                return Ok(tally.total());
+            };
+            let has_written = tally.total() > 0;
+            let err = err.after_write_if(has_written);
             interruptions = if tally.removed > before { 1 } else { interruptions + 1 };
-            if !is_lost(&err) || interruptions > MAX_INTERRUPTIONS {
-                return Err(err.after_write_if(tally.total() > 0));
+            if !is_interrupted(&err) || interruptions > MAX_INTERRUPTIONS {
+                return Err(err);
             }
-            match (original, creation_zxid(conn, &path).await) {
-                (Some(original), Ok(Some(now))) if now == original => {}
+            let now = pin.sync(conn, &path).and_then(|()| conn.exists(&path)).await;
+            match (pin.czxid_of(&path), now) {
+                (Some(original), Ok(Some(now))) if now.czxid == original => {}
                 (_, Ok(None)) => return Ok(tally.total()),
                 (Some(_), Ok(Some(_))) => {
                     let is_replaced = has_stable_czxids(conn, &path).await.unwrap_or(false);
                     return if is_replaced { Ok(tally.total()) } else { Err(err) };
+                }
+                (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {
+                    return Err(other.with_op(OPERATION).after_write_if(has_written));
                 }
                 _ => return Err(err),
             }
@@ -100,24 +109,16 @@ impl Tally {
     }
 }
 
-/// Returns the `czxid` of `path` after all committed writes, which tells it from a later node of that name.
-async fn creation_zxid(conn: &dyn Conn, path: &ZkPath) -> Result<Option<i64>> {
-    let synced = conn.sync(path);
-    let stat = conn.exists(path);
-    synced.await?;
-    Ok(stat.await?.map(|stat| stat.czxid))
-}
-
 /// Deletes the subtree `path`. The first delete shows whether this client may delete `path` at all.
-async fn remove(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()> {
+async fn remove(conn: &dyn Conn, pin: &TreePin, path: &ZkPath, tally: &mut Tally) -> Result<()> {
     let delete = MultiOp::Delete { path: path.clone(), version: Version::Any };
-    let deleted = batch::send_one(conn, delete).await.map(drop);
+    let deleted = batch::send_one(conn, pin, delete).await.map(drop);
     if deleted.as_ref().err().is_none_or(is_lost) {
         tally.maybe_removed.insert(path.clone());
     }
     match deleted {
         Err(err) if err.kind() == ErrorKind::NotEmpty => {
-            remove_with_children(conn, path, tally).await
+            remove_with_children(conn, pin, path, tally).await
         }
         // The lost write has arrived after all.
         Err(err) if err.kind() == ErrorKind::NoNode && tally.total() > 0 => Ok(()),
@@ -126,7 +127,12 @@ async fn remove(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()>
 }
 
 /// Deletes the subtree `path`, which has children.
-async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally) -> Result<()> {
+async fn remove_with_children(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    path: &ZkPath,
+    tally: &mut Tally,
+) -> Result<()> {
     let mut contended = path.clone();
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
@@ -147,8 +153,8 @@ async fn remove_with_children(conn: &dyn Conn, path: &ZkPath, tally: &mut Tally)
         tally.settle(&nodes);
         let delete = |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
         let ops = nodes.iter().map(delete).collect();
-        let skipped = match batch::write(conn, ops, OPERATION).await {
-            Err(err) if is_lost(&err) => {
+        let skipped = match batch::write_pinned(conn, pin, ops, OPERATION).await {
+            Err(err) if is_interrupted(&err) => {
                 tally.maybe_removed.extend(nodes);
                 return Err(err);
             }
@@ -196,7 +202,7 @@ mod tests {
         conn.create("/a", "", Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         assert_eq!(remove_all(&spy, "/a").await.unwrap(), 1);
-        assert_eq!(spy.take(), ["sync /a", "exists /a", "delete /a"]);
+        assert_eq!(spy.take(), ["session /a", "sync /a", "exists /a", "exists /", "delete /a"]);
         let err = remove_all(&spy, "/a").await.unwrap_err();
         assert_eq!(err.to_string(), "remove_all /a: no such node");
     }
@@ -209,7 +215,7 @@ mod tests {
         let sent = spy.take();
         let multis = sent.iter().filter(|line| line.starts_with("multi")).count();
         assert_eq!(multis, 5, "four of leaves, one of all above: {sent:?}");
-        assert!(sent.len() < 16, "{sent:?}");
+        assert!(sent.len() < 18, "{sent:?}");
     }
 
     /// Vitess changed the ACL of the top, and did not restore it after an error.

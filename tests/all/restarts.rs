@@ -304,6 +304,94 @@ async fn a_copy_of_a_cut_deletes_although_the_session_ends() {
     assert_eq!(conn.children("/b").await.unwrap().names, ["n"]);
 }
 
+/// Returns a connection that loses its write number `lost`, and then leads to `second`, as a forwarded port may.
+fn switching(
+    first: MemoryConn,
+    lost: usize,
+    second: Arc<MemoryConn>,
+) -> Arc<Intercept<MemoryConn>> {
+    let mut writes = 0;
+    Intercept::new(Arc::new(first)).on(move |request| {
+        if writes > lost {
+            return Some(second.call(request.clone()));
+        }
+        writes += usize::from(request.op.is_write());
+        (writes > lost).then(|| Pending::ready(Err(request.error(ErrorKind::OutcomeUnknown))))
+    })
+}
+
+#[tokio::test]
+async fn an_operation_does_not_continue_in_another_ensemble() {
+    let trees = r#"{"/a/new": "", "/b/c/extra": ""}"#;
+    for (operation, lost) in [("remove_all", 0), ("remove_all", 1), ("sync", 0), ("sync", 1)] {
+        let first = MemoryEnsemble::from_json(trees).unwrap().connect();
+        let second = Arc::new(MemoryConn::new());
+        fill(&second, "/other", 10, "").await;
+        for path in ["/a/new", "/b/c/extra"] {
+            tree::ensure_path(&second, path).await.unwrap();
+        }
+        // In-memory ensembles give out the same session ids.
+        second.expire();
+        let before = dump(&second, "/b").await;
+        let source = MemoryEnsemble::from_json(trees).unwrap().connect();
+        let conn = switching(first, lost, second.clone());
+        let done = match operation {
+            "remove_all" => tree::remove_all(&conn, "/b/c").await.map(drop),
+            _ => {
+                let source = Subtree::at(&source, "/a").unwrap();
+                let target = Subtree::at(&conn, "/b/c").unwrap();
+                zkcells_change::sync(&source, &target, &SyncOptions::default(), drop).await
+            }
+        };
+        assert_eq!(
+            done.expect_err(operation).kind(),
+            ErrorKind::WrongEnsemble,
+            "{operation} {lost}"
+        );
+        assert!(dump(&second, "/b").await == before, "{operation} {lost}");
+    }
+}
+
+#[tokio::test]
+async fn a_sync_fails_if_a_restore_has_undone_its_confirmed_writes() {
+    let conn = Arc::new(MemoryConn::new());
+    let nodes = (0..200).map(|n| (format!("/a/{n:03}"), vec![0; 1000]));
+    tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+    tree::ensure_path(&conn, "/b/c").await.unwrap();
+    let restored = conn.clone();
+    let mut first_batch = None;
+    let mut batches = 0;
+    let conn = Intercept::new(conn).on(move |request| {
+        let Op::Multi(ops) = &request.op else { return None };
+        batches += 1;
+        if batches == 1 {
+            first_batch = Some(ops.clone());
+        } else if let Some(ops) = first_batch.take() {
+            ops.iter().for_each(|op| drop(restored.delete(op.path(), Version::Any)));
+            restored.cut();
+        }
+        None
+    });
+    let err = sync(&conn, drop).await.unwrap_err();
+    assert!(err.to_string().contains("a confirmed write to it is gone"), "{err}");
+}
+
+#[tokio::test]
+async fn a_lost_write_is_not_sent_again_in_a_later_session() {
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
+    let conn = ZkConn::new(&proxy.addr(), SessionOptions::default()).unwrap();
+    let conn = zkcells::WithTimeout::new(conn, crate::support::LIMIT);
+    let (path, _) = conn.create(format!("/{}", fresh_root()), "", Mode::Persistent).await.unwrap();
+    proxy.refuse();
+    proxy.drop_request(OpKind::Delete);
+    let deleted = conn.delete(&path, Version::Any);
+    proxy.until(|counts| counts.refused > 0).await;
+    proxy.give_another_session();
+    proxy.accept();
+    assert_eq!(deleted.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert!(conn.exists(&path).await.unwrap().is_some());
+}
+
 #[tokio::test]
 async fn a_tree_is_read_again_after_a_gap_but_not_for_ever() {
     let cut: fn(&MemoryConn) = MemoryConn::cut;

@@ -21,12 +21,12 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::unstable::tree::{
-    BatchReader, COUNTER_STEP, MAX_INTERRUPTIONS, Window, has_stable_czxids, is_lost, send_batch,
-    send_one,
+    BatchReader, COUNTER_STEP, MAX_INTERRUPTIONS, TreePin, Window, has_stable_czxids,
+    is_interrupted, is_lost, send_batch, send_one,
 };
 use zkcells::{
-    Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Node, Pending, Perms, Read, ReadReply,
-    Result, Version, ZkPath,
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Mode, MultiOp, Node, Pending, Perms, Read,
+    ReadReply, Result, Stat, Version, ZkPath,
 };
 
 /// What is known about the copies of a write that were sent so far.
@@ -57,10 +57,11 @@ where
         if is_lost(&failure) {
             copies = Copies::SomeLost;
         }
-        let may_resend = resends == 0 || (is_lost(&failure) && resends < MAX_INTERRUPTIONS);
+        let may_resend = resends == 0 || (is_interrupted(&failure) && resends < MAX_INTERRUPTIONS);
         match inspect(copies).await {
             Ok(Found::Applied) => return Ok(()),
             Ok(Found::Unapplied) if may_resend => {}
+            Err(err) if err.kind() == ErrorKind::WrongEnsemble => return Err(err.after_write()),
             _ => break,
         }
         match send().await {
@@ -84,9 +85,9 @@ pub struct Transaction {
 
 impl Transaction {
     /// Sends the transaction, and settles it if it is lost.
-    pub(crate) async fn write(&self, conn: &dyn Conn) -> Result<()> {
-        match self.send(conn).await {
-            Err(err) if is_lost(&err) => self.settle(conn, err).await,
+    pub(crate) async fn write(&self, conn: &dyn Conn, pin: &TreePin) -> Result<()> {
+        match self.send(conn, pin).await {
+            Err(err) if is_interrupted(&err) => self.settle(conn, pin, err).await,
             written => written.map(drop),
         }
     }
@@ -97,21 +98,36 @@ impl Transaction {
     ///
     /// The error of the last copy, if the nodes cannot be read, if another client has changed them, or if the
     /// transaction keeps failing.
-    pub async fn settle(&self, conn: &dyn Conn, failure: Error) -> Result<()> {
-        settle(failure, |copies| self.inspect(conn, copies), || self.send(conn)).await
+    pub async fn settle(&self, conn: &dyn Conn, pin: &TreePin, failure: Error) -> Result<()> {
+        settle(failure, |copies| self.inspect(conn, pin, copies), || self.send(conn, pin)).await
     }
 
-    fn send(&self, conn: &dyn Conn) -> Pending<Reply> {
+    /// Returns one of the writes, by which [`Sample::is_lost`] can tell later whether the transaction is still applied.
+    pub(crate) fn sample(&self) -> Option<Sample> {
+        self.ops.iter().rev().filter(|op| op.path().name() != COUNTER_STEP).find_map(|op| {
+            let before = match op {
+                MultiOp::Create { options, .. } if options.mode == Mode::Persistent => {
+                    Before::Missing
+                }
+                MultiOp::Set { version: Version::Exact(version), .. } => Before::Version(*version),
+                MultiOp::Delete { path, .. } => Before::Node(*self.originals.get(path)?),
+                _ => return None,
+            };
+            Some(Sample { path: op.path().clone(), before })
+        })
+    }
+
+    fn send(&self, conn: &dyn Conn, pin: &TreePin) -> Pending<Reply> {
         match &self.ops[..] {
             // It may be too large for a `multi`.
-            [op] => send_one(conn, op.clone()),
-            ops => send_batch(conn, ops.to_vec()),
+            [op] => send_one(conn, pin, op.clone()),
+            ops => send_batch(conn, pin, ops.to_vec()),
         }
     }
 
-    async fn inspect(&self, conn: &dyn Conn, copies: Copies) -> Result<Found> {
+    async fn inspect(&self, conn: &dyn Conn, pin: &TreePin, copies: Copies) -> Result<Found> {
         let Some(any) = self.ops.first() else { return Ok(Found::Applied) };
-        conn.sync(any.path()).await?;
+        pin.sync(conn, any.path()).await?;
         // The first and the last write of each node.
         let mut writes: BTreeMap<&ZkPath, (&MultiOp, &MultiOp)> = BTreeMap::new();
         for op in &self.ops {
@@ -190,6 +206,33 @@ impl Transaction {
     }
 }
 
+/// A confirmed write. Servers that are restored from older data no longer have it.
+#[derive(Debug)]
+pub(crate) struct Sample {
+    pub(crate) path: ZkPath,
+    before: Before,
+}
+
+/// What a write has found at its path.
+#[derive(Clone, Copy, Debug)]
+enum Before {
+    Missing,
+    Version(i32),
+    /// The node with this `czxid`.
+    Node(i64),
+}
+
+impl Sample {
+    /// Whether `stat` shows the node as it was before the write.
+    pub(crate) fn is_lost(&self, stat: Option<Stat>) -> bool {
+        match self.before {
+            Before::Missing => stat.is_none(),
+            Before::Version(old) => stat.is_none_or(|stat| stat.version.wrapping_sub(old) <= 0),
+            Before::Node(czxid) => stat.is_some_and(|stat| stat.czxid == czxid),
+        }
+    }
+}
+
 /// Whether `node` meets the condition of `op`.
 fn is_expected_by(op: &MultiOp, node: Option<&Node>) -> bool {
     match (op, node) {
@@ -242,24 +285,29 @@ pub(crate) struct AclChange {
 
 impl AclChange {
     /// Sends the change at `version`.
-    pub(crate) fn send(&self, conn: &dyn Conn, version: Version) -> Pending<Reply> {
+    pub(crate) fn send(&self, conn: &dyn Conn, pin: &TreePin, version: Version) -> Pending<Reply> {
         let op = Op::SetAcl { acl: self.acl.clone(), version };
-        conn.call(Request::new(op, self.path.clone()).reorderable())
+        pin.send(conn, Request::new(op, self.path.clone()).reorderable())
     }
 
     /// Awaits `sent`, and settles the change if it is lost.
-    pub(crate) async fn finish(&self, conn: &dyn Conn, sent: Pending<Reply>) -> Result<()> {
+    pub(crate) async fn finish(
+        &self,
+        conn: &dyn Conn,
+        pin: &TreePin,
+        sent: Pending<Reply>,
+    ) -> Result<()> {
         match sent.await {
-            Err(err) if is_lost(&err) => {
-                let resend = || self.send(conn, Version::Exact(self.aversion));
-                settle(err, |_| self.inspect(conn), resend).await
+            Err(err) if is_interrupted(&err) => {
+                let resend = || self.send(conn, pin, Version::Exact(self.aversion));
+                settle(err, |_| self.inspect(conn, pin), resend).await
             }
             written => written.map(drop),
         }
     }
 
-    async fn inspect(&self, conn: &dyn Conn) -> Result<Found> {
-        conn.sync(&self.path).await?;
+    async fn inspect(&self, conn: &dyn Conn, pin: &TreePin) -> Result<Found> {
+        pin.sync(conn, &self.path).await?;
         let (found, stat) = conn.acl(&self.path).await?;
         if stat.aversion == self.aversion {
             return Ok(Found::Unapplied);

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::stream::TryStreamExt as _;
 use zkcells::tree::{Aspects, Entry, Pair, Subtree, Versions, ensure_path};
 use zkcells::unstable::tree::{
-    Batch, BatchReader, Window, attribute_error, counter_step, hidden_acl, is_one_cell, pairs,
-    scope_without_reserved, send_batch,
+    Batch, BatchReader, TreePin, Window, attribute_error, counter_step, hidden_acl, is_one_cell,
+    pairs, scope_without_reserved, send_batch,
 };
 use zkcells::{
     Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Read,
@@ -119,7 +119,8 @@ pub async fn rename(
 ) -> Result<Renamed> {
     let run = async {
         let source = Subtree { conn: source.conn, scope: scope_without_reserved(source).await? };
-        Move { source, target, options }.run(&mut report).await
+        let pin = TreePin::take(source.conn, &source.scope.top()).await?;
+        Move { source, target, options, pin }.run(&mut report).await
     };
     run.await.map_err(|err| err.with_op(OPERATION))
 }
@@ -129,6 +130,8 @@ struct Move<'a> {
     source: Subtree<'a>,
     target: &'a Subtree<'a>,
     options: &'a RenameOptions,
+    /// The tree of the source.
+    pin: TreePin,
 }
 
 type Report<'a> = &'a mut (dyn FnMut(RenamePhase) + Send);
@@ -282,7 +285,7 @@ impl Move<'_> {
         for path in protected {
             // Servers check the permission first. A node cannot be deleted twice, so this never changes anything.
             let ops = vec![MultiOp::Delete { path, version: Version::Exact(i32::MAX) }; 2];
-            if let Err(err) = send_batch(conn, ops.clone()).await
+            if let Err(err) = send_batch(conn, &TreePin::default(), ops.clone()).await
                 && err.kind() == ErrorKind::NoAuth
             {
                 return Err(delete_error(err, &ops));
@@ -302,8 +305,8 @@ impl Move<'_> {
         let Transaction { writes: mut ops, originals, .. } = transaction;
         let first_delete = ops.len();
         ops.extend(originals.iter().rev().map(delete_op));
-        check_unchanged(conn, &originals, self.options.aspects).await?;
-        let Err(err) = send_batch(conn, ops.clone()).await else { return Ok(true) };
+        check_unchanged(conn, &self.pin, &originals, self.options.aspects).await?;
+        let Err(err) = send_batch(conn, &self.pin, ops.clone()).await else { return Ok(true) };
         match (err.kind(), err.index()) {
             (ErrorKind::TooLarge | ErrorKind::CrossCell, _) => Ok(false),
             // The ACL of a new node forbids the next writes. `sync` can set that ACL last.
@@ -376,8 +379,8 @@ impl Move<'_> {
                 batch.extend([op]);
             }
             let (rest, next) = originals.split_at(originals.len() - batch.ops.len());
-            check_unchanged(conn, next, self.options.aspects).await?;
-            send_batch(conn, batch.ops.clone())
+            check_unchanged(conn, &self.pin, next, self.options.aspects).await?;
+            send_batch(conn, &self.pin, batch.ops.clone())
                 .await
                 .map_err(|err| delete_error(err, &batch.ops))?;
             next.iter().for_each(|_| report(RenamePhase::Deleting));
@@ -450,14 +453,19 @@ fn check_movable(entry: &Entry) -> Result<()> {
 }
 
 /// Fails if a node has changed since it was read. A delete would only notice a new data version.
-async fn check_unchanged(conn: &dyn Conn, originals: &[Original], aspects: Aspects) -> Result<()> {
+async fn check_unchanged(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    originals: &[Original],
+    aspects: Aspects,
+) -> Result<()> {
     let Some((first, _)) = originals.first() else { return Ok(()) };
     let state = |stat: &Stat| {
         let counter = aspects.counters.then(|| stat.next_sequence());
         (stat.czxid, stat.mzxid, stat.aversion, counter)
     };
     let reads = originals.iter().map(|(path, _)| Read::Exists(path.clone())).collect();
-    conn.sync(first).await?;
+    pin.sync(conn, first).await?;
     let mut reader = BatchReader::new(conn, reads, Window::BULK);
     let mut originals = originals.iter();
     while let Some(batch) = reader.next().await {

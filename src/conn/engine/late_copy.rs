@@ -47,6 +47,13 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
+    /// Returns the zxid that the nodes of the write are compared with in `session`, given the last one before the write.
+    ///
+    /// A later session may be on another ensemble, whose zxids prove nothing.
+    pub(crate) fn zxid_before(self, session: i64, seen: i64) -> i64 {
+        if session == self.session { seen } else { i64::MIN }
+    }
+
     /// Applies the table to `write`, now that the connection has `session` on `server`.
     pub(crate) fn late_copy(
         self,

@@ -85,8 +85,8 @@ impl Rig {
         assert!(self.recipe.is_queue());
         let has_watches = || async {
             let log = self.proxy.log();
-            let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read)).count();
-            reads >= self.recipe.reads_to_wait() && all_answered(&log)
+            let reads: Vec<_> = log.iter().filter(|entry| entry.is_request(OpKind::Read)).collect();
+            self.recipe.count_reads(&reads) >= self.recipe.reads_to_wait() && all_answered(&log)
         };
         until("the watches of the contender", has_watches).await;
         contender

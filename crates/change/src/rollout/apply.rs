@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{Entry, ensure_path};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{Batch, attribute_error, get_all};
+use zkcells::unstable::tree::{Batch, TreePin, attribute_error, get_all};
 use zkcells::{
     Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Version, ZkPath,
 };
@@ -343,7 +343,7 @@ async fn create_in_two_writes(conn: &dyn Conn, node: &Entry) -> Result<Receipt> 
         Some(existing) if is_half_created(node, &existing) => {
             conn.set(path, &node.data, Version::Exact(0)).await.map(drop)
         }
-        _ => create_large(conn, path, &node.data, &create_options(node)).await,
+        _ => create_large(conn, &TreePin::default(), path, &node.data, &create_options(node)).await,
     };
     written.map_err(|err| {
         let may_be_halfway = err.is_unavailable();

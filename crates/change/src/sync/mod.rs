@@ -13,7 +13,8 @@ use zkcells::unstable::tree::{
     pairs, reveals, root_identity,
 };
 use zkcells::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
+    Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version,
+    ZkPath,
 };
 
 use self::writer::{Needs, SyncWriter, VersionRaise};
@@ -128,6 +129,9 @@ pub enum Step {
 ///   a mount hides, because only a write can detect them. The target may be inside a whole ensemble or cell
 ///   if the scope of `source` excludes it.
 /// - The first failed read or write, including when another client has changed the target meanwhile.
+/// - `WrongEnsemble` if the session of `target` ends, and no node at or above it shows that the next session reaches
+///   the same tree.
+/// - `Contended` if a confirmed write is gone after a reconnect, as after a restore. One write of each batch is checked.
 /// - `OutcomeUnknown` if a write keeps getting lost, or if its nodes are then unreadable or changed by another client.
 ///
 /// # Cancel safety
@@ -156,10 +160,13 @@ pub async fn sync(
             is_partial: false,
             has_versions: source.has_stats(),
         };
-        let done = pass.run(source, target).await;
+        let done = pass.run(source, target, &scope.roots).await;
         // Even after an error, so that all confirmed writes are reported.
         let flushed = pass.writer.flush().await;
-        let deleted = done.and_then(|deleted| flushed.map(|()| deleted));
+        let deleted = match (done, flushed) {
+            (Ok(deleted), Ok(())) => pass.writer.verify().await.map(|()| deleted),
+            (Err(err), _) | (_, Err(err)) => Err(err),
+        };
         has_written |= pass.writer.has_written();
         let deleted = deleted.map_err(|err| err.with_op(OPERATION).after_write_if(has_written))?;
         if deleted < MAX_DELETES_PER_PASS || options.dry_run {
@@ -199,8 +206,17 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Runs the pass, and returns the number of deleted nodes.
-    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize> {
+    /// Runs the pass over the `roots` of `target`, and returns the number of deleted nodes.
+    async fn run(
+        &mut self,
+        source: &dyn Source,
+        target: &Subtree<'_>,
+        roots: &[ZkPath],
+    ) -> Result<usize> {
+        // Before the target is read. `enter` pins the other roots, and the cells below `/zk`.
+        if let Some(first) = roots.first() {
+            self.writer.pin(first).await?;
+        }
         let mut identities = Vec::new();
         // A cut has been read completely, so it does not depend on its session any more.
         let may_lose_nodes =
@@ -296,6 +312,9 @@ impl Pass<'_> {
             return Ok(());
         }
         self.leave_until(Some(&path)).await?;
+        if self.open.last().is_none_or(|parent| parent.path == Cells::PREFIX) {
+            self.writer.pin(&path).await?;
+        }
         if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
             self.writer.report(Step::Ephemeral(entry.path));
             // One of several roots: nothing says what its target should contain.

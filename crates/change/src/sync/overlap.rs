@@ -6,7 +6,7 @@ use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Rebase, Reply};
 use zkcells::tree::{Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{common_scope, is_mount, is_one_cell, repeat};
+use zkcells::unstable::tree::{TreePin, common_scope, is_mount, is_one_cell, repeat};
 use zkcells::{
     Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
 };
@@ -219,7 +219,7 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     let rewrite = || async move {
         let (acl, stat) = target.conn.acl(target.path).await?;
         let change = AclChange { path: target.path.clone(), acl, aversion: stat.aversion };
-        match change.send(target.conn, Version::Exact(stat.aversion)).await? {
+        match change.send(target.conn, &TreePin::default(), Version::Exact(stat.aversion)).await? {
             Reply::Stat(stat) => Ok(stat),
             _ => Err(Error::unexpected_reply(OPERATION, target.path)),
         }

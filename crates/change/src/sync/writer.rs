@@ -5,14 +5,16 @@ use std::collections::{HashMap, VecDeque};
 use bytes::Bytes;
 use zkcells::conn::plumbing::{MAX_REQUEST, Reply};
 use zkcells::tree::{Entry, ensure_path};
-use zkcells::unstable::tree::{Batch, counter_step, is_lost, repeat, send_batch};
+use zkcells::unstable::tree::{
+    Batch, BatchReader, TreePin, Window, counter_step, is_interrupted, repeat, send_batch,
+};
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Pending,
-    Perms, Result, Version, ZkPath, null,
+    Perms, Read, ReadReply, Result, Session, Version, ZkPath, null,
 };
 
 use super::{OPERATION, Step, SyncOptions};
-use crate::lost_write::{AclChange, Transaction};
+use crate::lost_write::{AclChange, Sample, Transaction};
 
 /// How many batches may wait for their replies at the same time.
 const MAX_IN_FLIGHT: usize = 8;
@@ -53,9 +55,20 @@ struct SentBatch {
     follows_lost: bool,
 }
 
+/// The target in one cell.
+struct PinnedRoot {
+    root: ZkPath,
+    pin: TreePin,
+    /// The session at the start, and the number of its interruptions then.
+    start: Option<(Session, u64)>,
+    /// One write of each confirmed batch.
+    samples: Vec<Sample>,
+}
+
 /// Sends writes and reports each `Step` once it is confirmed. In a dry run, it only reports.
 pub(crate) struct SyncWriter<'a> {
     conn: &'a dyn Conn,
+    roots: Vec<PinnedRoot>,
     dry_run: bool,
     report: &'a mut (dyn FnMut(Step) + Send),
     batch: Batch,
@@ -84,6 +97,7 @@ impl<'a> SyncWriter<'a> {
     ) -> Self {
         SyncWriter {
             conn,
+            roots: Vec::new(),
             dry_run: options.dry_run,
             report,
             batch: Batch::default(),
@@ -96,6 +110,52 @@ impl<'a> SyncWriter<'a> {
             has_ttl_nodes: false,
             has_written: false,
         }
+    }
+
+    /// Keeps the writes at and below `root` in the tree that is there now, unless they are pinned already.
+    pub(super) async fn pin(&mut self, root: &ZkPath) -> Result<()> {
+        let covers =
+            |it: &PinnedRoot| it.root == *root || (root.is_in(&it.root) && it.start.is_some());
+        if !self.dry_run && !self.roots.iter().any(covers) {
+            self.add_pin(root, TreePin::take(self.conn, root).await?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn add_pin(&mut self, root: &ZkPath, pin: TreePin) {
+        let start = pin.session().map(|session| (session.clone(), session.interruptions()));
+        self.roots.push(PinnedRoot { root: root.clone(), pin, start, samples: Vec::new() });
+    }
+
+    fn pin_of(&self, path: &ZkPath) -> TreePin {
+        let pinned = self.roots.iter().rfind(|pinned| path.is_in(&pinned.root));
+        pinned.map(|pinned| pinned.pin.clone()).unwrap_or_default()
+    }
+
+    fn pin_for(&self, transaction: &Transaction) -> TreePin {
+        transaction.ops.first().map(|op| self.pin_of(op.path())).unwrap_or_default()
+    }
+
+    /// Fails if a cell has lost confirmed writes while its connection was interrupted.
+    pub(super) async fn verify(&mut self) -> Result<()> {
+        for PinnedRoot { root, pin, start, samples } in &self.roots {
+            if start.as_ref().is_none_or(|(session, count)| session.interruptions() == *count) {
+                continue;
+            }
+            pin.sync(self.conn, root).await?;
+            let reads = samples.iter().map(|sample| Read::Exists(sample.path.clone())).collect();
+            let replies = BatchReader::new(self.conn, reads, Window::BULK).read_to_end().await?;
+            for (sample, reply) in samples.iter().zip(replies) {
+                if matches!(reply, Ok(ReadReply::Exists(stat)) if sample.is_lost(stat)) {
+                    let err = Error::new(OPERATION, &sample.path, ErrorKind::Contended);
+                    return Err(err.with_detail(
+                        "a confirmed write to it is gone, so its servers were restored \
+                         or another client has undone it; try again",
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn has_written(&self) -> bool {
@@ -126,7 +186,7 @@ impl<'a> SyncWriter<'a> {
     async fn write_alone(&mut self, op: MultiOp) -> Result<()> {
         let originals = self.original_of(&op).into_iter().collect();
         let transaction = Transaction { ops: vec![op], originals, ..Transaction::default() };
-        transaction.write(self.begin_write()).await
+        transaction.write(self.begin_write(), &self.pin_for(&transaction)).await
     }
 
     pub(super) async fn write(&mut self, op: MultiOp, step: Step) -> Result<()> {
@@ -148,7 +208,7 @@ impl<'a> SyncWriter<'a> {
             && !self.has_ttl_nodes
         {
             self.flush().await?;
-            match create_large(self.begin_write(), path, data, options).await {
+            match create_large(self.begin_write(), &self.pin_of(path), path, data, options).await {
                 Ok(()) => {
                     self.has_ttl_nodes = true;
                     self.report(step);
@@ -170,7 +230,7 @@ impl<'a> SyncWriter<'a> {
         self.flush().await?;
         let written = match op {
             MultiOp::Create { path, data, options } => {
-                create_large(self.begin_write(), &path, &data, &options).await
+                create_large(self.begin_write(), &self.pin_of(&path), &path, &data, &options).await
             }
             op => self.write_alone(op).await,
         };
@@ -258,7 +318,8 @@ impl<'a> SyncWriter<'a> {
         let aversion = node.stat.aversion;
         let change = AclChange { path: node.path.clone(), acl, aversion };
         let conn = self.begin_write();
-        change.finish(conn, change.send(conn, Version::Exact(aversion))).await?;
+        let pin = self.pin_of(&node.path);
+        change.finish(conn, &pin, change.send(conn, &pin, Version::Exact(aversion))).await?;
         node.stat.aversion = aversion.wrapping_add(1);
         Ok(())
     }
@@ -318,7 +379,7 @@ impl<'a> SyncWriter<'a> {
             }
             let probe = probe.delete(path, Version::Exact(2)).into_ops()?;
             let conn = self.conn;
-            match repeat(|| send_batch(conn, probe.clone())).await {
+            match repeat(|| send_batch(conn, &TreePin::default(), probe.clone())).await {
                 Err(err) if err.index() == Some(last) => {
                     missing = entry;
                     break;
@@ -344,12 +405,18 @@ impl<'a> SyncWriter<'a> {
         self.has_written |= !self.acls.is_empty();
         let conn = self.conn;
         let changes = std::mem::take(&mut self.acls);
-        let sent: Vec<_> = changes.iter().map(|change| change.send(conn, Version::Any)).collect();
+        let sent: Vec<_> = changes
+            .iter()
+            .map(|change| change.send(conn, &self.pin_of(&change.path), Version::Any))
+            .collect();
         let mut done = Ok(());
         for (change, sent) in changes.into_iter().zip(sent) {
             // After an error, the cell may be down, and each attempt to settle would wait for it.
-            let written =
-                if done.is_ok() { change.finish(conn, sent).await } else { sent.await.map(drop) };
+            let written = if done.is_ok() {
+                change.finish(conn, &self.pin_of(&change.path), sent).await
+            } else {
+                sent.await.map(drop)
+            };
             done = done.and(written.map(|()| self.report(Step::AclSet(change.path))));
         }
         done
@@ -379,9 +446,10 @@ impl<'a> SyncWriter<'a> {
         let ops = std::mem::take(&mut self.batch).ops;
         if !ops.is_empty() {
             self.has_written = true;
+            let transaction = Transaction { ops, ..std::mem::take(&mut self.transaction) };
             self.sent.push_back(SentBatch {
-                reply: send_batch(self.conn, ops.clone()),
-                transaction: Transaction { ops, ..std::mem::take(&mut self.transaction) },
+                reply: send_batch(self.conn, &self.pin_for(&transaction), transaction.ops.clone()),
+                transaction,
                 steps: std::mem::take(&mut self.steps),
                 follows_lost: false,
             });
@@ -398,14 +466,19 @@ impl<'a> SyncWriter<'a> {
                 self.sent.pop_front()
         {
             let written = match reply.await {
-                Err(err) if done.is_ok() && (is_lost(&err) || follows_lost) => {
+                Err(err) if done.is_ok() && (is_interrupted(&err) || follows_lost) => {
                     for later in &mut self.sent {
                         later.follows_lost = true;
                     }
-                    transaction.settle(self.conn, err).await
+                    transaction.settle(self.conn, &self.pin_for(&transaction), err).await
                 }
                 written => written.map(drop),
             };
+            if let Some(sample) = transaction.sample().filter(|_| written.is_ok())
+                && let Some(pinned) = self.roots.iter_mut().rfind(|it| sample.path.is_in(&it.root))
+            {
+                pinned.samples.push(sample);
+            }
             done = done.and(written.map(|()| steps.into_iter().for_each(&mut *self.report)));
         }
         done.map_err(|err: Error| {
@@ -420,6 +493,7 @@ impl<'a> SyncWriter<'a> {
 /// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL.
 pub async fn create_large(
     conn: &dyn Conn,
+    pin: &TreePin,
     path: &ZkPath,
     data: &[u8],
     options: &CreateOptions,
@@ -428,14 +502,16 @@ pub async fn create_large(
     let create =
         |data| alone(MultiOp::Create { path: path.clone(), data, options: options.clone() });
     let data = null::copy(data);
-    match create(data.clone()).write(conn).await {
-        Err(err) if err.kind() == ErrorKind::TooLarge => create(Bytes::new()).write(conn).await?,
+    match create(data.clone()).write(conn, pin).await {
+        Err(err) if err.kind() == ErrorKind::TooLarge => {
+            create(Bytes::new()).write(conn, pin).await?
+        }
         created => return created,
     }
     let version = Version::Exact(0);
-    let set = alone(MultiOp::Set { path: path.clone(), data, version }).write(conn).await;
+    let set = alone(MultiOp::Set { path: path.clone(), data, version }).write(conn, pin).await;
     if set.as_ref().is_err_and(|err| err.kind() == ErrorKind::TooLarge) {
-        alone(MultiOp::Delete { path: path.clone(), version }).write(conn).await?;
+        alone(MultiOp::Delete { path: path.clone(), version }).write(conn, pin).await?;
     }
     set
 }

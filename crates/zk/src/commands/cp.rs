@@ -631,7 +631,7 @@ impl<'a> CopyWriter<'a> {
         options: CreateOptions,
     ) -> Result<(), Error> {
         tree::ensure_path(self.conn, path.parent().unwrap_or_else(ZkPath::root)).await?;
-        create_large(self.conn, path, data, &options).await
+        create_large(self.conn, &Default::default(), path, data, &options).await
     }
 }
 

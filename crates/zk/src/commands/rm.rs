@@ -171,7 +171,7 @@ async fn finish_deletes(
         let (reply, edits) = sent?;
         let done = match reply.await {
             Err(err) if err.kind() == ErrorKind::OutcomeUnknown => {
-                deletes_of(&edits).settle(conn, err).await
+                deletes_of(&edits).settle(conn, &Default::default(), err).await
             }
             done => done,
         };

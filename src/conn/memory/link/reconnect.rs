@@ -82,9 +82,10 @@ impl MemoryLink {
             let options = &self.params.options;
             let late_copy =
                 job.origin.late_copy(&job.request, session, ServerKind::Member, options);
+            let zxid_before = job.origin.zxid_before(session, job.zxid_before);
             // Never pending: the ensemble answers at once.
             let outcome =
-                outcome::resolve(&reader, &job.request, job.zxid_before, late_copy).now_or_never();
+                outcome::resolve(&reader, &job.request, zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
             let earlier = state.waiting.range_mut(..seq).map(|(_, job)| job);

@@ -50,8 +50,8 @@ impl Driver {
         for (&seq, job) in self.calls.prune_unresolved() {
             let late_copy =
                 job.origin.late_copy(&job.request, session.id(), server.kind, &self.options);
-            let resolving =
-                resolve(reader.clone(), job.request.clone(), job.zxid_before, late_copy);
+            let zxid_before = job.origin.zxid_before(session.id(), job.zxid_before);
+            let resolving = resolve(reader.clone(), job.request.clone(), zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
             );
