@@ -93,7 +93,7 @@ fn a_rival_stops_a_rollout_and_keeps_its_writes() {
     let fleet = Fleet::new();
     let rival = "[ $ZK_CELLS = a ] || zk patch /zk/a/app/config pool=7; [ $ZK_CELLS = a ] || zk patch /zk/c/app/config pool=8";
     let (code, cells) = fleet.outcomes(&format!("{PATCH} --check '{rival}'"));
-    assert_eq!((code, cells.join(",").as_str()), (1, "changed,taken back,unchanged"));
+    assert_eq!((code, cells.join(",").as_str()), (1, "changed,rolled back,unchanged"));
     assert_eq!(fleet.pools(), "718");
 }
 
@@ -105,7 +105,7 @@ fn a_killed_rollout_goes_on_with_its_check_or_goes_back() {
     let killed = format!("rm -rf killed checked; {PATCH} --yes --check '{check}' || true");
     fleet.ok(&killed);
     assert_eq!(fleet.pools(), "221");
-    assert_eq!(fleet.outcomes("zk undo").1, ["taken back", "taken back", "unchanged"]);
+    assert_eq!(fleet.outcomes("zk undo").1, ["rolled back", "rolled back", "unchanged"]);
     assert_eq!(fleet.pools(), "111");
     fleet.ok(&killed);
     assert_eq!(fleet.outcomes("zk resume"), (0, vec!["changed".to_owned(); 3]));

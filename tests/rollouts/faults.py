@@ -1,4 +1,4 @@
-"""The rounds of tests/long.d/rollouts. Each changes or deletes a subtree in two cells, and takes that back.
+"""The rounds of tests/long.d/rollouts. Each changes or deletes a subtree in two cells, and rolls that back.
 
 A cell takes several transactions. In the end, a node must have its rival's data if the rival wrote it, and otherwise
 its first data. In between, each cell must be as the report says.
@@ -121,7 +121,7 @@ def one_round(clients, number, seconds):
         counts[outcome] += 1
         own = {name: data for name, data in read(clients[cell], top).items() if name not in rivals[cell]}
         old = [name for name, data in own.items() if data == first[name]]
-        if outcome in ("unchanged", "taken back"):
+        if outcome in ("unchanged", "rolled back"):
             assert len(old) == NODES - len(rivals[cell]), (number, cell, outcome)
         elif outcome == "changed" and not rivals[cell]:
             assert not old, (number, cell, outcome)
@@ -129,7 +129,7 @@ def one_round(clients, number, seconds):
         zk("resume")
     zk("undo", kill_after=random.uniform(0.01, seconds))
     for _ in range(10):
-        if all(change["state"].endswith("taken back") for change in journal()):
+        if all(change["state"].endswith("rolled back") for change in journal()):
             break
         zk("undo")
     for cell, client in clients.items():

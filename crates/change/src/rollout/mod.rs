@@ -1,7 +1,7 @@
-//! Changes many cells by a plan, and takes a change back.
+//! Changes many cells by a plan, and rolls a change back.
 //!
 //! A [`Plan`] lists writes together with the nodes that they replace. A [`Rollout`] applies it in waves of cells,
-//! and takes it back after the first failure. The models are `terraform plan` and `kubectl rollout`.
+//! and rolls it back after the first failure. The models are `terraform plan` and `kubectl rollout`.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -18,7 +18,7 @@
 //! assert!(report.failure.is_none());
 //! assert_eq!(conn.get("/zk/sjc/pool").await?.data, "20");
 //!
-//! rollout.take_back(&conn, &Unsupervised).await;
+//! rollout.roll_back(&conn, &Unsupervised).await;
 //! assert_eq!(conn.get("/zk/sjc/pool").await?.data, "12");
 //! # Ok(()) }
 //! ```
@@ -26,7 +26,7 @@
 //! # Who wins a race
 //!
 //! Other clients always win. Before each transaction, its nodes are read again, and must have the `czxid` and the
-//! version that the plan saw. Each write is then conditional on that version. A write is taken back only if this
+//! version that the plan saw. Each write is then conditional on that version. A write is rolled back only if this
 //! rollout was the last to write the node.
 //!
 //! ZooKeeper cannot tell two cases apart from these:
@@ -83,14 +83,14 @@ pub trait Supervisor: Send + Sync {
     ///
     /// # Errors
     ///
-    /// An error stops the rollout before its next write. It does not stop the writes that take it back.
+    /// An error stops the rollout before its next write. It does not stop the writes that roll it back.
     fn record(&self, event: &RolloutEvent) -> Result<()>;
 
     /// Is called after each wave has been written, including the last. `left` is the number of cells after it.
     ///
     /// # Errors
     ///
-    /// An error makes the rollout take back all its writes.
+    /// An error makes the rollout roll back all its writes.
     fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>>;
 }
 
@@ -111,23 +111,23 @@ impl Supervisor for Unsupervised {
 /// The state in which a rollout has left a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum CellOutcome {
-    /// Writes were applied. If they were to be taken back, [`CellReport::problems`] names those that were not.
+    /// Writes were applied. If they were to be rolled back, [`CellReport::problems`] names those that were not.
     Changed,
     /// Nothing was written.
     Unchanged,
-    /// Writes were applied, and all were taken back.
-    TakenBack,
+    /// Writes were applied, and all were rolled back.
+    RolledBack,
     /// The cell did not respond, or another client has overwritten a write whose reply was lost.
     Unknown,
 }
 
 impl CellOutcome {
-    /// Returns `changed`, `unchanged`, `taken back` or `unknown`.
+    /// Returns `changed`, `unchanged`, `rolled back` or `unknown`.
     pub fn name(self) -> &'static str {
         match self {
             CellOutcome::Changed => "changed",
             CellOutcome::Unchanged => "unchanged",
-            CellOutcome::TakenBack => "taken back",
+            CellOutcome::RolledBack => "rolled back",
             CellOutcome::Unknown => "unknown",
         }
     }
@@ -141,7 +141,7 @@ pub struct CellReport {
     pub cell: String,
     /// The state of the cell.
     pub outcome: CellOutcome,
-    /// The nodes that were not taken back and why, or the reason why the outcome is unknown.
+    /// The nodes that were not rolled back and why, or the reason why the outcome is unknown.
     pub problems: Vec<Error>,
 }
 
@@ -150,7 +150,7 @@ pub struct CellReport {
 #[non_exhaustive]
 #[must_use = "a rollout reports its failure here"]
 pub struct RolloutReport {
-    /// The first failure, which made the rollout take back its writes.
+    /// The first failure, which made the rollout roll back its writes.
     pub failure: Option<Error>,
     /// The cells, in the order of the plan.
     pub cells: Vec<CellReport>,
@@ -164,14 +164,14 @@ pub struct Rollout {
     progress: Vec<CellProgress>,
     /// The number of cells that were written and have passed their check.
     checked: usize,
-    is_taking_back: bool,
+    is_rolling_back: bool,
 }
 
 impl Rollout {
     /// Returns a rollout that has not begun.
     pub fn new(plan: Plan) -> Self {
         let progress = plan.cells().iter().enumerate().map(CellProgress::new).collect();
-        Rollout { plan, progress, checked: 0, is_taking_back: false }
+        Rollout { plan, progress, checked: 0, is_rolling_back: false }
     }
 
     /// Returns the plan.
@@ -198,7 +198,7 @@ impl Rollout {
     ///
     /// # Errors
     ///
-    /// The error that would make [`run`](Self::run) take the rollout back: a cell is down, or a node has changed.
+    /// The error that would make [`run`](Self::run) roll the rollout back: a cell is down, or a node has changed.
     ///
     /// # Cancel safety
     ///
@@ -217,13 +217,13 @@ impl Rollout {
             }
             RolloutEvent::Wrote(receipts) => self.accept(receipts),
             RolloutEvent::Checked(cells) => self.checked = *cells,
-            RolloutEvent::TakingBack => self.is_taking_back = true,
+            RolloutEvent::RollingBack => self.is_rolling_back = true,
         }
     }
 
     /// Treats the writes with these receipts as its own.
     ///
-    /// If a later rollout has changed a node and taken that back, this one can then still be taken back.
+    /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
     pub fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
             let position = self.plan.position(receipt.cell());
@@ -233,7 +233,7 @@ impl Rollout {
         }
     }
 
-    /// Applies the rest of the plan, wave by wave. After the first failure, takes back all that was applied.
+    /// Applies the rest of the plan, wave by wave. After the first failure, rolls back all that was applied.
     ///
     /// All cells are compared with the plan before the first write. So a cell that is down, or a node that has
     /// changed, stops the rollout before it starts.
@@ -241,7 +241,7 @@ impl Rollout {
     /// # Cancel safety
     ///
     /// If the future is dropped, the cells stay as they are. Another call goes on, and
-    /// [`take_back`](Self::take_back) goes back. Both find out what became of the writes in flight.
+    /// [`roll_back`](Self::roll_back) goes back. Both find out what became of the writes in flight.
     pub async fn run(
         &mut self,
         conn: &dyn Conn,
@@ -261,7 +261,7 @@ impl Rollout {
                 }
             }
             Err(err) => {
-                let cells = self.take_back(conn, supervisor).await;
+                let cells = self.roll_back(conn, supervisor).await;
                 RolloutReport { failure: Some(err), cells }
             }
         }
@@ -273,9 +273,9 @@ impl Rollout {
         options: &RolloutOptions,
         supervisor: &dyn Supervisor,
     ) -> Result<()> {
-        if self.is_taking_back {
+        if self.is_rolling_back {
             let err = Error::new(OPERATION, "", ErrorKind::BadArguments);
-            return Err(err.with_detail("it was being taken back, so it cannot go on"));
+            return Err(err.with_detail("it was being rolled back, so it cannot go on"));
         }
         let total = self.progress.len();
         let waves = waves(&options.waves, total, self.checked);
@@ -313,7 +313,7 @@ impl Rollout {
         future::join_all(tasks).await.into_iter().collect()
     }
 
-    /// Returns the writes that [`take_back`](Self::take_back) would make now, and the nodes that it would leave.
+    /// Returns the writes that [`roll_back`](Self::roll_back) would make now, and the nodes that it would leave.
     ///
     /// # Cancel safety
     ///
@@ -335,7 +335,7 @@ impl Rollout {
         all
     }
 
-    /// Takes back what was applied, in all cells at once. Nodes that other clients have written since are left.
+    /// Rolls back what was applied, in all cells at once. Nodes that other clients have written since are left.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
@@ -344,17 +344,17 @@ impl Rollout {
     /// # Cancel safety
     ///
     /// If the future is dropped, another call does the rest.
-    pub async fn take_back(
+    pub async fn roll_back(
         &mut self,
         conn: &dyn Conn,
         supervisor: &dyn Supervisor,
     ) -> Vec<CellReport> {
-        self.is_taking_back = true;
+        self.is_rolling_back = true;
         // A journal that fails must not keep a failed change in place.
-        let _ = supervisor.record(&RolloutEvent::TakingBack);
+        let _ = supervisor.record(&RolloutEvent::RollingBack);
         let cells = self.plan.cells().iter().zip(&mut self.progress);
         let tasks: Vec<_> = cells
-            .map(|(plan, progress)| reverse::take_back(conn, plan, progress, supervisor))
+            .map(|(plan, progress)| reverse::roll_back(conn, plan, progress, supervisor))
             .collect();
         future::join_all(tasks).await
     }

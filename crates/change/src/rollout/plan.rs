@@ -36,7 +36,7 @@ pub enum Edit {
     },
     /// Deletes this node, which the plan saw with this data and ACL.
     Delete(Entry),
-    /// Raises the sequence counter of a node. That is harmless, and cannot be taken back.
+    /// Raises the sequence counter of a node. That is harmless, and cannot be rolled back.
     RaiseCounter {
         /// The node.
         path: ZkPath,
@@ -108,7 +108,7 @@ impl Edit {
         }
     }
 
-    /// Returns why this edit cannot be taken back completely, or `None` if it can.
+    /// Returns why this edit cannot be rolled back completely, or `None` if it can.
     pub fn irreversibility(&self) -> Option<Error> {
         match self {
             Edit::Delete(node) => unrestorable(node).or_else(|| counter_too_high(node)),

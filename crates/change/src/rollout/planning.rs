@@ -307,7 +307,7 @@ fn without_parents_of_kept_nodes(mut deletes: Vec<Entry>) -> Vec<Entry> {
     deletes
 }
 
-/// Reads the ACLs that `nodes` lack. Without them, a delete could not be taken back.
+/// Reads the ACLs that `nodes` lack. Without them, a delete could not be rolled back.
 async fn with_acls(conn: &dyn Conn, mut nodes: Vec<Entry>) -> Result<Vec<Entry>> {
     let mut lacking: Vec<_> = nodes.iter_mut().filter(|node| node.acl.is_empty()).collect();
     let reads: Vec<_> = lacking.iter().map(|node| read_acl(conn, node.path.clone())).collect();

@@ -20,8 +20,8 @@ pub enum EditState {
     InDoubt,
     /// It was applied.
     Applied,
-    /// It was applied and taken back. Later attempts leave its node alone.
-    TakenBack,
+    /// It was applied and rolled back. Later attempts leave its node alone.
+    RolledBack,
 }
 
 /// An entry in the journal of a rollout. It can be stored with serde.
@@ -42,8 +42,8 @@ pub enum RolloutEvent {
     Wrote(Vec<Receipt>),
     /// This many cells from the start of the plan were written, and have passed their check.
     Checked(usize),
-    /// The rollout has begun to take back its writes.
-    TakingBack,
+    /// The rollout has begun to roll back its writes.
+    RollingBack,
 }
 
 /// Identifies a write by the version that it gave to a node.

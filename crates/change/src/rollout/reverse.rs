@@ -1,4 +1,4 @@
-//! Takes back the edits of one cell.
+//! Rolls back the edits of one cell.
 //!
 //! The writes follow from the present state of the nodes, not from a record of earlier attempts. So an attempt that
 //! was interrupted at any point is finished by the next one.
@@ -21,7 +21,7 @@ use super::{
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Reversal {
-    /// The writes that take the rollout back.
+    /// The writes that roll the rollout back.
     pub plan: Plan,
     /// The nodes that stay as they are, and why.
     pub left: Vec<Error>,
@@ -40,13 +40,13 @@ pub(super) struct CellReversal {
     counters: Vec<Edit>,
     /// The final ACLs of restored nodes that forbid children, to set after all else.
     acls: Vec<Edit>,
-    /// The nodes whose ACL is not taken back. Their old data may be a secret, so it does not return either.
+    /// The nodes whose ACL is not rolled back. Their old data may be a secret, so it does not return either.
     with_other_acl: HashSet<ZkPath>,
     /// How many children of each node `edits` deletes.
     deleted_children: HashMap<ZkPath, i32>,
 }
 
-/// Reads the nodes of the edits that were sent, and returns the writes that take them back.
+/// Reads the nodes of the edits that were sent, and returns the writes that roll them back.
 pub(super) async fn plan(
     conn: &dyn Conn,
     edits: &[Edit],
@@ -273,8 +273,8 @@ fn stays(edit: &Edit, why: &str) -> Error {
         .with_detail(format!("{why}, so it stays as it is"))
 }
 
-/// Takes back all that can be taken back in one cell.
-pub(super) async fn take_back(
+/// Rolls back all that can be rolled back in one cell.
+pub(super) async fn roll_back(
     conn: &dyn Conn,
     cell: &CellPlan,
     progress: &mut CellProgress,
@@ -284,7 +284,7 @@ pub(super) async fn take_back(
     let mut was_changed = progress
         .states
         .iter()
-        .any(|state| matches!(state, EditState::Applied | EditState::TakenBack));
+        .any(|state| matches!(state, EditState::Applied | EditState::RolledBack));
     let mut lost = Vec::new();
     for round in 1..=MAX_ROUNDS {
         let mut reversal = match plan(conn, &cell.edits, progress).await {
@@ -314,11 +314,11 @@ pub(super) async fn take_back(
         });
         let finished = finished.map(|(index, _)| index).collect();
         // A journal that fails must not keep a failed change in place.
-        let _ = progress.advance(finished, EditState::TakenBack, supervisor);
+        let _ = progress.advance(finished, EditState::RolledBack, supervisor);
         let outcome = match reversal {
             CellReversal { has_doubt: true, .. } => CellOutcome::Unknown,
             _ if !reversal.left.is_empty() => CellOutcome::Changed,
-            _ if was_changed => CellOutcome::TakenBack,
+            _ if was_changed => CellOutcome::RolledBack,
             _ => CellOutcome::Unchanged,
         };
         return report(outcome, reversal.left);

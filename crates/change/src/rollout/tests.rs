@@ -154,12 +154,12 @@ fn faulty(
 const WRITES: usize = 24;
 
 #[tokio::test]
-async fn a_failed_check_takes_back_data_acls_and_counters() {
+async fn a_failed_check_rolls_back_data_acls_and_counters() {
     let conn = fleet().await;
     let before = states(&conn).await;
     let journal = Journal { failing: Some("b"), ..Journal::default() };
     let report = Rollout::new(plan(&conn).await).run(&conn, &one_by_one(), &journal).await;
-    assert_eq!(outcomes(&report.cells), ["taken back", "taken back", "unchanged"]);
+    assert_eq!(outcomes(&report.cells), ["rolled back", "rolled back", "unchanged"]);
     assert_eq!(states(&conn).await, before);
 }
 
@@ -174,7 +174,7 @@ async fn lost_requests_and_replies_change_no_result() {
                 let mut rollout = Rollout::new(plan(&conn).await);
                 let report =
                     rollout.run(&faulty(&conn, number, fault).0, &one_by_one(), &journal).await;
-                let outcome = if failing.is_some() { "taken back" } else { "changed" };
+                let outcome = if failing.is_some() { "rolled back" } else { "changed" };
                 assert_eq!(outcomes(&report.cells), [outcome; 3], "{fault:?} {number}: {report:?}");
                 assert_eq!(states(&conn).await, *wanted, "{fault:?} {number}");
             }
@@ -203,7 +203,7 @@ async fn a_rollout_that_is_killed_at_any_write_can_go_on_or_back() {
                 if goes_on {
                     assert!(rollout.run(&conn, &options, &journal).await.failure.is_none());
                 } else {
-                    let cells = rollout.take_back(&conn, &journal).await;
+                    let cells = rollout.roll_back(&conn, &journal).await;
                     assert!(cells.iter().all(|cell| cell.problems.is_empty()), "{cells:?}");
                 }
                 let wanted = if goes_on { &after } else { &before };
@@ -288,9 +288,9 @@ async fn a_cell_that_fails_midway_is_unknown_until_it_recovers() {
     });
     let mut rollout = Rollout::new(plan(&conn).await);
     let report = rollout.run(&failing, &one_by_one(), &Unsupervised).await;
-    assert_eq!(outcomes(&report.cells), ["taken back", "unknown", "unchanged"]);
-    let cells = rollout.take_back(&conn, &Unsupervised).await;
-    assert_eq!(outcomes(&cells), ["taken back", "taken back", "unchanged"]);
+    assert_eq!(outcomes(&report.cells), ["rolled back", "unknown", "unchanged"]);
+    let cells = rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(outcomes(&cells), ["rolled back", "rolled back", "unchanged"]);
     assert_eq!(states(&conn).await, before);
 }
 
@@ -300,8 +300,8 @@ async fn a_rival_that_writes_the_same_data_again_is_not_overwritten() {
     let mut rollout = Rollout::new(plan(&conn).await);
     assert!(rollout.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_none());
     conn.set(path("a", "config"), "new", Version::Any).await.unwrap();
-    let cells = rollout.take_back(&conn, &Unsupervised).await;
-    assert_eq!(outcomes(&cells), ["changed", "taken back", "taken back"]);
+    let cells = rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(outcomes(&cells), ["changed", "rolled back", "rolled back"]);
     assert_eq!(conn.get(path("a", "config")).await.unwrap().data, "new");
 }
 
@@ -338,7 +338,7 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
         None
     });
     let report = Rollout::new(plan).run(&meddled, &one_by_one(), &Unsupervised).await;
-    assert_eq!(outcomes(&report.cells), ["taken back"]);
+    assert_eq!(outcomes(&report.cells), ["rolled back"]);
     assert_eq!(conn.get(path("a", "jobs/kept")).await.unwrap().data, "rival");
 }
 
@@ -349,7 +349,7 @@ async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
     let mut rollout =
         applied(&conn, plan_change(&conn, &leaf, |_| Ok(Some(""))).await.unwrap()).await;
     create_again(&conn, &leaf, "");
-    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+    assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
     assert!(conn.exists(leaf).await.unwrap().is_some());
 }
 
@@ -364,7 +364,7 @@ async fn old_data_does_not_return_without_its_old_acl() {
     });
     let mut rollout = applied(&conn, edits).await;
     conn.set_acl(&secret, Acl::open(), Version::Any).await.unwrap();
-    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+    assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
     assert_eq!(conn.get(secret).await.unwrap().data, "public");
 }
 
@@ -373,7 +373,7 @@ async fn a_deleted_node_that_is_back_with_another_acl_is_reported() {
     let conn = fleet().await;
     let mut rollout = removed(&conn, "jobs/kept").await;
     conn.create(path("a", "jobs/kept"), "data", Mode::Persistent).await.unwrap();
-    assert_eq!(outcomes(&rollout.take_back(&conn, &Unsupervised).await), ["changed"]);
+    assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
 }
 
 #[tokio::test]
@@ -387,7 +387,7 @@ async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_an
         let before = state(&conn, "a").await;
         let mut rollout = removed(&conn, "jobs").await;
         let cells =
-            rollout.take_back(&faulty(&conn, number, Fault::LostReply).0, &Unsupervised).await;
+            rollout.roll_back(&faulty(&conn, number, Fault::LostReply).0, &Unsupervised).await;
         assert!(state(&conn, "a").await == before, "{number}: {cells:?}");
         conn.delete(path("a", "jobs/kept"), Version::Any).await.unwrap();
         assert!(rollout.reversal(&conn).await.plan.is_empty());

@@ -97,15 +97,15 @@ impl Servers {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Ending {
     Done,
-    TakenBack,
+    RolledBack,
     /// Some nodes were left, because other clients have written them.
-    PartlyTakenBack,
-    /// It was to be taken back, but a cell did not respond, or refused a write.
+    PartlyRolledBack,
+    /// It was to be rolled back, but a cell did not respond, or refused a write.
     Unfinished,
 }
 
 impl Ending {
-    pub(crate) fn after_taking_back(cells: &[CellReport]) -> Ending {
+    pub(crate) fn after_rolling_back(cells: &[CellReport]) -> Ending {
         use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty, TooLarge, Unsupported};
         // Other clients' writes and what cannot be restored are final. An outage or missing credentials are not.
         let is_final = |err: &Error| {
@@ -118,9 +118,9 @@ impl Ending {
         if cells.iter().any(is_open) {
             Ending::Unfinished
         } else if cells.iter().any(|cell| !cell.problems.is_empty()) {
-            Ending::PartlyTakenBack
+            Ending::PartlyRolledBack
         } else {
-            Ending::TakenBack
+            Ending::RolledBack
         }
     }
 }
@@ -322,7 +322,7 @@ impl Journal {
         file.set_len(length).map_err(failed)?;
         let cells = std::mem::take(&mut content.cells);
         let mut file = JournalFile::new(id, path, file);
-        file.is_taking_back = content.events.contains(&RolloutEvent::TakingBack);
+        file.is_rolling_back = content.events.contains(&RolloutEvent::RollingBack);
         Ok(Loaded { rollout: content.into_rollout(), file, cells })
     }
 
@@ -428,7 +428,7 @@ pub(crate) fn applied(plan: Plan) -> Rollout {
 #[derive(Debug)]
 pub(crate) struct JournalFile {
     pub(crate) id: u64,
-    pub(crate) is_taking_back: bool,
+    pub(crate) is_rolling_back: bool,
     path: PathBuf,
     writer: BufWriter<File>,
     /// The cells whose servers this process has added.
@@ -439,7 +439,7 @@ impl JournalFile {
     fn new(id: u64, path: PathBuf, file: File) -> Self {
         JournalFile {
             id,
-            is_taking_back: false,
+            is_rolling_back: false,
             path,
             writer: BufWriter::new(file),
             cells: Vec::new(),
@@ -464,13 +464,13 @@ impl JournalFile {
 
     /// Hands `event` to the system, so that it survives the death of this process.
     pub(crate) fn add_event(&mut self, event: &RolloutEvent) -> Result<(), Error> {
-        self.is_taking_back |= *event == RolloutEvent::TakingBack;
+        self.is_rolling_back |= *event == RolloutEvent::RollingBack;
         let added = self.add(&Line::Event(event.clone())).and_then(|()| self.writer.flush());
         added.map_err(|err| file_error(&self.path, err))
     }
 
     pub(crate) fn end(mut self, ending: Ending) {
-        // Without its ending, the change is listed as interrupted, and can be taken back all the same.
+        // Without its ending, the change is listed as interrupted, and can be rolled back all the same.
         let _ = self.add(&Line::End(ending)).and_then(|()| self.writer.flush());
     }
 }
@@ -572,7 +572,7 @@ impl Recorder {
     /// Stops recording, and says why.
     pub(crate) fn give_up(&mut self, why: &str) {
         if self.journal.take().is_some() {
-            print_message(format!("zk undo cannot take this change back: {why}"));
+            print_message(format!("zk undo cannot roll this change back: {why}"));
         }
         if let Some(file) = self.file.take() {
             // If it stays, it is only pruned later.

@@ -36,7 +36,7 @@ use crate::term::prompt;
 const MAX_CONCURRENT_PLANS: usize = 512;
 /// The most bytes of a whole plan.
 pub(crate) const MAX_PLAN_BYTES: usize = 256 << 20;
-/// The most warnings about edits that cannot be taken back.
+/// The most warnings about edits that cannot be rolled back.
 const MAX_WARNINGS: usize = 5;
 
 /// The most errors that are printed about cells that cannot take a change.
@@ -73,7 +73,7 @@ pub(crate) struct PlanArgs {
     /// Wait this long after each wave, before its check
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = HEADING)]
     pause: Option<Duration>,
-    /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, all is taken back
+    /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, all is rolled back
     #[arg(long, value_name = "COMMAND", help_heading = HEADING)]
     check: Option<String>,
     /// How long one check may take [default: 10m]
@@ -284,7 +284,7 @@ impl<'a> Planner<'a> {
         reasons.by_ref().take(MAX_WARNINGS).for_each(|why| print_message(report::warning(&why)));
         match reasons.count() {
             0 => {}
-            more => print_message(format!("{} more cannot be taken back", counted(more, "node"))),
+            more => print_message(format!("{} more cannot be rolled back", counted(more, "node"))),
         }
         context.count_success();
         let settings = args.settings();
@@ -359,7 +359,7 @@ pub(crate) async fn confirm_list(
         context.out.line(format!("{action}  {}", display_name(path)))?;
     }
     context.out.flush()?;
-    print_message(format!("plan: {action} for {count}; zk undo cannot take that back"));
+    print_message(format!("plan: {action} for {count}; zk undo cannot roll that back"));
     if !args.dry_run {
         prompt::confirm_plan("apply this plan?").await?;
     }
@@ -381,7 +381,7 @@ pub(crate) async fn execute(
     let report = rollout.run(conn, &options, &supervisor).await;
     let has_journal = supervisor.finish(match &report.failure {
         None => Ending::Done,
-        Some(_) => Ending::after_taking_back(&report.cells),
+        Some(_) => Ending::after_rolling_back(&report.cells),
     });
     let has_failed = report.failure.is_some();
     report.failure.into_iter().for_each(|err| context.print(err));
@@ -391,15 +391,15 @@ pub(crate) async fn execute(
         let any = |outcome| report.cells.iter().any(|cell| cell.outcome == outcome);
         print_message(match (any(CellOutcome::Unknown), any(CellOutcome::Changed)) {
             (true, _) if has_journal => {
-                "failed, and not all is known to be taken back; run zk undo when all cells respond"
+                "failed, and not all is known to be rolled back; run zk undo when all cells respond"
             }
-            (true, _) => "failed, and not all is known to be taken back",
-            (false, true) => "failed, and all was taken back except the nodes above",
-            (false, false) if any(CellOutcome::TakenBack) => "failed, and all was taken back",
+            (true, _) => "failed, and not all is known to be rolled back",
+            (false, true) => "failed, and all was rolled back except the nodes above",
+            (false, false) if any(CellOutcome::RolledBack) => "failed, and all was rolled back",
             (false, false) => "failed, and nothing was changed",
         });
     } else {
-        let undo = if has_journal { "; zk undo takes it back" } else { "" };
+        let undo = if has_journal { "; zk undo reverts it" } else { "" };
         print_message(format!("done: {}{undo}", summary(rollout.plan().cells())));
     }
     Ok(!has_failed)

@@ -111,10 +111,10 @@ pub(crate) fn summary(cells: &[CellPlan]) -> String {
     }
 }
 
-/// Returns a warning for an edit that cannot be taken back for the reason `why`.
+/// Returns a warning for an edit that cannot be rolled back for the reason `why`.
 pub(crate) fn warning(why: &Error) -> String {
     format!(
-        "this cannot be taken back: {}: {}",
+        "this cannot be rolled back: {}: {}",
         display_name(why.path()),
         why.detail().unwrap_or_default()
     )
@@ -156,7 +156,7 @@ pub(crate) fn print_cells(
                 CellOutcome::Changed | CellOutcome::Unknown => {
                     context.out.paint(Colour::Red, outcome.name())
                 }
-                CellOutcome::TakenBack => context.out.paint(Colour::Yellow, outcome.name()),
+                CellOutcome::RolledBack => context.out.paint(Colour::Yellow, outcome.name()),
                 CellOutcome::Unchanged => outcome.name().into(),
             };
             context.out.line(format!("{:width$}  {outcome}", printable(cell)))?;

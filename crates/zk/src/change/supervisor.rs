@@ -97,12 +97,12 @@ impl Drop for CommandSupervisor {
     fn drop(&mut self) {
         match &*self.file.lock() {
             _ if self.is_finished => {}
-            Some(JournalFile { id, is_taking_back: true, .. }) => {
-                print_message(format!("interrupted; zk undo {id} takes back the rest"));
+            Some(JournalFile { id, is_rolling_back: true, .. }) => {
+                print_message(format!("interrupted; zk undo {id} rolls back the rest"));
             }
             Some(JournalFile { id, .. }) => {
                 print_message(format!(
-                    "interrupted; zk resume {id} goes on, and zk undo {id} takes it back"
+                    "interrupted; zk resume {id} goes on, and zk undo {id} rolls it back"
                 ));
             }
             None => {

@@ -114,7 +114,7 @@ pub(super) enum Subcommand {
     Set(set::SetArgs),
     /// Set or remove fields of JSON nodes
     Patch(set::PatchArgs),
-    /// Take back an earlier change
+    /// Roll back an earlier change
     Undo(undo::UndoArgs),
     /// Finish a rollout that was interrupted
     Resume(undo::ResumeArgs),

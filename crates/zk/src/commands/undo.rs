@@ -1,4 +1,4 @@
-//! `zk undo` and `zk resume`: take back or finish a change in the journal.
+//! `zk undo` and `zk resume`: roll back or finish a change in the journal.
 
 use zkcells::{Error, ErrorKind};
 use zkcells_change::rollout::{CellOutcome, Unsupervised};
@@ -19,7 +19,7 @@ const MAX_LEFT: usize = 10;
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Takes back a change of create, touch, set, patch, edit, rm, cp, sync, restore, acl, chmod
+Rolls back a change of create, touch, set, patch, edit, rm, cp, sync, restore, acl, chmod
 or dns rm. Deleted nodes return with their data, ACLs and sequence counters. Nodes that
 another client has written since stay as they are, and the exit code is then 3.
 
@@ -28,7 +28,7 @@ changes, 512 MiB or 30 days, in ~/.local/state/zkcells/journal. Set ZK_JOURNAL t
 another directory, or to `off`.
 
 Examples:
-  zk undo             the last change that has not been taken back
+  zk undo             the last change that has not been rolled back
   zk undo --list
   zk undo 17 --yes")]
 pub(crate) struct UndoArgs {
@@ -72,8 +72,8 @@ fn state(change: &Listed) -> &'static str {
         None if change.is_running => "running",
         None => "interrupted",
         Some(Ending::Done) => "done",
-        Some(Ending::TakenBack) => "taken back",
-        Some(Ending::PartlyTakenBack) => "partly taken back",
+        Some(Ending::RolledBack) => "rolled back",
+        Some(Ending::PartlyRolledBack) => "partly rolled back",
         Some(Ending::Unfinished) => "unfinished",
     }
 }
@@ -137,13 +137,13 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return list(context, &journal);
     }
     let is_in_place =
-        |it: &Listed| !matches!(it.ending, Some(Ending::TakenBack | Ending::PartlyTakenBack));
+        |it: &Listed| !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack));
     let selected = select(context, &journal, args.change, is_in_place)?;
     let (listed, Loaded { mut rollout, file, .. }) = selected.ok_or_else(|| {
-        refusal("the journal has no change to take back on these cells; see zk undo --list")
+        refusal("the journal has no change to roll back on these cells; see zk undo --list")
     })?;
-    if listed.ending == Some(Ending::TakenBack) {
-        return Err(refusal("it has already been taken back").into());
+    if listed.ending == Some(Ending::RolledBack) {
+        return Err(refusal("it has already been rolled back").into());
     }
     let conn = context.conn.clone();
     let mut reversal = rollout.reversal(&*conn).await;
@@ -154,7 +154,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     let is_shown = !args.confirm.yes || args.confirm.dry_run;
     if !reversal.unreachable.is_empty() && !args.partial {
         reversal.unreachable.into_iter().for_each(|err| context.print(err));
-        let why = "nothing was changed; add --partial to take back the other cells";
+        let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     // Otherwise the result names them.
@@ -177,8 +177,8 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return Err(Error::from(ErrorKind::BadVersion).with_detail(why).into());
     }
     let supervisor = CommandSupervisor::new(CheckSettings::default(), Some(file), &[]);
-    let reports = rollout.take_back(&*conn, &supervisor).await;
-    let ending = Ending::after_taking_back(&reports);
+    let reports = rollout.roll_back(&*conn, &supervisor).await;
+    let ending = Ending::after_rolling_back(&reports);
     supervisor.finish(ending);
     change::print_cells(context, &reports, &[])?;
     if reports
@@ -190,14 +190,14 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     print_message(match ending {
         Ending::Unfinished => {
             format!(
-                "not all was taken back; fix the errors above, and run zk undo {} again",
+                "not all was rolled back; fix the errors above, and run zk undo {} again",
                 listed.id
             )
         }
-        Ending::PartlyTakenBack if cells.is_empty() => "nothing could be taken back".into(),
-        Ending::PartlyTakenBack => "taken back, except for the nodes above".into(),
-        _ if cells.is_empty() => "there was nothing to take back".into(),
-        _ => format!("taken back: {}", change::summary(cells)),
+        Ending::PartlyRolledBack if cells.is_empty() => "nothing could be rolled back".into(),
+        Ending::PartlyRolledBack => "rolled back, except for the nodes above".into(),
+        _ if cells.is_empty() => "there was nothing to roll back".into(),
+        _ => format!("rolled back: {}", change::summary(cells)),
     });
     Ok(())
 }
@@ -210,9 +210,9 @@ pub(super) async fn resume(context: &mut Context, args: ResumeArgs) -> Result<()
     if listed.ending.is_some() {
         return Err(refusal(format!("it was not interrupted, but is {}", state(&listed))).into());
     }
-    if file.is_taking_back {
+    if file.is_rolling_back {
         return Err(refusal(format!(
-            "it was being taken back; zk undo {} finishes that",
+            "it was being rolled back; zk undo {} finishes that",
             listed.id
         ))
         .into());
@@ -230,7 +230,7 @@ pub(super) async fn resume(context: &mut Context, args: ResumeArgs) -> Result<()
     if let Err(err) = rollout.compare(&*conn, &Unsupervised).await {
         context.print(err);
         let why =
-            format!("nothing was changed; zk undo {} takes back what has been written", listed.id);
+            format!("nothing was changed; zk undo {} rolls back what has been written", listed.id);
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     let pending = rollout.pending();

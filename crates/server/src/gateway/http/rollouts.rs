@@ -104,7 +104,7 @@ fn texts(errors: &[Error]) -> Vec<String> {
     errors.iter().map(|err| err.clone().with_op("").to_string().trim().to_owned()).collect()
 }
 
-/// Returns the plan. With its digest, applies it one cell at a time, and takes it back after a failure.
+/// Returns the plan. With its digest, applies it one cell at a time, and rolls it back after a failure.
 pub(super) async fn plan_or_apply(
     State(app): State<AppState>,
     Extension(user): Extension<HttpUser>,
@@ -159,7 +159,7 @@ async fn apply(
         let (writes, result) = match cell.outcome {
             CellOutcome::Unchanged => continue,
             CellOutcome::Changed => (1, Ok(())),
-            CellOutcome::TakenBack => (2, Ok(())),
+            CellOutcome::RolledBack => (2, Ok(())),
             CellOutcome::Unknown => (1, Err(Error::from(ErrorKind::OutcomeUnknown))),
         };
         for _ in 0..writes {
