@@ -1,9 +1,9 @@
-//! The fields of JSON nodes: changes that keep the layout of the text, and comparison across cells.
+//! The fields of JSON nodes and of `KEY=VALUE` lines: changes that keep the layout of the text, and comparison across cells.
 //!
 //! Text is never parsed into values and printed again. So order, white space and the digits of numbers stay.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
@@ -53,11 +53,25 @@ pub fn check_json(path: &ZkPath, old: &[u8], new: &[u8]) -> Result<(), Error> {
 
 /// The name of a field: `db.pool`, `hosts.0`, or a JSON Pointer (RFC 6901) such as `/labels/app.kubernetes.io~1name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct FieldName(Vec<String>);
+pub struct FieldName {
+    keys: Vec<String>,
+    /// Whether it was written with dots. Each of them may separate two keys, or be a part of one.
+    is_dotted: bool,
+}
 
 impl FieldName {
+    fn exact(keys: Vec<String>) -> FieldName {
+        FieldName { keys, is_dotted: false }
+    }
+
     fn child(&self, key: &str) -> FieldName {
-        FieldName(self.0.iter().cloned().chain([key.to_owned()]).collect())
+        FieldName::exact(self.keys.iter().cloned().chain([key.to_owned()]).collect())
+    }
+
+    /// Returns the name as a JSON Pointer.
+    fn pointer(&self) -> String {
+        let escaped = self.keys.iter().map(|key| key.replace('~', "~0").replace('/', "~1"));
+        escaped.flat_map(|key| ["/".to_owned(), key]).collect()
     }
 }
 
@@ -67,7 +81,7 @@ impl FromStr for FieldName {
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(pointer) = text.strip_prefix('/') {
             let keys = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~"));
-            return Ok(FieldName(keys.collect()));
+            return Ok(FieldName::exact(keys.collect()));
         }
         let keys: Vec<String> =
             text.strip_prefix('.').unwrap_or(text).split('.').map(String::from).collect();
@@ -76,29 +90,42 @@ impl FromStr for FieldName {
                 "expected a field such as db.pool, or a JSON Pointer such as /db/pool".into()
             );
         }
-        Ok(FieldName(keys))
+        Ok(FieldName { keys, is_dotted: true })
     }
 }
 
 impl fmt::Display for FieldName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.iter().all(|key| !key.is_empty() && !key.contains(['.', '/'])) {
-            return f.write_str(&self.0.join("."));
+        if self.keys.iter().all(|key| !key.is_empty() && !key.contains(['.', '/'])) {
+            return f.write_str(&self.keys.join("."));
         }
-        self.0
-            .iter()
-            .try_for_each(|key| write!(f, "/{}", key.replace('~', "~0").replace('/', "~1")))
+        f.write_str(&self.pointer())
     }
+}
+
+/// What [`patch`] does about fields that the data lacks. By default, they are errors.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MissingFields {
+    /// Whether a field that is to be set is created.
+    pub are_created: bool,
+    /// Whether a field that is to be removed is ignored.
+    pub are_ignored: bool,
+}
+
+impl MissingFields {
+    /// The rule for the result of [`edits_between`].
+    pub const ALLOWED: MissingFields = MissingFields { are_created: true, are_ignored: true };
 }
 
 /// A change to one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FieldEdit {
     /// `FIELD=TEXT`: the field keeps its type. A new field is JSON if the text is, and a string otherwise.
+    /// Beside strings only, that would be a guess, so it is an error.
     Assign(FieldName, String),
     /// `FIELD:=JSON`: the field gets exactly this value.
     Replace(FieldName, String),
-    /// The field is removed, if it exists.
+    /// The field is removed.
     Remove(FieldName),
 }
 
@@ -221,22 +248,84 @@ impl FieldEdit {
         }
     }
 
-    /// Returns the part of `text` to replace, and its replacement; `None` if there is nothing to do.
-    fn splice(&self, text: &str) -> Result<Option<(Range<usize>, String)>, String> {
+    /// Fails unless this edit may go on without its field.
+    fn check_missing(&self, missing: MissingFields) -> Result<(), String> {
+        let name = self.name();
+        match self {
+            FieldEdit::Remove(_) if missing.are_ignored => Ok(()),
+            FieldEdit::Remove(_) => Err(format!("it has no field {name}; add -f to ignore that")),
+            _ if missing.are_created => Ok(()),
+            _ => Err(format!("it has no field {name}; add -c to create it")),
+        }
+    }
+
+    /// Returns the keys that lead to the field in the JSON `text`, or to its place if it is new.
+    fn keys_in(&self, text: &str, missing: MissingFields) -> Result<Vec<String>, String> {
+        let name = self.name();
+        if !name.is_dotted {
+            return Ok(name.keys.clone());
+        }
+        let mut readings = readings(text, &whole_value(text), &name.keys);
+        let fewest = readings.iter().map(|it| it.missing.len()).min().unwrap_or(0);
+        readings.retain(|it| it.missing.len() == fewest);
+        let nested = |it: &Reading<'_>| FieldName::exact([&it.found[..], it.missing].concat());
+        let choices = match &readings[..] {
+            [only] if fewest <= 1 => return Ok(nested(only).keys),
+            [only, ..] if fewest > 0 && matches!(self, FieldEdit::Remove(_)) => {
+                return Ok(nested(only).keys);
+            }
+            [only] => {
+                let flat = FieldName::exact(only.found.clone()).child(&only.missing.join("."));
+                vec![flat.pointer(), nested(only).pointer()]
+            }
+            several => several.iter().map(|it| nested(it).pointer()).collect(),
+        };
+        if fewest > 0 {
+            self.check_missing(missing)?;
+        }
+        Err(format!("{name} is ambiguous; write {}", choices.join(" or ")))
+    }
+
+    /// Fails if a new field would be the only one that is not a string, although the user has not chosen a type.
+    fn check_new_type(&self, value: &str, text: &str, siblings: &[Member]) -> Result<(), String> {
+        let is_string = |value: &str| value.starts_with('"');
+        let has_only_strings = !siblings.is_empty()
+            && siblings.iter().all(|member| is_string(part(text, member.value.clone())));
+        match self {
+            FieldEdit::Assign(name, _) if has_only_strings && !is_string(value) => Err(format!(
+                "{name} is new, and the values beside it are strings; write {name}:={value} for {}, or '{name}:={}'",
+                type_of(value),
+                quoted(value)
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the part of the JSON `text` to replace, and its replacement; `None` if there is nothing to do.
+    fn splice(&self, text: &str, missing: MissingFields) -> Result<Option<Splice>, String> {
         let mut span = whole_value(text);
-        let mut keys = self.name().0.iter();
+        let keys = self.keys_in(text, missing)?;
+        let mut keys = keys.iter();
         while let Some(key) = keys.next() {
             let container = part(text, span.clone());
             if !container.starts_with(['{', '[']) {
                 return match self {
-                    FieldEdit::Remove(_) => Ok(None),
+                    FieldEdit::Remove(_) => self.check_missing(missing).map(|()| None),
                     _ => Err(format!("{} leads through {}", self.name(), type_of(container))),
                 };
             }
             let members = members(text, &span);
             let mut found = members.iter().enumerate().filter(|(_, member)| member.key == *key);
             let Some((index, member)) = found.next() else {
+                let is_last = keys.len() == 0;
+                let appends = is_last && key == "-" && container.starts_with('[');
+                if !appends {
+                    self.check_missing(missing)?;
+                }
                 let Some(value) = self.new_value(None)? else { return Ok(None) };
+                if is_last {
+                    self.check_new_type(&value, text, &members)?;
+                }
                 let value =
                     keys.rev().fold(value, |value, key| format!("{{{}:{value}}}", quoted(key)));
                 return insertion(text, &span, &members, key, &value).map(Some);
@@ -261,6 +350,76 @@ impl FieldEdit {
         }
         Ok(None)
     }
+
+    /// Like [`splice`](Self::splice), for `KEY=VALUE` lines.
+    fn splice_lines(&self, text: &str, missing: MissingFields) -> Result<Option<Splice>, String> {
+        let key = self.name().keys.join(".");
+        let value = match self {
+            FieldEdit::Assign(_, value)
+                if value.contains(['\n', '\r']) || value.ends_with('\\') =>
+            {
+                return Err(format!("the value of {key} would not end with its line"));
+            }
+            FieldEdit::Assign(_, value) => Some(value),
+            FieldEdit::Replace(..) => {
+                return Err(format!("lines have no types; write {key}=VALUE"));
+            }
+            FieldEdit::Remove(_) => None,
+        };
+        let lines = properties(text).unwrap_or_default();
+        let mut found = lines.iter().filter(|line| line.key == key);
+        match (found.next(), value) {
+            (Some(_), _) if found.next().is_some() => {
+                Err(format!("the key {key} appears twice; use zk edit"))
+            }
+            (Some(line), Some(value)) => Ok(Some((line.value.clone(), value.clone()))),
+            (Some(line), None) => Ok(Some((line.span.clone(), String::new()))),
+            (None, None) => self.check_missing(missing).map(|()| None),
+            (None, Some(_)) if !is_key(&key) => Err(format!("{key} cannot be the key of a line")),
+            (None, Some(value)) => {
+                self.check_missing(missing)?;
+                let newline = if text.contains("\r\n") { "\r\n" } else { "\n" };
+                let line = if text.is_empty() || text.ends_with('\n') {
+                    format!("{key}={value}{newline}")
+                } else {
+                    format!("{newline}{key}={value}")
+                };
+                Ok(Some((text.len()..text.len(), line)))
+            }
+        }
+    }
+}
+
+/// A part of a text, and its replacement.
+type Splice = (Range<usize>, String);
+
+/// One way to read a name with dots.
+struct Reading<'a> {
+    /// The keys that exist.
+    found: Vec<String>,
+    /// The rest of the name.
+    missing: &'a [String],
+}
+
+/// Returns the ways in which the `parts` of a name can be joined to keys of the JSON value at `span`.
+fn readings<'a>(text: &str, span: &Range<usize>, parts: &'a [String]) -> Vec<Reading<'a>> {
+    let mut all = Vec::new();
+    if part(text, span.clone()).starts_with(['{', '[']) {
+        let members = members(text, span);
+        for length in 1..=parts.len() {
+            let (first, rest) = parts.split_at(length);
+            let key = first.join(".");
+            let Some(member) = members.iter().find(|member| member.key == key) else { continue };
+            for mut reading in readings(text, &member.value, rest) {
+                reading.found.insert(0, key.clone());
+                all.push(reading);
+            }
+        }
+    }
+    if all.is_empty() {
+        all.push(Reading { found: Vec::new(), missing: parts });
+    }
+    all
 }
 
 /// Returns where a new last member goes, and its text in the layout of the last existing member.
@@ -270,7 +429,7 @@ fn insertion(
     members: &[Member],
     key: &str,
     value: &str,
-) -> Result<(Range<usize>, String), String> {
+) -> Result<Splice, String> {
     let is_object = part(text, span.clone()).starts_with('{');
     if !is_object && key != "-" && key != members.len().to_string() {
         return Err(format!(
@@ -295,22 +454,35 @@ fn insertion(
 /// Returns `data` with `edits` applied in order. Compressed data is compressed again if it has changed.
 ///
 /// ```
-/// use zkcells_change::fields::patch;
+/// use zkcells_change::fields::{MissingFields, patch};
 /// let path = zkcells::ZkPath::new("/config")?;
-/// let new = patch(&path, br#"{"z": 1.50, "pool": 10}"#, &["pool=20".parse().unwrap()])?;
+/// let edits = ["pool=20".parse().unwrap()];
+/// let new = patch(&path, br#"{"z": 1.50, "pool": 10}"#, &edits, MissingFields::default())?;
 /// assert_eq!(new, br#"{"z": 1.50, "pool": 20}"#);
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 ///
 /// # Errors
 ///
-/// `BadData` if `data` is not a JSON object or array, or if an edit does not fit it.
-pub fn patch(path: &ZkPath, data: &[u8], edits: &[FieldEdit]) -> Result<Vec<u8>, Error> {
+/// `BadData` if `data` is neither a JSON object or array nor `KEY=VALUE` lines, or if an edit does not fit it.
+pub fn patch(
+    path: &ZkPath,
+    data: &[u8],
+    edits: &[FieldEdit],
+    missing: MissingFields,
+) -> Result<Vec<u8>, Error> {
     let failed = |why: String| Error::new("", path, ErrorKind::BadData).with_detail(why);
-    let old = json_text(data).map_err(|why| failed(format!("its data is not JSON: {why}")))?;
+    let lines = str::from_utf8(data).ok().filter(|text| is_patchable(text));
+    let old = match lines {
+        Some(text) => Cow::Borrowed(text),
+        None => json_text(data).map_err(|why| {
+            failed(format!("its data is not KEY=VALUE lines, and not JSON: {why}"))
+        })?,
+    };
+    let splice = if lines.is_some() { FieldEdit::splice_lines } else { FieldEdit::splice };
     let mut text = old.to_string();
     for edit in edits {
-        if let Some((span, new)) = edit.splice(&text).map_err(failed)? {
+        if let Some((span, new)) = splice(edit, &text, missing).map_err(failed)? {
             text.replace_range(span, &new);
         }
     }
@@ -342,15 +514,26 @@ fn entries(value: &str) -> Option<Vec<(String, &str)>> {
     Some(members.into_iter().map(|member| (member.key, part(value, member.value))).collect())
 }
 
-/// Returns the edits that turn the JSON object `old` into `new`; `None` unless both are objects. Arrays are replaced whole.
+/// Returns the edits that turn `old` into `new`, if both are JSON objects or both are `KEY=VALUE` lines.
+///
+/// Arrays are replaced whole.
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
+    if let Some((old, new)) = line_fields(old).zip(line_fields(new)) {
+        let name = |key: &str| FieldName::default().child(key);
+        let old_values: HashMap<_, _> = old.iter().map(|(key, value)| (key, value)).collect();
+        let new_keys: HashSet<_> = new.iter().map(|(key, _)| key).collect();
+        let changed = new.iter().filter(|(key, value)| old_values.get(key) != Some(&value));
+        let changed = changed.map(|(key, value)| FieldEdit::Assign(name(key), value.clone()));
+        let removed = old.iter().filter(|(key, _)| !new_keys.contains(key));
+        return Some(changed.chain(removed.map(|(key, _)| FieldEdit::Remove(name(key)))).collect());
+    }
     let mut edits = Vec::new();
     add_edits(&FieldName::default(), &json_text(old).ok()?, &json_text(new).ok()?, &mut edits)?;
     Some(edits)
 }
 
 fn add_edits(name: &FieldName, old: &str, new: &str, edits: &mut Vec<FieldEdit>) -> Option<()> {
-    let old = entries(old).filter(|_| name.0.len() < MAX_DEPTH)?;
+    let old = entries(old).filter(|_| name.keys.len() < MAX_DEPTH)?;
     let new = entries(new)?;
     let mut unmatched: HashMap<&str, &str> =
         old.iter().map(|(key, value)| (key.as_str(), *value)).collect();
@@ -368,11 +551,38 @@ fn add_edits(name: &FieldName, old: &str, new: &str, edits: &mut Vec<FieldEdit>)
     Some(())
 }
 
+/// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
+///
+/// Returns `None` if the data has no fields, or if one of these fields has a third value in `current`.
+///
+/// ```
+/// use zkcells_change::fields::merge;
+/// let merged = merge(br#"{"a":1,"b":1}"#, br#"{"a":2,"b":1}"#, br#"{"a":1,"b":3}"#);
+/// assert_eq!(merged.unwrap(), br#"{"a":2,"b":3}"#);
+/// ```
+pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
+    let ours = edits_between(base, changed)?;
+    let theirs = edits_between(base, current)?;
+    let mut pending = Vec::new();
+    for edit in ours {
+        let keys = &edit.name().keys;
+        let overlaps = |other: &&FieldEdit| {
+            other.name().keys.starts_with(keys) || keys.starts_with(&other.name().keys)
+        };
+        match theirs.iter().find(overlaps) {
+            None => pending.push(edit),
+            Some(other) if *other == edit => {}
+            Some(_) => return None,
+        }
+    }
+    patch(&ZkPath::root(), current, &pending, MissingFields::ALLOWED).ok()
+}
+
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
 /// The fields of nested objects are listed in their place. An array is one value.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
-    let Ok(text) = json_text(data) else { return properties(data) };
+    let Ok(text) = json_text(data) else { return line_fields(data) };
     let mut fields = Vec::new();
     add_fields(&FieldName::default(), entries(&text)?, &mut fields);
     Some(fields)
@@ -381,25 +591,60 @@ pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
 fn add_fields(name: &FieldName, members: Vec<(String, &str)>, fields: &mut Vec<(String, String)>) {
     for (key, value) in members {
         let name = name.child(&key);
-        match entries(value).filter(|nested| !nested.is_empty() && name.0.len() < MAX_DEPTH) {
+        match entries(value).filter(|nested| !nested.is_empty() && name.keys.len() < MAX_DEPTH) {
             Some(nested) => add_fields(&name, nested, fields),
             None => fields.push((name.to_string(), compact(value))),
         }
     }
 }
 
-fn properties(data: &[u8]) -> Option<Vec<(String, String)>> {
-    let lines = str::from_utf8(data).ok()?.lines().map(str::trim);
-    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let is_key = |key: &str| {
-        !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-    };
-    let field = |line: &str| {
-        let (key, value) = line.split_once('=').filter(|(key, _)| is_key(key.trim()))?;
-        Some((key.trim().to_owned(), value.trim().to_owned()))
-    };
-    // One line may be anything, such as Base64.
-    lines.map(field).collect::<Option<Vec<_>>>().filter(|fields| fields.len() > 1)
+/// A line of the form `KEY=VALUE`, by its place in the text.
+struct Property<'a> {
+    key: &'a str,
+    value: Range<usize>,
+    /// The whole line with its end.
+    span: Range<usize>,
+}
+
+fn is_key(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// Returns the lines of `text` apart from comments, if they all have the form `KEY=VALUE`.
+fn properties(text: &str) -> Option<Vec<Property<'_>>> {
+    let mut properties = Vec::new();
+    let mut end = 0;
+    for line in text.split_inclusive('\n') {
+        let span = end..end + line.len();
+        end = span.end;
+        let content = line.trim_end();
+        if content.is_empty() || content.trim_start().starts_with('#') {
+            continue;
+        }
+        // In Java's properties, a backslash continues the value in the next line.
+        let (key, value) = content.split_once('=').filter(|_| !content.ends_with('\\'))?;
+        let key = Some(key.trim()).filter(|key| is_key(key))?;
+        let value_end = span.start + content.len();
+        let value = value_end - value.trim_start().len()..value_end;
+        properties.push(Property { key, value, span });
+    }
+    Some(properties)
+}
+
+/// Returns the keys and values of several `KEY=VALUE` lines. One line may be anything, such as Base64.
+fn line_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
+    let text = str::from_utf8(data).ok()?;
+    let lines = properties(text).filter(|lines| lines.len() > 1)?;
+    Some(lines.into_iter().map(|line| (line.key.into(), part(text, line.value).into())).collect())
+}
+
+/// Whether `text` has `KEY=VALUE` lines. A single one counts unless its value could be the padding of Base64.
+fn is_patchable(text: &str) -> bool {
+    match properties(text).as_deref() {
+        None | Some([]) => false,
+        Some([only]) => !matches!(part(text, only.value.clone()), "" | "="),
+        Some(_) => true,
+    }
 }
 
 /// The name of the only field of data that has no fields.
@@ -467,12 +712,80 @@ mod tests {
     use super::*;
 
     fn patched(text: &str, edit: &str) -> Result<String, String> {
+        patched_with(text, edit, MissingFields::ALLOWED)
+    }
+
+    fn patched_with(text: &str, edit: &str, missing: MissingFields) -> Result<String, String> {
         let edit = match edit.strip_prefix('!') {
             Some(name) => FieldEdit::Remove(name.parse()?),
             None => edit.parse()?,
         };
-        let new = patch(&ZkPath::root(), text.as_bytes(), &[edit]);
+        let new = patch(&ZkPath::root(), text.as_bytes(), &[edit], missing);
         new.map(|data| String::from_utf8(data).unwrap()).map_err(|err| err.detail().unwrap().into())
+    }
+
+    /// Kafka 3 stores the settings of a topic like this.
+    const TOPIC: &str = r#"{"version":1,"config":{"retention.ms":"-1"}}"#;
+
+    #[test]
+    fn a_name_with_dots_finds_a_key_with_dots() {
+        for (text, edit, expected) in [
+            (TOPIC, "config.retention.ms=1000", &*TOPIC.replace("-1", "1000")),
+            (TOPIC, "!config.retention.ms", r#"{"version":1,"config":{}}"#),
+            (r#"{"db":{},"db.pool":10}"#, "db.pool=20", r#"{"db":{},"db.pool":20}"#),
+            (r#"{"a.b":{"c":[1]}}"#, "a.b.c.-=2", r#"{"a.b":{"c":[1,2]}}"#),
+        ] {
+            assert_eq!(patched_with(text, edit, MissingFields::default()).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn a_patch_never_guesses_a_structure_or_a_type() {
+        for edit in ["confg.typo=1", "typo=1", "/a/b=1", "!typo", "!version.x", "config.a.b=1"] {
+            let why = patched_with(TOPIC, edit, MissingFields::default()).unwrap_err();
+            assert!(why.contains("it has no field"), "{edit}: {why}");
+        }
+        for (text, edit, why) in [
+            (TOPIC, "config.segment.ms=x", "/config/segment.ms or /config/segment/ms"),
+            (TOPIC, "/config/segment.ms=1", "the values beside it are strings"),
+            (r#"{"a":{"b":1},"a.b":1}"#, "a.b=2", "/a/b or /a.b"),
+        ] {
+            assert!(patched(text, edit).unwrap_err().contains(why), "{edit}");
+        }
+    }
+
+    #[test]
+    fn lines_keep_their_comments_and_their_layout() {
+        let text = "# pools\r\ndb.pool = 10 \r\nlog=info\r\n";
+        for (text, edit, expected) in [
+            (text, "db.pool=20", "# pools\r\ndb.pool = 20 \r\nlog=info\r\n"),
+            (text, "!db.pool", "# pools\r\nlog=info\r\n"),
+            (text, "a=b", &format!("{text}a=b\r\n")),
+            ("a=1", "b=2", "a=1\nb=2"),
+        ] {
+            assert_eq!(patched(text, edit).as_deref(), Ok(expected), "{edit}");
+        }
+        for (text, edit) in
+            [("a=1\na=2", "a=3"), ("a=1", "a=2\nb=3"), ("YQ==", "a=1"), ("a=1\\\nb=2", "b=3")]
+        {
+            assert!(patched(text, edit).is_err(), "{text} {edit}");
+        }
+    }
+
+    #[test]
+    fn a_merge_changes_only_fields_that_nobody_else_has_changed() {
+        let base = r#"{"db":{"pool":1},"log":1}"#;
+        let changed = r#"{"db":{"pool":2},"log":1}"#;
+        for (current, expected) in [
+            (r#"{"db":{"pool":1},"log":2}"#, Some(r#"{"db":{"pool":2},"log":2}"#)),
+            (r#"{"db":{"pool":2}}"#, Some(r#"{"db":{"pool":2}}"#)),
+            (r#"{"db":{"pool":3},"log":1}"#, None),
+            (r#"{"log":1}"#, None),
+        ] {
+            let merged = merge(base.as_bytes(), changed.as_bytes(), current.as_bytes());
+            assert_eq!(merged.as_deref(), expected.map(str::as_bytes), "{current}");
+        }
+        assert_eq!(merge(b"a=1\nb=1", b"a=2\nb=1", b"a=1\nb=3").unwrap(), b"a=2\nb=3");
     }
 
     #[test]
@@ -482,7 +795,7 @@ mod tests {
             (pretty, "db.pool=20", "{\n  \"z\": 1.50,\n  \"db\": {\"pool\" : 20}\n}\n"),
             (
                 pretty,
-                "a.b=x",
+                "/a/b=x",
                 "{\n  \"z\": 1.50,\n  \"db\": {\"pool\" : 10},\n  \"a\": {\"b\":\"x\"}\n}\n",
             ),
             (pretty, "!z", "{\n  \"db\": {\"pool\" : 10}\n}\n"),
@@ -536,7 +849,7 @@ mod tests {
         fn the_edits_between_two_objects_turn_one_into_the_other(old in objects(), new in objects(), pretty: bool) {
             let text = if pretty { format!("{old:#}") } else { old.to_string() };
             let edits = edits_between(text.as_bytes(), new.to_string().as_bytes()).unwrap();
-            let result = patch(&ZkPath::root(), text.as_bytes(), &edits).unwrap();
+            let result = patch(&ZkPath::root(), text.as_bytes(), &edits, MissingFields::ALLOWED).unwrap();
             prop_assert_eq!(serde_json::from_slice::<Value>(&result).unwrap(), new);
         }
     }

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::get_all;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Stat, Version, ZkPath};
-use zkcells_change::fields::{edits_between, patch};
+use zkcells_change::fields::{MissingFields, edits_between, patch};
 use zkcells_change::rollout::Edit;
 use zkcells_data::decode::{self, Compression, MAX_UNPACKED};
 use zkcells_data::inspect::item::Item;
@@ -44,8 +44,8 @@ trailing newline, any that the editor adds is removed.
 If another client changes the data in the meantime, nothing is written. zk shows
 that change, keeps your edits in a file, and tells you how to resume.
 
-With wildcards, zk opens the first match. The JSON fields that you change are then
-changed in all matches, after a plan. Other data must be equal in all of them.
+With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
+change are then changed in all matches. Other data must be equal in all of them.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -138,7 +138,7 @@ async fn first_node(
 
 fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
     let why = format!(
-        "it differs from {edited}, and only the fields of JSON objects can be merged; use zk set"
+        "it differs from {edited}, and only JSON objects and KEY=VALUE lines can be merged; use zk set"
     );
     Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
@@ -256,7 +256,7 @@ impl Draft {
             (None, _) => Ok(None),
             (Some(node), _) if node.data == self.node.data => Ok(Some(data.clone())),
             (Some(node), Some(edits)) => {
-                patch(path, &node.data, edits).map(|data| Some(data.into()))
+                patch(path, &node.data, edits, MissingFields::ALLOWED).map(|data| Some(data.into()))
             }
             (Some(_), None) => Err(differs(path, &self.path)),
         };

@@ -112,7 +112,7 @@ pub(super) enum Subcommand {
     Multi(multi::MultiArgs),
     /// Write data to nodes
     Set(set::SetArgs),
-    /// Set or remove fields of JSON nodes
+    /// Set or remove fields of JSON or KEY=VALUE data
     Patch(set::PatchArgs),
     /// Roll back an earlier change
     Undo(undo::UndoArgs),

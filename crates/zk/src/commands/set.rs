@@ -4,7 +4,7 @@ use bytes::Bytes;
 use zkcells::change::{Outcome, retry_change};
 use zkcells::tree::{self, Entry};
 use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Node, Version, ZkPath};
-use zkcells_change::fields::{self, FieldEdit, FieldName};
+use zkcells_change::fields::{self, FieldEdit, FieldName, MissingFields};
 use zkcells_change::rollout::{Edit, plan_create};
 use zkcells_data::inspect::item::Item;
 
@@ -49,7 +49,10 @@ pub(crate) struct SetArgs {
 The other fields, their order and the layout stay as they are. With wildcards, zk
 shows a plan and asks.
 
-FIELD is a name such as db.pool or hosts.0, or a JSON Pointer such as /a.b/c.
+The data is JSON, or lines of the form KEY=VALUE. FIELD is a name such as db.pool,
+hosts.0 or config.retention.ms, where a dot may also be a part of a key. A JSON Pointer
+such as /config/retention.ms says exactly where each key ends.
+
 With =, a field keeps its type, and a new field is a string unless the value is JSON.
 With :=, the value is JSON of any type. The index - appends to an array.
 
@@ -58,10 +61,16 @@ Examples:
   zk patch '/zk/*/app/config' 'hosts:=[\"db1\",\"db2\"]'
   zk patch '/zk/*/app/config' db.pool=20 --waves 1,5 --pause 1m --check ./healthy.sh")]
 pub(crate) struct PatchArgs {
+    /// Create fields that are missing; a JSON Pointer also creates their parents
+    #[arg(short, long)]
+    create: bool,
+    /// With --remove: ignore fields that are missing
+    #[arg(short = 'f', requires = "remove")]
+    force: bool,
     /// Remove this field; may be repeated
     #[arg(long, value_name = "FIELD")]
     remove: Vec<FieldName>,
-    /// A node with JSON; wildcards are allowed
+    /// A node with JSON or KEY=VALUE lines; wildcards are allowed
     path: String,
     /// The fields to set
     #[arg(value_name = "FIELD=VALUE", required_unless_present = "remove")]
@@ -153,8 +162,10 @@ pub(super) async fn patch(context: &mut Context, args: PatchArgs) -> Result<(), 
         args.fields.into_iter().chain(args.remove.into_iter().map(FieldEdit::Remove)).collect();
     let names: Vec<_> = edits.iter().map(|edit| edit.name().to_string()).collect();
     let subject = format!("{} {}", args.path, names.join(" "));
+    let missing = MissingFields { are_created: args.create, are_ignored: args.force };
     let compute = |path: &ZkPath, node: Option<&Node>| {
-        node.map(|node| fields::patch(path, &node.data, &edits).map(Bytes::from)).transpose()
+        node.map(|node| fields::patch(path, &node.data, &edits, missing).map(Bytes::from))
+            .transpose()
     };
     let conn = context.conn.clone();
     if let Some(matches) = planned_nodes(context, &args.path, &args.plan).await? {

@@ -12,10 +12,11 @@ use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
+use zkcells_change::fields::{self, MissingFields};
+use zkcells_change::plans;
 use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, Rollout, RolloutOptions, RolloutReport, Unsupervised, plan_change,
 };
-use zkcells_change::{fields, plans};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
@@ -77,10 +78,12 @@ async fn plan(
             Ok(Some(Bytes::from(request.to.clone())))
         }
         (Some(node), Some(edits)) if str::from_utf8(&node.data).is_ok() => {
-            fields::patch(path, &node.data, edits).map(|data| Some(data.into()))
+            fields::patch(path, &node.data, edits, MissingFields::ALLOWED)
+                .map(|data| Some(data.into()))
         }
-        (Some(_), _) => Err(Error::new("", path, ErrorKind::BadData)
-            .with_detail("it has other data, and only the fields of JSON objects can be merged")),
+        (Some(_), _) => Err(Error::new("", path, ErrorKind::BadData).with_detail(
+            "it has other data, and only JSON objects and KEY=VALUE lines can be merged",
+        )),
     };
     let cells = app.core.cells().listed();
     let paths = cells
