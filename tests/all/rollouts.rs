@@ -189,6 +189,46 @@ fn json_stays_json_unless_the_user_says_otherwise() {
 }
 
 #[test]
+fn a_recursive_diff_finds_drift_at_any_depth() {
+    let fleet = Fleet::new();
+    fleet.ok("zk set -c '/zk/*/app/x/y/z' same --yes; zk diff -r '/zk/*/app'
+        zk set /zk/b/app/x/y/z other; zk create -p /zk/a/app/extra/child; zk create -p /zk/b/app/extra/child");
+    let (code, stdout, _) = fleet.sh("zk diff -rq '/zk/*/app'");
+    assert_eq!(code, Some(3));
+    let lines = [
+        "/app/extra: in 2 cells",
+        "! missing in c",
+        "/app/x/y/z: in 3 cells",
+        "  (data)  same   a c",
+        "!         other  b",
+    ];
+    assert_eq!(stdout.lines().collect::<Vec<_>>(), lines);
+    fleet.ok("zk diff -r '/zk/*/app' --exclude extra --exclude x/y");
+    assert_eq!(fleet.sh("zk diff '/zk/{a,b}/app/x/y/z'").0, Some(3));
+    for ignored in ["'/zk/*/app' --versions", "'/zk/*/app' --exclude x", "'/zk/*/app/**'"] {
+        assert_eq!(fleet.sh(&format!("zk diff {ignored}")).0, Some(2), "{ignored}");
+    }
+}
+
+#[test]
+fn plans_and_diffs_mask_the_same_secrets() {
+    let fleet = Fleet::new();
+    fleet.ok("zk set -c /zk/a/app/secrets/db hunter2; zk set -c /zk/b/app/secrets/db hunter3");
+    for command in [
+        "diff '/zk/*/app/secrets/db'",
+        "diff /zk/a/app /zk/b/app",
+        "set -n /zk/a/app/secrets/db new",
+    ] {
+        let masked = fleet.sh(&format!("zk {command}")).1;
+        assert!(masked.contains("***") && !masked.contains("hunter"), "{command}: {masked}");
+        assert!(
+            fleet.sh(&format!("zk {command} --show-secrets")).1.contains("hunter2"),
+            "{command}"
+        );
+    }
+}
+
+#[test]
 fn a_directory_deletes_only_what_it_manages() {
     let fleet = Fleet::new();
     fleet.ok(

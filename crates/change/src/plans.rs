@@ -16,8 +16,48 @@ use crate::rollout::{CellPlan, Edit};
 const MAX_LINES: usize = 20;
 /// The most characters of one value.
 const MAX_VALUE_CHARS: usize = 100;
-/// Values are not shown if they, their field or their node have one of these words.
+/// Values are masked if they, their field or their path have one of these words.
 const SECRET_WORDS: [&str; 5] = ["password", "passwd", "secret", "token", "credential"];
+
+/// Whether values that may be secrets are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Secrets {
+    /// They print as `***`.
+    Masked,
+    /// They print like other values.
+    Shown,
+}
+
+impl Secrets {
+    /// Whether `value` is masked, going by its own words and by those of its `field` and of its node's `path`.
+    pub fn hides(self, path: &str, field: &str, value: &str) -> bool {
+        let has_secret_word = |text: &str| {
+            let text = text.to_lowercase();
+            SECRET_WORDS.iter().any(|word| text.contains(word))
+        };
+        self == Secrets::Masked && [path, field, value].into_iter().any(has_secret_word)
+    }
+
+    /// Returns the entries of `acl`. Password hashes are secrets.
+    pub fn acl_entries(self, acl: &[Acl]) -> Vec<String> {
+        let entry = |entry: &Acl| match entry.id.split_once(':') {
+            Some((user, _)) if entry.scheme == "digest" && self == Secrets::Masked => {
+                format!("digest:{user}:***:{}", entry.perms.to_string().replace('-', ""))
+            }
+            _ => entry.notation(),
+        };
+        acl.iter().map(|it| decode::escaped(&entry(it))).collect()
+    }
+
+    /// Returns the start of `value` in one line, or `***`.
+    fn value_text(self, path: &ZkPath, field: &str, value: &str) -> String {
+        if self.hides(path.as_str(), field, value) && !value.is_empty() {
+            "***".into()
+        } else {
+            one_line(value)
+        }
+    }
+}
 
 /// The same change to the same node in one or more cells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -39,7 +79,7 @@ pub fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
 }
 
 /// Returns the groups of the edits of `cells`. Those of one node are next to each other.
-pub fn groups(cells: &[CellPlan]) -> Vec<Group> {
+pub fn groups(cells: &[CellPlan], secrets: Secrets) -> Vec<Group> {
     let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
     let mut positions = HashMap::new();
     for CellPlan { cell, edits, .. } in cells {
@@ -50,7 +90,7 @@ pub fn groups(cells: &[CellPlan]) -> Vec<Group> {
                 nodes.push(Vec::new());
             }
             let Some(groups) = nodes.get_mut(position) else { continue };
-            let lines = lines(edit);
+            let lines = lines(edit, secrets);
             match groups.iter_mut().find(|(known, _)| *known == lines) {
                 Some((_, group)) => group.cells.push(cell.clone()),
                 None => {
@@ -86,8 +126,8 @@ impl Line {
 }
 
 /// Returns the lines that say what `edit` changes in its node.
-pub fn details(edit: &Edit) -> Vec<String> {
-    shown(&lines(edit))
+pub fn details(edit: &Edit, secrets: Secrets) -> Vec<String> {
+    shown(&lines(edit, secrets))
 }
 
 fn shown(lines: &[Line]) -> Vec<String> {
@@ -96,9 +136,10 @@ fn shown(lines: &[Line]) -> Vec<String> {
     texts.chain(more.map(|more| format!("and {more} more lines"))).collect()
 }
 
-fn lines(edit: &Edit) -> Vec<Line> {
+fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
+    let acl_text = |acl: &[Acl]| secrets.acl_entries(acl).join(",");
     match edit {
-        Edit::Set { before, data } => data_changes(&before.path, &before.data, data),
+        Edit::Set { before, data } => data_changes(&before.path, &before.data, data, secrets),
         Edit::SetAcl { before, acl } => {
             vec![Line::new(
                 format!("{} -> {}", acl_text(&before.acl), acl_text(acl)),
@@ -111,7 +152,10 @@ fn lines(edit: &Edit) -> Vec<Line> {
                 let decoded = Decoded::new(&node.path, &node.data);
                 let text =
                     decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
-                lines.push(Line::new(value_text(node.path.name(), text.trim_end()), &node.data));
+                lines.push(Line::new(
+                    secrets.value_text(&node.path, "", text.trim_end()),
+                    &node.data,
+                ));
             }
             if !node.acl.is_empty() && node.acl != Acl::open() {
                 lines.push(Line::new(format!("ACL {}", acl_text(&node.acl)), &node.acl));
@@ -127,13 +171,19 @@ fn lines(edit: &Edit) -> Vec<Line> {
     }
 }
 
-fn data_changes(path: &ZkPath, old: &[u8], new: &[u8]) -> Vec<Line> {
+/// Returns all lines that say how the data `old` of the node `path` differs from `new`.
+pub fn differences(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<String> {
+    data_changes(path, old, new, secrets).into_iter().map(|line| line.text).collect()
+}
+
+fn data_changes(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<Line> {
     let mut lines = Vec::new();
     if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
         for field in compare(&[("old".into(), old), ("new".into(), new)]) {
-            let name = format!("{} {}", path.name(), field.name);
             let text = |value: &Option<String>| {
-                value.as_ref().map_or("(none)".into(), |value| value_text(&name, value))
+                value
+                    .as_ref()
+                    .map_or("(none)".into(), |value| secrets.value_text(path, &field.name, value))
             };
             if let [(old, _), (new, _)] = &field.values[..] {
                 let line = format!("{}: {} -> {}", one_line(&field.name), text(old), text(new));
@@ -142,7 +192,7 @@ fn data_changes(path: &ZkPath, old: &[u8], new: &[u8]) -> Vec<Line> {
         }
     } else {
         let [old, new] = [old, new].map(|data| Decoded::new(path, data).text());
-        let text = |value: &str| value_text(path.name(), value);
+        let text = |value: &str| secrets.value_text(path, "", value);
         if old.lines().count() <= 1 && new.lines().count() <= 1 && old != new {
             return vec![Line::new(format!("{} -> {}", text(&old), text(&new)), (&old, &new))];
         }
@@ -163,19 +213,6 @@ fn data_changes(path: &ZkPath, old: &[u8], new: &[u8]) -> Vec<Line> {
     lines
 }
 
-/// Whether `value` may be a secret, going by its words and by the `name` of its node or field.
-pub fn is_secret(name: &str, value: &str) -> bool {
-    [name, value]
-        .map(str::to_lowercase)
-        .iter()
-        .any(|text| SECRET_WORDS.iter().any(|word| text.contains(word)))
-}
-
-/// Returns the start of `value` in one line, or `***` if it may be a secret.
-fn value_text(name: &str, value: &str) -> String {
-    if is_secret(name, value) && !value.is_empty() { "***".into() } else { one_line(value) }
-}
-
 /// Returns the start of `text` without control characters.
 pub fn one_line(text: &str) -> String {
     let start: String = text.chars().take(MAX_VALUE_CHARS).collect();
@@ -185,17 +222,6 @@ pub fn one_line(text: &str) -> String {
     } else {
         decode::escaped(&start).replace('\n', "\\n") + end
     }
-}
-
-/// Returns the entries of `acl` without their password hashes.
-pub fn acl_text(acl: &[Acl]) -> String {
-    let entry = |entry: &Acl| match entry.id.split_once(':') {
-        Some((user, _)) if entry.scheme == "digest" => {
-            format!("digest:{user}:***:{}", entry.perms.to_string().replace('-', ""))
-        }
-        _ => entry.notation(),
-    };
-    decode::escaped(&acl.iter().map(entry).collect::<Vec<_>>().join(","))
 }
 
 #[cfg(test)]
@@ -218,8 +244,10 @@ mod tests {
             set("/a", r#"{"users": [{"password": "canary"}]}"#, r#"{"users": []}"#),
             set("/a", "host: db\npassword: canary\n", ""),
             set("/db_password", "canary", "other"),
+            set("/app/secrets/db", "canary", "other"),
         ] {
-            let text = details(&edit).join("\n");
+            let text = details(&edit, Secrets::Masked).join("\n");
+            assert!(details(&edit, Secrets::Shown).join("\n").contains("canary"));
             assert!(text.contains("***") && !text.contains("canary"), "{text}");
         }
     }
@@ -231,7 +259,7 @@ mod tests {
             set("/zk/b/token", "2", "3"),
             set("/zk/c/token", "1", "3"),
         ];
-        let groups = groups(Plan::from_iter(edits).cells());
+        let groups = groups(Plan::from_iter(edits).cells(), Secrets::Masked);
         assert_eq!(
             groups.iter().map(|group| group.cells.join(",")).collect::<Vec<_>>(),
             ["a,c", "b"]

@@ -26,6 +26,7 @@ use self::supervisor::CommandSupervisor;
 use self::waves::CheckSettings;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
+use crate::input::args::SecretArgs;
 use crate::term::describe::{counted, printable};
 use crate::term::names::display_name;
 use crate::term::output::print_message;
@@ -53,6 +54,8 @@ pub(crate) struct ConfirmArgs {
     /// Apply the plan without asking
     #[arg(short, long, help_heading = HEADING)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) shown: SecretArgs,
 }
 
 /// The options of all subcommands that change nodes by a plan.
@@ -331,7 +334,7 @@ pub(crate) async fn confirm(
     if args.yes && !args.dry_run {
         return Ok(true);
     }
-    print_plan(context, cells, !args.dry_run && prompt::is_possible())?;
+    print_plan(context, cells, !args.dry_run && prompt::is_possible(), args.shown.secrets())?;
     print_message(format!("plan: {}", summary(cells)));
     if !args.dry_run {
         prompt::confirm_plan("apply this plan?").await?;

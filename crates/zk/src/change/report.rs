@@ -1,7 +1,7 @@
 //! Prints plans, and the results of rollouts.
 
 use zkcells::{Error, ZkPath};
-use zkcells_change::plans::{self, Group};
+use zkcells_change::plans::{self, Group, Secrets};
 use zkcells_change::rollout::{CellOutcome, CellPlan, CellReport};
 use zkcells_data::inspect::item::Item;
 
@@ -46,20 +46,21 @@ pub(crate) fn print_plan(
     context: &mut Context,
     cells: &[CellPlan],
     is_question: bool,
+    secrets: Secrets,
 ) -> Result<(), Stop> {
     let mut cells = cells.to_vec();
     cells.iter_mut().for_each(|cell| cell.edits.retain(|edit| !is_record(edit.path())));
     let out = &mut context.out;
     if out.is_json() && !is_question {
         for edit in cells.iter().flat_map(|cell| &cell.edits) {
-            let details = Some(plans::details(edit)).filter(|lines| !lines.is_empty());
+            let details = Some(plans::details(edit, secrets)).filter(|lines| !lines.is_empty());
             out.item(|| {
                 Item::new(edit.path()).with("action", edit.name()).with("details", details)
             })?;
         }
         return Ok(());
     }
-    let groups = plans::groups(&cells);
+    let groups = plans::groups(&cells, secrets);
     let (max_groups, max_cells) =
         if is_question { (MAX_GROUPS, MAX_NAMED_CELLS) } else { (usize::MAX, usize::MAX) };
     let mut lines = Vec::new();

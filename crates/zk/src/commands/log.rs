@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use zkcells::wildcard::Pattern;
 use zkcells::{Mode, ZkPath};
+use zkcells_change::plans::Secrets;
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{History, LoggedOp, Transaction};
 
@@ -120,7 +121,7 @@ fn lines(change: &LoggedOp) -> Vec<Line<'_>> {
             Line { data: Some(data), ..line("set", Some(path), details) }
         }
         LoggedOp::SetAcl { path, acl, .. } => {
-            line("set-acl", Some(path), zkcells_change::plans::acl_text(acl))
+            line("set-acl", Some(path), Secrets::Masked.acl_entries(acl).join(","))
         }
         LoggedOp::Delete(path) => line("delete", Some(path), String::new()),
         LoggedOp::Expire(path) => line("delete", Some(path), "container or TTL expired".into()),

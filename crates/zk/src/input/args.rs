@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use zkcells::recipes::{LockNames, Wait};
+use zkcells_change::plans::Secrets;
 
 /// The nodes that a subcommand reads or deletes.
 #[derive(Debug, clap::Args)]
@@ -21,7 +22,21 @@ pub(crate) struct PathArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct AlwaysRecursive {
     #[arg(short = 'r', short_alias = 'R', long = "recursive", hide = true)]
-    _recursive: bool,
+    pub(crate) is_given: bool,
+}
+
+/// The option of the subcommands that print values which the user has not asked for by name.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(crate) struct SecretArgs {
+    /// Print values that look like secrets, instead of ***
+    #[arg(long, hide_short_help = true)]
+    show_secrets: bool,
+}
+
+impl SecretArgs {
+    pub(crate) fn secrets(self) -> Secrets {
+        if self.show_secrets { Secrets::Shown } else { Secrets::Masked }
+    }
 }
 
 /// The arguments that `zk lock`, `zk elect` and `zk queue work` have in common.

@@ -29,7 +29,7 @@ use crate::term::names;
 pub(crate) struct FilterArgs {
     /// Skip this subtree on both sides; a relative path, without wildcards
     #[arg(long, value_name = "SUBPATH")]
-    exclude: Vec<String>,
+    pub(crate) exclude: Vec<String>,
     /// Ignore ACLs, which is faster
     #[arg(long)]
     no_acl: bool,
@@ -40,10 +40,15 @@ pub(crate) struct FilterArgs {
     #[arg(long)]
     versions: bool,
     #[command(flatten)]
-    _recursive: AlwaysRecursive,
+    pub(crate) recursive: AlwaysRecursive,
 }
 
 impl FilterArgs {
+    /// Whether an option selects the properties to compare.
+    pub(crate) fn has_aspects(&self) -> bool {
+        self.no_acl || self.no_counters || self.versions
+    }
+
     /// Removes the excluded subtrees from `source`, and returns the properties to compare.
     pub(crate) fn apply(&self, source: &mut Location) -> Result<Aspects, Stop> {
         source.exclude(&self.exclude)?;

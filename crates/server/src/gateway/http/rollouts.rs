@@ -118,7 +118,7 @@ pub(super) async fn plan_or_apply(
     let digest = planned.digest();
     let mut reply = json!({
         "plan": digest,
-        "groups": plans::groups(planned.plan.cells()),
+        "groups": plans::groups(planned.plan.cells(), plans::Secrets::Masked),
         "unchanged": planned.unchanged,
         "failures": texts(&planned.failures),
     });

@@ -1,116 +1,267 @@
-//! `zk diff PATTERN`: compares the fields of the same node in several cells.
+//! `zk diff PATTERN`: compares the fields of the same nodes in several cells.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
 use serde_json::json;
-use zkcells::{Error, ErrorKind};
+use zkcells::tree::{self, Entry, ScanOptions, Source as _};
+use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::fields::{self, FieldValues};
-use zkcells_change::plans::{below_cell, is_secret, one_line};
+use zkcells_change::plans::{Secrets, below_cell, one_line};
 use zkcells_data::inspect::item::Item;
 
+use super::DiffArgs;
 use crate::change::targets::{cell_of, has_cell_wildcard};
-use crate::context::Context;
+use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
+use crate::input::location::Location;
 use crate::input::read_ahead::ReadAhead;
-use crate::input::target;
+use crate::input::target::{self, NodeTarget};
 use crate::term::describe::counted;
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output, print_message};
+use crate::term::progress::Progress;
 
 /// The most cells that a line names, unless they are outliers.
 const MAX_NAMED_CELLS: usize = 6;
 /// The most values that are shown for a field without a majority.
 const MAX_VALUES: usize = 3;
+/// How many subtrees are read at the same time.
+const MAX_CONCURRENT_TREES: usize = 256;
+/// The most bytes of paths and distinct data that are compared.
+const MAX_BYTES: usize = 1 << 30;
 
-/// The fields of one node, with the name of each cell that has it.
-type Copies = Vec<(String, Vec<(String, String)>)>;
+/// The nodes of all cells.
+#[derive(Default)]
+struct Fleet {
+    /// The copies of each node, by its path below the cell.
+    copies: BTreeMap<String, Vec<CellNode>>,
+    /// The subtrees that could not be read.
+    unread: Vec<String>,
+    has_children: bool,
+    bytes: usize,
+}
 
-pub(super) async fn run(context: &mut Context, text: &str, is_brief: bool) -> Result<(), Stop> {
-    let nodes = PathArgs { force: false, paths: vec![text.into()] };
-    if !has_cell_wildcard(text) {
-        let why = "name two trees, or one pattern for several cells, such as '/zk/*/app/config'";
-        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
-    }
-    let (targets, failures) = target::resolve_all(context, &nodes).await;
-    let mut unread: BTreeSet<String> =
-        failures.iter().map(|err| cell_of(err.path()).into()).collect();
-    failures.into_iter().for_each(|err| context.report(err));
-    let mut ahead = ReadAhead::new(context.conn.clone(), targets.iter().map(|it| it.path.clone()));
-    let mut by_path: BTreeMap<&str, Copies> = BTreeMap::new();
-    let mut has_children = false;
-    for target in &targets {
-        let Some(reply) = ahead.next().await else { break };
-        let cell = cell_of(target.path.as_str());
-        let Some(node) = context.check(target.missing, reply) else {
-            unread.insert(cell.into());
-            continue;
+/// A node in one cell.
+struct CellNode {
+    cell: String,
+    data: Bytes,
+}
+
+impl Fleet {
+    fn add(
+        &mut self,
+        context: &mut Context,
+        missing: Missing,
+        read: Result<Entry, Error>,
+    ) -> Result<(), Error> {
+        if let Some(err) = read.as_ref().err().filter(|err| err.kind() != ErrorKind::NoNode) {
+            self.unread.push(err.path().into());
+        }
+        let Some(node) = context.check(missing, read) else { return Ok(()) };
+        self.has_children |= node.stat.num_children > 0;
+        let cell = cell_of(node.path.as_str());
+        let copies = self.copies.entry(below_cell(&node.path, cell).into()).or_default();
+        // Equal data is kept once. Other data is copied, because it may share its buffer with a whole reply.
+        let data = match copies.iter().find(|other| other.data == node.data) {
+            Some(other) => other.data.clone(),
+            None => {
+                self.bytes += node.data.len();
+                Bytes::copy_from_slice(&node.data)
+            }
         };
-        has_children |= node.stat.num_children > 0;
-        let fields = fields::fields_or_data(&target.path, &node.data);
-        by_path.entry(below_cell(&target.path, cell)).or_default().push((cell.into(), fields));
+        self.bytes += node.path.as_str().len() + size_of::<CellNode>();
+        copies.push(CellNode { cell: cell.into(), data });
+        if self.bytes > MAX_BYTES {
+            let why =
+                format!("they have more than {} MiB; compare smaller subtrees", MAX_BYTES >> 20);
+            return Err(Error::new("", "the matches", ErrorKind::TooLarge).with_detail(why));
+        }
+        Ok(())
+    }
+
+    async fn read_nodes(
+        &mut self,
+        context: &mut Context,
+        targets: &[NodeTarget],
+    ) -> Result<(), Stop> {
+        let mut ahead =
+            ReadAhead::new(context.conn.clone(), targets.iter().map(|it| it.path.clone()));
+        for target in targets {
+            let Some(reply) = ahead.next().await else { break };
+            let read = reply.map(|node| Entry::new(target.path.clone(), node.data, node.stat));
+            self.add(context, target.missing, read.map_err(|err| err.at(&target.path)))?;
+        }
+        Ok(())
+    }
+
+    async fn read_trees(
+        &mut self,
+        context: &mut Context,
+        targets: &[NodeTarget],
+        excluded: &[String],
+    ) -> Result<(), Stop> {
+        let conn = context.conn.clone();
+        let mut scans = Vec::new();
+        for target in targets {
+            let mut location = Location::nodes(context, vec![target.path.clone()]);
+            location.exclude(excluded)?;
+            let mut options = ScanOptions::default();
+            options.excluded = location.scope().excluded.clone();
+            let top = target.path.clone();
+            // Only a node that may not be read lets the scan continue.
+            let name_subtree = move |err: Error| match err.kind() {
+                ErrorKind::NoAuth => err,
+                _ => err.at(&top),
+            };
+            let entries = tree::scan(&*conn, &target.path, options);
+            scans.push(entries.map(move |read| read.map_err(&name_subtree)).boxed());
+        }
+        let progress = Progress::new("nodes read");
+        let mut scans = scans.into_iter();
+        while scans.len() > 0 {
+            let mut entries = stream::select_all(scans.by_ref().take(MAX_CONCURRENT_TREES));
+            while let Some(read) = entries.next().await {
+                progress.add(1);
+                if !read.as_ref().is_ok_and(|node| node.stat.is_ephemeral()) {
+                    self.add(context, Missing::Ignore, read)?;
+                }
+            }
+        }
+        self.copies
+            .values_mut()
+            .for_each(|copies| copies.sort_by(|one, other| one.cell.cmp(&other.cell)));
+        Ok(())
+    }
+
+    /// Whether `cell` is known to lack the node `below`, whose `copies` are given.
+    fn lacks(&self, cell: &str, below: &str, copies: &[CellNode]) -> bool {
+        let may_have_it = || {
+            let path = format!("/zk/{cell}{below}/");
+            self.unread.iter().any(|top| {
+                path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/'))
+            })
+        };
+        !copies.iter().any(|copy| copy.cell == cell) && !may_have_it()
+    }
+}
+
+/// Fails if an argument would have no effect with one pattern.
+fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
+    let why = if !has_cell_wildcard(&args.source) {
+        "name two trees, or one pattern for several cells, such as '/zk/*/app/config'"
+    } else if args.source.contains("**") {
+        "** matches only one name; use -r for all descendants"
+    } else if args.filter.has_aspects()
+        || args.sides.source().is_set()
+        || args.sides.target().is_set()
+    {
+        "one pattern compares only data, so it takes no options for ACLs, counters, versions or one side"
+    } else if !args.filter.exclude.is_empty() && !args.filter.recursive.is_given {
+        "with one pattern, --exclude needs -r"
+    } else {
+        return Ok(());
+    };
+    Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)))
+}
+
+pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), Stop> {
+    check_arguments(args)?;
+    let text = &args.source;
+    let is_recursive = args.filter.recursive.is_given;
+    let nodes = PathArgs { force: false, paths: vec![text.clone()] };
+    let (targets, failures) = target::resolve_all(context, &nodes).await;
+    let mut fleet = Fleet::default();
+    for err in failures {
+        fleet.unread.push(err.path().into());
+        context.report(err);
+    }
+    if is_recursive {
+        fleet.read_trees(context, &targets, &args.filter.exclude).await?;
+    } else {
+        fleet.read_nodes(context, &targets).await?;
     }
     let pattern = target::pattern(target::trimmed(text))?;
     // With --server, as for a gateway, only the matches tell which cells there are.
-    let listed = context
-        .cells
-        .listed()
-        .into_iter()
-        .filter(|_| !context.is_single_ensemble)
-        .map(|cell| cell.to_string());
+    let mut cells: Vec<String> = if context.is_single_ensemble {
+        targets.iter().map(|it| cell_of(it.path.as_str()).to_owned()).collect()
+    } else {
+        context.cells.listed().iter().map(ToString::to_string).collect()
+    };
+    cells.dedup();
     // The global cell holds other nodes than the sites do, so it never lacks one.
-    let cells: Vec<_> = listed
-        .filter(|it| it != "global" && pattern.matches_name(1, it) && !unread.contains(it))
-        .collect();
-    let mut odd_nodes = 0;
-    for (below, copies) in &by_path {
-        let is_missing = |cell: &&String| !copies.iter().any(|(name, _)| name == *cell);
-        let missing: Vec<String> = cells.iter().filter(is_missing).cloned().collect();
-        let mut fields = fields::compare(copies);
-        for field in &mut fields {
-            let name = format!("{below} {}", field.name);
-            let secrets = field
-                .values
-                .iter_mut()
-                .flat_map(|(value, _)| value)
-                .filter(|value| is_secret(&name, value));
-            secrets.for_each(|value| *value = "***".into());
+    cells.retain(|it| it != "global" && pattern.matches_name(1, it));
+    let is_one_node = fleet.copies.len() == 1;
+    let mut drifted = 0;
+    for (below, copies) in &fleet.copies {
+        let parent = below.rsplit_once('/').map(|(parent, _)| parent).filter(|_| is_recursive);
+        let parents = parent.and_then(|parent| fleet.copies.get(parent));
+        // A missing subtree is reported at its top only.
+        let has_parent =
+            |cell: &str| parents.is_none_or(|all| all.iter().any(|it| it.cell == cell));
+        let missing =
+            cells.iter().filter(|cell| fleet.lacks(cell, below, copies) && has_parent(cell));
+        let missing: Vec<String> = missing.cloned().collect();
+        let is_equal =
+            copies.windows(2).all(|two| matches!(two, [one, other] if one.data == other.data));
+        if is_recursive && !is_one_node && is_equal && missing.is_empty() {
+            continue;
         }
-        let is_odd = !missing.is_empty() || fields.iter().any(has_outliers);
-        if is_odd {
-            odd_nodes += 1;
+        let fields = compare(below, copies, args.shown.secrets());
+        let has_drifted = !missing.is_empty() || fields.iter().any(is_drift);
+        if has_drifted {
+            drifted += 1;
             context.count_difference();
         }
         context.out.item(|| item(below, &fields, &missing))?;
-        if is_odd
-            || (!is_brief && (by_path.len() == 1 || fields.iter().any(|it| it.values.len() > 1)))
+        if has_drifted
+            || (!args.brief && (is_one_node || fields.iter().any(|it| it.values.len() > 1)))
         {
             context.out.line(format!(
                 "{}: in {}",
                 display_name(below),
                 counted(copies.len(), "cell")
             ))?;
-            print_fields(&mut context.out, &fields, &missing, is_brief)?;
+            print_fields(&mut context.out, &fields, &missing, args.brief)?;
         }
     }
     context.out.flush()?;
-    if has_children {
-        print_message(format!(
-            "children are not compared; for those, use '{}/*'",
-            target::trimmed(text)
-        ));
+    if fleet.has_children && !is_recursive {
+        print_message("children are not compared; add -r for those");
     }
-    if by_path.len() > 1 {
+    if fleet.copies.len() > 1 {
         print_message(format!(
-            "{} compared, {odd_nodes} with outliers",
-            counted(by_path.len(), "path")
+            "{} compared, {drifted} with drift",
+            counted(fleet.copies.len(), "path")
         ));
     }
     Ok(())
 }
 
-fn has_outliers(field: &FieldValues) -> bool {
-    field.has_majority() && field.values.len() > 1
+/// Compares the fields of the `copies` of the node `below`.
+fn compare(below: &str, copies: &[CellNode], secrets: Secrets) -> Vec<FieldValues> {
+    let fields = |copy: &CellNode| {
+        // The decoder recognizes some formats by their paths.
+        let path =
+            ZkPath::new(format!("/zk/{}{below}", copy.cell)).unwrap_or_else(|_| ZkPath::root());
+        (copy.cell.clone(), fields::fields_or_data(&path, &copy.data))
+    };
+    let mut fields = fields::compare(&copies.iter().map(fields).collect::<Vec<_>>());
+    for FieldValues { name, values } in &mut fields {
+        let values = values.iter_mut().flat_map(|(value, _)| value);
+        values
+            .filter(|value| secrets.hides(below, name, value))
+            .for_each(|value| *value = "***".into());
+    }
+    fields
+}
+
+/// Whether `field` differs. If each of three or more cells has its own value, that is taken for the intention.
+fn is_drift(field: &FieldValues) -> bool {
+    let has_shared_value = field.values.iter().any(|(_, cells)| cells.len() > 1);
+    field.values.len() == 2 || (field.values.len() > 2 && has_shared_value)
 }
 
 fn item(below: &str, fields: &[FieldValues], missing: &[String]) -> Item {
@@ -136,7 +287,7 @@ fn print_fields(
     // Each row is whether it is an outlier, a field, a value, and cells.
     let mut rows = Vec::new();
     let shown =
-        fields.iter().filter(|field| has_outliers(field) || (!is_brief && field.values.len() > 1));
+        fields.iter().filter(|field| is_drift(field) || (!is_brief && field.values.len() > 1));
     for field in shown {
         let limit = if field.has_majority() || field.values.len() == MAX_VALUES + 1 {
             usize::MAX

@@ -7,12 +7,14 @@ use std::time::Duration;
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
 use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
-use zkcells::{Acl, Error, ErrorKind, null};
+use zkcells::{Error, ErrorKind, null};
+use zkcells_change::plans::{self, Secrets};
 use zkcells_data::decode;
 
 use crate::change::targets::has_cell_wildcard;
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::args::SecretArgs;
 use crate::input::location::{FilterArgs, no_versions};
 use crate::input::side::Side;
 use crate::options::SideOptions;
@@ -26,6 +28,7 @@ use crate::term::progress::Progress;
 #[command(after_help = "\
 Examples:
   zk diff '/zk/*/app/config'            the fields of one node in all cells
+  zk diff -r '/zk/*/app'                also of all its descendants
   zk diff /zk/nyc/app /zk/sjc/app
   zk diff app.zst /zk/nyc/app           what has changed since the backup
   zk diff dir:conf /zk/nyc/conf         a directory of files, as zk cp -r writes it
@@ -36,8 +39,10 @@ Examples:
   ~ PATH    different data or ACL, or a lower counter in B
 
 With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
-cells. If most cells agree on a field, the others are outliers, marked with !. The
-exit code is then 3 only for outliers and missing nodes.
+cells. If most cells agree on a field, the others are outliers, marked with !. The exit
+code is then 3 for missing nodes and for fields that differ, unless each of three or
+more cells has its own value. ACLs and counters are not compared, and -r leaves out
+ephemeral nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
 counters. --versions compares all versions. Ephemeral nodes, zxids and times are not
@@ -49,6 +54,8 @@ pub(crate) struct DiffArgs {
     brief: bool,
     #[command(flatten)]
     filter: FilterArgs,
+    #[command(flatten)]
+    shown: SecretArgs,
     /// A node, zk://HOST:PORT/PATH, a backup or a data directory; with --server, write file:/PATH for a file
     #[arg(value_name = "A")]
     pub(super) source: String,
@@ -61,7 +68,7 @@ pub(crate) struct DiffArgs {
 
 pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Stop> {
     let Some(target) = &args.target else {
-        return by_field::run(context, &args.source, args.brief).await;
+        return by_field::run(context, &args).await;
     };
     if [&args.source, target].iter().any(|text| text.starts_with("/zk/") && has_cell_wildcard(text))
     {
@@ -94,7 +101,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
                 context.out.item(|| difference_item(&pair, aspects))?;
                 print_line(&mut context.out, &pair, aspects)?;
                 if !args.brief {
-                    print_details(&mut context.out, &pair, aspects)?;
+                    print_details(&mut context.out, &pair, aspects, args.shown.secrets())?;
                 }
             }
             Err(err) if err.kind() == ErrorKind::NoAuth => {
@@ -119,20 +126,33 @@ fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Sto
     })
 }
 
-fn print_details(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
+fn print_details(
+    out: &mut Output,
+    pair: &Pair,
+    aspects: Aspects,
+    secrets: Secrets,
+) -> Result<(), Stop> {
     let (Some(source), Some(target), false) = (&pair.source, &pair.target, out.is_json()) else {
         return Ok(());
     };
     for kind in difference_kinds(pair, aspects) {
         let [old, new] = [source, target].map(|entry| match kind {
             "data" => text(entry),
-            "acl" => {
-                entry.acl.iter().map(Acl::notation).map(|it| decode::escaped(&it) + "\n").collect()
-            }
+            "acl" => secrets.acl_entries(&entry.acl).join("\n") + "\n",
             "version" => format!("version {}\n", entry.stat.version),
             _ => format!("next sequence number {}\n", entry.stat.next_sequence()),
         });
-        if old == new {
+        let has_secret = |entry: &Entry, text: &str| secrets.hides(entry.path.as_str(), "", text);
+        if kind == "data" && (has_secret(source, &old) || has_secret(target, &new)) {
+            // The context of a line does not show its field, so it cannot be masked.
+            let path = if has_secret(source, "") { &source.path } else { &target.path };
+            let lines = plans::differences(path, &source.data, &target.data, secrets);
+            lines.iter().try_for_each(|line| out.line(format!("    {line}")))?;
+            continue;
+        }
+        if old == new && kind == "acl" {
+            out.line("    the same users, with other passwords")?;
+        } else if old == new {
             out.line("    the same content, encoded differently")?;
         }
         let lines = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
