@@ -84,7 +84,7 @@ pub mod tree {
         CellList, Reserved, is_above_cells, is_mount, is_one_cell, looks_virtual,
         scope_without_reserved,
     };
-    pub use crate::tree::pin::TreePin;
+    pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
     };

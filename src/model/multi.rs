@@ -10,7 +10,6 @@ use super::request::create_path;
 
 /// One operation of a [`Multi`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MultiOp {
     /// Creates a node.
     Create {

@@ -51,6 +51,8 @@ struct SessionData {
     id: i64,
     generation: u64,
     epoch: u64,
+    /// The random id of the replicated cell.
+    replicated_id: Option<Arc<str>>,
     cell: Arc<str>,
     state: watch::Receiver<SessionState>,
     commits: Arc<Mutex<Commits>>,
@@ -79,6 +81,7 @@ impl Session {
             id,
             generation,
             epoch: 0,
+            replicated_id: None,
             cell: cell.into(),
             state,
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
@@ -130,9 +133,20 @@ impl Session {
         self.0.commits.lock().interruptions
     }
 
-    /// The same session, with the name and the epoch of a replicated cell.
-    pub(crate) fn in_epoch(&self, cell: &str, epoch: u64) -> Session {
-        Session(Arc::new(SessionData { cell: cell.into(), epoch, ..SessionData::clone(&self.0) }))
+    /// The id of the replicated cell, which a promotion does not change.
+    pub(crate) fn replicated_id(&self) -> Option<&str> {
+        self.0.replicated_id.as_deref()
+    }
+
+    /// The same session, with the name, the id and the epoch of a replicated cell.
+    pub(crate) fn in_epoch(&self, cell: &str, id: &str, epoch: u64) -> Session {
+        let replicated_id = Some(id.into());
+        Session(Arc::new(SessionData {
+            cell: cell.into(),
+            replicated_id,
+            epoch,
+            ..SessionData::clone(&self.0)
+        }))
     }
 
     /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`

@@ -10,34 +10,131 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Error, ErrorKind, Reply, Request, Result, Session, Stat, ZkPath};
 
+/// How many top nodes identify a tree in which no ancestor of a path does.
+const MAX_TOP_NODES: usize = 8;
+
 /// A node that identifies its tree.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Anchor {
-    path: ZkPath,
+    path: String,
     czxid: i64,
-    ctime: i64,
+    /// `None` if only the `czxid` is known.
+    ctime: Option<i64>,
+    /// An older copy of the tree has a lower one.
+    pzxid: i64,
 }
 
 impl Anchor {
     /// Returns `None` for the root of an ensemble and for virtual nodes, which are the same everywhere.
-    fn of(path: ZkPath, stat: &Stat) -> Option<Anchor> {
-        let Stat { czxid, ctime, .. } = *stat;
-        (czxid != 0 || ctime != 0).then_some(Anchor { path, czxid, ctime })
+    fn of(path: &ZkPath, stat: &Stat) -> Option<Anchor> {
+        let Stat { czxid, ctime, pzxid, .. } = *stat;
+        let anchor = Anchor { path: path.to_string(), czxid, ctime: Some(ctime), pzxid };
+        (czxid != 0 || ctime != 0).then_some(anchor)
     }
 
     fn matches(&self, stat: &Stat) -> bool {
-        stat.czxid == self.czxid && stat.ctime == self.ctime
+        stat.czxid == self.czxid
+            && self.ctime.is_none_or(|ctime| ctime == stat.ctime)
+            && stat.pzxid >= self.pzxid
+    }
+}
+
+/// What identifies the tree of one cell. It can be stored with serde.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct TreeIdentity {
+    anchors: Vec<Anchor>,
+    /// The id and the epoch of a replicated cell.
+    replicated: Option<(String, u64)>,
+}
+
+/// How a tree relates to a [`TreeIdentity`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recognition {
+    /// It is the same tree, or a copy of its data directory.
+    Same,
+    /// It is the same replicated cell with another primary, so its nodes have other zxids and versions.
+    Promoted,
+    /// It is another tree, or an older state, or the nodes that identified it are gone.
+    Other,
+    /// The identity has no node to go by.
+    Unknown,
+}
+
+impl TreeIdentity {
+    /// Compares the identity with the tree of the cell of `path`.
+    ///
+    /// # Errors
+    ///
+    /// Only those of an unavailable cell.
+    pub async fn recognize(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Recognition> {
+        if let Some((id, epoch)) = &self.replicated {
+            let session = unless_unavailable(conn.session(path).await)?;
+            return Ok(match session.filter(|it| it.replicated_id() == Some(id)) {
+                Some(session) if session.epoch() == *epoch => Recognition::Same,
+                Some(_) => Recognition::Promoted,
+                None => Recognition::Other,
+            });
+        }
+        let stats = join_all(self.anchors.iter().map(|anchor| conn.exists(&*anchor.path)));
+        for (anchor, stat) in self.anchors.iter().zip(stats.await) {
+            if unless_unavailable(stat)?.flatten().is_some_and(|stat| anchor.matches(&stat)) {
+                return Ok(Recognition::Same);
+            }
+        }
+        Ok(if self.anchors.is_empty() { Recognition::Unknown } else { Recognition::Other })
+    }
+
+    /// Returns the identity without the nodes for which `is_deleted` holds.
+    ///
+    /// If none is left, it reads other children of `top`, which takes two round trips.
+    ///
+    /// # Errors
+    ///
+    /// Only those of an unavailable cell.
+    pub async fn without(
+        mut self,
+        conn: &dyn Conn,
+        top: &ZkPath,
+        is_deleted: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<TreeIdentity> {
+        self.anchors.retain(|anchor| !is_deleted(&anchor.path));
+        if !self.anchors.is_empty() || self.replicated.is_some() {
+            return Ok(self);
+        }
+        let names = unless_unavailable(conn.children(top).await)?.unwrap_or_default().names;
+        let paths = names.iter().map(|name| top.child(name));
+        let paths: Vec<_> =
+            paths.filter(|path| !is_deleted(path.as_str())).take(MAX_TOP_NODES).collect();
+        let stats = join_all(paths.iter().map(|path| conn.exists(path)));
+        for (path, stat) in paths.iter().zip(stats.await) {
+            let stat = unless_unavailable(stat)?.flatten().filter(|stat| !stat.is_ephemeral());
+            self.anchors.extend(stat.and_then(|stat| Anchor::of(path, &stat)));
+        }
+        Ok(self)
+    }
+
+    /// Also accepts the node with `new_czxid` in the place of the one with `old_czxid`, if that is a part of the identity.
+    pub fn add_successor(&mut self, path: &str, old_czxid: i64, new_czxid: i64) {
+        if self.anchors.iter().any(|anchor| anchor.path == path && anchor.czxid == old_czxid) {
+            self.anchors.push(Anchor {
+                path: path.into(),
+                czxid: new_czxid,
+                ctime: None,
+                pzxid: 0,
+            });
+        }
     }
 }
 
 /// The tree of one cell, and the session that is known to reach it. The default pin accepts any tree.
 #[derive(Clone, Debug, Default)]
 pub struct TreePin {
-    anchors: Vec<Anchor>,
+    identity: TreeIdentity,
     session: Arc<Mutex<Option<Session>>>,
 }
 
@@ -58,11 +155,19 @@ impl TreePin {
         let mut anchors = Vec::new();
         for (path, stat) in paths.into_iter().zip(stats.await) {
             let stat = unless_unavailable(stat)?.flatten();
-            anchors.extend(stat.and_then(|stat| Anchor::of(path, &stat)));
+            anchors.extend(stat.and_then(|stat| Anchor::of(&path, &stat)));
         }
+        let replicated =
+            session.as_ref().and_then(|it| Some((it.replicated_id()?.to_owned(), it.epoch())));
         // A replicated cell checks the identity of its ensembles itself, and a promotion changes all its nodes.
         let session = session.filter(|session| session.epoch() == 0);
-        Ok(TreePin { anchors, session: Arc::new(Mutex::new(session)) })
+        let identity = TreeIdentity { anchors, replicated };
+        Ok(TreePin { identity, session: Arc::new(Mutex::new(session)) })
+    }
+
+    /// Returns what identifies the tree.
+    pub fn identity(&self) -> &TreeIdentity {
+        &self.identity
     }
 
     /// Returns the session to which writes are bound, if they are.
@@ -72,7 +177,11 @@ impl TreePin {
 
     /// Returns the `czxid` that `path` had when the pin was taken at or below it.
     pub fn czxid_of(&self, path: &ZkPath) -> Option<i64> {
-        self.anchors.iter().find(|anchor| anchor.path == *path).map(|anchor| anchor.czxid)
+        self.identity
+            .anchors
+            .iter()
+            .find(|anchor| anchor.path == path.as_str())
+            .map(|anchor| anchor.czxid)
     }
 
     /// Sends the write `request`. After the session has ended, it fails with `SessionExpired` until [`sync`](Self::sync).
@@ -94,12 +203,9 @@ impl TreePin {
         if current.id() == bound.id() {
             return Ok(());
         }
-        let stats = join_all(self.anchors.iter().map(|anchor| conn.exists(&anchor.path)));
-        for (anchor, stat) in self.anchors.iter().zip(stats.await) {
-            if unless_unavailable(stat)?.flatten().is_some_and(|stat| anchor.matches(&stat)) {
-                *self.session.lock() = Some(current);
-                return Ok(());
-            }
+        if self.identity.recognize(conn, path).await? == Recognition::Same {
+            *self.session.lock() = Some(current);
+            return Ok(());
         }
         Err(Error::new("sync", path, ErrorKind::WrongEnsemble).with_detail(
             "the session has ended, and no node shows that the new one is on the same tree; \

@@ -122,8 +122,8 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
         let by = (round % 4 != 0).then_some("-INT");
         let (code, errors) = stop_after(rm, &address, random.usize(size / 2..2 * size), by);
         assert_eq!(code, Some(if by.is_some() { 130 } else { 1 }), "{errors}");
-        let (_, rest) = errors.split_once("stopped after deleting ").expect(&errors);
-        let reported: usize = rest.split(' ').next().unwrap().parse().unwrap();
+        let (start, _) = errors.split_once(" writes or more").expect(&errors);
+        let reported: usize = start.rsplit(' ').next().unwrap().parse().unwrap();
         let deleted = paths.len() - zk.run(&["ls", "-R", "/zk/nyc/a/top"]).1.lines().count();
         assert!((reported..=reported + 300).contains(&deleted), "{deleted}: {errors}");
         assert_eq!(zk.run(&["rm", "-rfy", "--no-undo", "/zk/nyc/a/top"]), done(""));

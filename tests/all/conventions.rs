@@ -100,6 +100,12 @@ impl Fleet {
         outcome(script.env("ZK_JOURNAL", "off").output().unwrap()).1
     }
 
+    fn last_change(&self) -> u64 {
+        serde_json::from_str::<Value>(&self.run("undo --list --json").1).unwrap()[0]["change"]
+            .as_u64()
+            .unwrap()
+    }
+
     /// Returns all nodes with their versions, and the quotas.
     fn state(&self) -> [Outcome; 2] {
         ["--json stat /zk/*/app /zk/*/app/*", "quota get /zk/*/app"].map(|words| self.run(words))
@@ -162,6 +168,9 @@ async fn a_change_to_several_cells_shows_a_plan_and_needs_a_yes() {
         }
         assert!(is_json_array(&fleet.run(&format!("{change} --dry-run --json")).1), "{change}");
         assert_eq!(fleet.state(), before, "{change}");
+        // With --yes, it needs a number.
+        let change =
+            if change == "undo" { format!("undo {}", fleet.last_change()) } else { change.into() };
         let (code, stdout, stderr) = fleet.run(&format!("{change} --yes --json"));
         assert!(code == Some(0) && is_json_array(&stdout), "{change}: {stdout}{stderr}");
         assert_ne!(fleet.state(), before, "{change}");
@@ -205,7 +214,7 @@ async fn undo_brings_a_deleted_name_back() {
     let before = fleet.run("dns get /zk/nyc/app/name");
     assert_eq!(fleet.run("dns rm /zk/nyc/app/name").0, Some(0));
     assert_eq!(fleet.run("dns get /zk/nyc/app/name").0, Some(1));
-    assert_eq!(fleet.run("undo --yes").0, Some(0));
+    assert_eq!(fleet.run("undo 5 --yes").0, Some(0));
     assert_eq!(fleet.run("dns get /zk/nyc/app/name"), before);
 }
 

@@ -14,6 +14,7 @@ mod barriers;
 mod blocked_log;
 mod bulk_reads;
 mod certificates;
+mod changes;
 mod cli;
 mod cli_cells;
 mod cli_lock;

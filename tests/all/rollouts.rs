@@ -20,7 +20,7 @@ impl Fleet {
         let fleet = Fleet(Workdir::new(&config.to_string()));
         config["d"] = "127.0.0.1:1".into();
         fs::write(fleet.0.dir.join("down.json"), config.to_string()).unwrap();
-        fleet.ok(r#"zk touch /zk/a /zk/b /zk/c --no-undo; zk set -c '/zk/*/app/config' '{"pool": 1}' --yes --no-undo"#);
+        fleet.ok(r#"export ZK_JOURNAL=off; zk touch /zk/a /zk/b /zk/c; zk set -c '/zk/*/app/config' '{"pool": 1}' --yes"#);
         fleet
     }
 
@@ -38,12 +38,28 @@ impl Fleet {
         stdout
     }
 
+    /// Returns the number of the last change.
+    fn last(&self) -> u64 {
+        serde_json::from_str::<Value>(&self.ok("zk undo --list --json")).unwrap()[0]["change"]
+            .as_u64()
+            .unwrap()
+    }
+
+    /// Checks that `script` exits with `code`, and prints `message` to stderr.
+    fn fails(&self, script: &str, code: i32, message: &str) {
+        let (found, stdout, stderr) = self.sh(script);
+        assert!(
+            found == Some(code) && stderr.contains(message),
+            "{script}: {found:?} {stdout}{stderr}"
+        );
+    }
+
     /// Returns the digits of `pool` in all cells.
     fn pools(&self) -> String {
         self.ok("zk cat '/zk/*/app/config'").replace(|c: char| !c.is_ascii_digit(), "")
     }
 
-    /// Runs a command with `--json`, and returns its exit code and the outcome of each cell.
+    /// Runs a command with `--json`, and returns its exit code and the outcome of each edit.
     fn outcomes(&self, script: &str) -> (i32, Vec<String>) {
         let (code, stdout, stderr) = self.sh(&format!("{script} --yes --json"));
         let cells: Vec<Value> = serde_json::from_str(&stdout).expect(&stderr);
@@ -69,11 +85,186 @@ fn no_write_spans_cells_without_yes() {
         "acl set world:anyone:ra '/zk/*/app/config'",
         "chmod n-w '/zk/*/app/config'",
         "edit '/zk/*/app/config'",
+        "dns set '/zk/*/app/name' 10.0.0.1",
     ] {
-        let (code, _, stderr) = fleet.sh(&format!("TMPDIR=. VISUAL='sed -i s/1/2/' zk {command}"));
-        assert!(code == Some(1) && stderr.contains("add --yes"), "{command}: {stderr}");
+        fleet.fails(&format!("TMPDIR=. VISUAL='sed -i s/1/2/' zk {command}"), 1, "add --yes");
     }
     assert_eq!(fleet.ok("zk stat '/zk/*/app' '/zk/*/app/*'"), before);
+}
+
+#[test]
+fn a_question_depends_on_the_damage() {
+    let fleet = Fleet::new();
+    fleet.ok("mkdir dir; for n in $(seq 101); do echo 1 > dir/$n; echo rm /zk/a/app/many/$n; done > deletes
+        zk cp -r dir /zk/a/app/many; zk zip /zk/a/app/many old.zip
+        for n in $(seq 101); do echo 2 > dir/$n; done; zk cp -r dir /zk/a/app/many --yes
+        zk set -c /zk/a/app/old/1 other; zk create -p --acl world:anyone:w /zk/a/top/unreadable
+        printf 'rm /zk/a/top/unreadable' > blind; zk touch -p /zk/a/more/x; printf 'rm /zk/a/more/x\\nrm /zk/a/more' > top");
+    let state = "zk --json stat '/zk/a/*' '/zk/a/app/*/*'";
+    let before = fleet.ok(state);
+    for command in [
+        "multi deletes",
+        "multi blind",
+        "multi top",
+        "unzip old.zip /",
+        "rm '/zk/a/app/many/*'",
+        "rm -r --no-undo /zk/a/app/many",
+        "rm /zk/a/top/unreadable",
+        "set /zk/a/top/unreadable x",
+        "set '/zk/a/app/many/*' 3",
+        "acl set -R world:anyone:ra /zk/a/app/many",
+        "acl set ip:10.9.8.7:cdrwa /zk/a/app/config",
+        "mv --resume /zk/a/app/old /zk/a/app/many",
+        "mv /zk/b /zk/a/app/b",
+    ] {
+        fleet.fails(&format!("zk {command}"), 1, "add --yes");
+    }
+    fleet.fails(
+        "for n in $(seq 101); do echo 3 > dir/$n; done; zk cp -r dir /zk/a/app/many",
+        1,
+        "add --yes",
+    );
+    assert_eq!(fleet.ok(state), before);
+    fleet.ok("zk rm '/zk/a/app/many/1*'; zk acl set ip:127.0.0.0/8:cdrwa /zk/a/app/config");
+}
+
+#[test]
+fn a_slip_does_not_make_undo_revert_an_older_change() {
+    let fleet = Fleet::new();
+    let (_, _, stderr) = fleet.sh("zk patch /zk/a/app/config pool=2");
+    assert_eq!(stderr, "zk: done: 1 set; zk undo 1 reverts it\n");
+    fleet.fails("zk undo --yes", 2, "needs the number");
+    fleet.ok("zk touch /zk/a/app/x; zk mv /zk/a/app/x /zk/a/app/y");
+    fleet.fails("zk undo", 1, "cannot be undone");
+    // Another change that has written the same value keeps it.
+    fleet.ok(r#"zk patch /zk/a/app/config pool=3; zk patch /zk/a/app/config pool=2"#);
+    assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(3));
+    assert_eq!(fleet.pools(), "211");
+}
+
+#[test]
+fn a_saved_plan_is_applied_only_if_nothing_that_it_has_read_has_changed() {
+    let fleet = Fleet::new();
+    fleet.ok("zk patch /zk/c/app/config pool=2; mkdir dir; echo {} > dir/config");
+    for (plan, rival) in [
+        (PATCH, "zk touch /zk/a/app/config"),
+        (PATCH, "zk touch /zk/c/app/config"),
+        ("zk sync /zk/c/app /zk/a/app", "zk create /zk/a/app/order"),
+        ("zk sync /zk/c/app /zk/a/app", "zk create /zk/c/app/new"),
+    ] {
+        fleet.ok(&format!("{plan} --save plan; {rival}"));
+        fleet.fails("zk apply plan --yes", 1, "has changed");
+        assert_eq!(fleet.pools(), "112");
+    }
+    fleet.ok(&format!("{PATCH} --save plan --check 'touch checked'; head -n -1 plan > cut"));
+    assert_eq!(fs::metadata(fleet.0.dir.join("plan")).unwrap().permissions().mode() & 0o077, 0);
+    fleet.fails("zk apply cut --yes", 1, "not a whole plan");
+    fleet.fails("zk apply plan", 1, "add --yes");
+    fleet.ok("ZK_JOURNAL=elsewhere zk apply plan --yes; test -e checked");
+    assert_eq!(fleet.pools(), "222");
+    fleet.fails("zk apply plan --yes", 1, "has changed");
+}
+
+#[test]
+fn a_canary_is_checked_even_if_it_has_the_change_and_must_keep_it_until_a_resume() {
+    let fleet = Fleet::new();
+    fleet.ok("zk patch /zk/c/app/config pool=2");
+    fleet.fails(
+        &format!("{PATCH} --yes --first c --check '[ $ZK_CELLS != c ]'"),
+        1,
+        "the check after c",
+    );
+    fleet.ok(&format!("{PATCH} --yes --check 'kill -9 $PPID' || true"));
+    let id = fleet.last();
+    fleet.ok("zk patch /zk/a/app/config pool=1");
+    fleet.fails(&format!("zk apply {id} --yes"), 1, "no longer has this change");
+    assert_eq!(fleet.pools(), "112");
+}
+
+#[test]
+fn a_check_that_is_left_to_do_needs_a_confirmation_too() {
+    let fleet = Fleet::new();
+    fleet.ok("zk patch /zk/a/app/config pool=2 --check 'mkdir killed && kill -9 $PPID' || true");
+    fleet.fails("zk apply 1", 1, "add --yes");
+    assert_eq!(fleet.pools(), "211");
+}
+
+#[test]
+fn a_check_that_takes_too_long_is_killed_with_its_children() {
+    let fleet = Fleet::new();
+    // The sleep would keep the pipe of the test open.
+    let started = std::time::Instant::now();
+    fleet.fails(
+        &format!("{PATCH} --yes --check 'sleep 600; true' --check-timeout 1s"),
+        1,
+        "took more than",
+    );
+    assert!(started.elapsed().as_secs() < 590);
+}
+
+#[test]
+fn a_plan_finds_the_overlaps_that_a_streamed_copy_finds() {
+    let fleet = Fleet::new();
+    let mut config: Value = serde_json::from_str(&fleet.ok("cat cells.json")).unwrap();
+    let root = format!("{}/app/web/shop", config["a"]["root"].as_str().unwrap());
+    config["shop"] = json!({ "addrs": config["a"]["addrs"], "root": root });
+    fs::write(fleet.0.dir.join("nested.json"), config.to_string()).unwrap();
+    fleet.ok("zk touch -p /zk/a/app/web/shop/conf/x");
+    for target in [
+        "/zk/a/app/web --yes",
+        "/zk/a/app/web --yes --check true",
+        "'/zk/{a,b}/app/web' --yes",
+        "/zk/a/app/web --save plan",
+    ] {
+        fleet.fails(&format!("zk --config nested.json sync /zk/shop/conf {target}"), 1, "overlaps");
+    }
+    fleet.ok("zk stat /zk/a/app/web/shop/conf/x");
+}
+
+#[test]
+fn a_small_change_is_one_transaction_even_if_it_raises_a_counter() {
+    let fleet = Fleet::new();
+    fleet.ok(
+        "for n in 1 2 3; do zk rm $(zk create -s /zk/b/app/old-); done; zk touch /zk/a/app/extra
+        zk patch /zk/b/app/config pool=2",
+    );
+    let zxid = |path: &str| {
+        let stat: Value =
+            serde_json::from_str(&fleet.ok(&format!("zk --json stat {path}"))).unwrap();
+        stat[0]["stat"].clone()
+    };
+    fleet.ok(
+        "zk touch -p /zk/a/app/dir/gone /zk/b/app/dir; zk sync /zk/b/app /zk/a/app --yes --waves 1",
+    );
+    assert_eq!(zxid("/zk/a/app/config")["mzxid"], zxid("/zk/a/app/dir")["pzxid"]);
+}
+
+#[test]
+fn a_plan_hides_no_edit_and_names_no_cell_twice() {
+    let fleet = Fleet::new();
+    assert!(
+        fleet.ok("zk touch /zk/a/zkcells; zk chmod n-w /zk/a/zkcells -n").contains("/zk/a/zkcells")
+    );
+    fleet.ok("zk patch '/zk/{local,a}/app/config' pool=2 --yes");
+    assert_eq!(fleet.pools(), "211");
+    fleet.fails("zk sync /zk/a/app '/zk/*/app' --open-temporarily -n", 2, "--open-temporarily");
+}
+
+#[test]
+fn a_sync_without_acls_can_be_undone() {
+    let fleet = Fleet::new();
+    fleet.ok(
+        "zk create --acl world:anyone:rwa /zk/a/app/extra data; zk backup /zk/a/app -o before.zst
+        zk sync /zk/b/app /zk/a/app --no-acl --yes; zk undo 2 --yes; zk diff before.zst /zk/a/app",
+    );
+}
+
+#[test]
+fn small_changes_outlast_rivals() {
+    let fleet = Fleet::new();
+    fleet.ok("for n in 1 2 3 4 5 6; do (zk --timeout 60s patch -c /zk/a/app/config f$n=0 || touch failed) & done
+        wait; test ! -e failed");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/config").matches(": 0").count(), 6);
 }
 
 #[test]
@@ -105,10 +296,13 @@ fn a_killed_rollout_goes_on_with_its_check_or_goes_back() {
     let killed = format!("rm -rf killed checked; {PATCH} --yes --check '{check}' || true");
     fleet.ok(&killed);
     assert_eq!(fleet.pools(), "221");
-    assert_eq!(fleet.outcomes("zk undo").1, ["rolled back", "rolled back", "unchanged"]);
+    assert_eq!(fleet.outcomes("zk undo 1").1, ["rolled back", "rolled back", "unchanged"]);
     assert_eq!(fleet.pools(), "111");
     fleet.ok(&killed);
-    assert_eq!(fleet.outcomes("zk resume"), (0, vec!["changed".to_owned(); 3]));
+    assert_eq!(
+        fleet.outcomes(&format!("zk apply {}", fleet.last())),
+        (0, vec!["changed".to_owned(); 3])
+    );
     assert_eq!(fleet.ok("cat checked"), "a\nb\nb\nc\n");
     assert_eq!(fleet.pools(), "222");
 }
@@ -131,11 +325,12 @@ fn undo_restores_data_acls_and_counters_of_each_subcommand_in_reverse_order() {
         "sync dir:dir '/zk/*/app' --prune --yes",
         "rm -r --force-top '/zk/*/app' --yes",
     ];
-    for (number, command) in commands.iter().enumerate() {
+    let first = fleet.last() + 1;
+    for (number, command) in (first..).zip(commands) {
         fleet.ok(&format!("zk backup /zk/a/app -o {number}.zst; zk {command}"));
     }
-    for number in (0..commands.len()).rev() {
-        fleet.ok(&format!("zk undo --yes; zk diff {number}.zst /zk/a/app"));
+    for number in (first..=fleet.last()).rev() {
+        fleet.ok(&format!("zk undo {number} --yes; zk diff {number}.zst /zk/a/app"));
     }
     assert_eq!(fleet.pools(), "111");
 }
@@ -147,8 +342,9 @@ fn writes_and_undos_that_are_refused_do_not_shift_the_journal() {
         zk acl set auth::cdrwa,world:anyone:r /zk/a/app /zk/a/app/config --auth digest:ann --no-undo
         zk set /zk/a/app/config [3] --auth digest:ann");
     assert_eq!(fleet.sh("zk rm /zk/a/app/config").0, Some(1));
-    assert_eq!(fleet.sh("zk undo --yes").0, Some(3));
-    fleet.ok("zk undo --yes --auth digest:ann");
+    assert_eq!(fleet.last(), 3);
+    assert_eq!(fleet.sh("zk undo 3 --yes").0, Some(3));
+    fleet.ok("zk undo 3 --yes --auth digest:ann");
     assert_eq!(fleet.pools(), "121");
 }
 

@@ -77,7 +77,10 @@ def zk(*words, kill_after=None):
         assert kill_after, f"{words} hangs"
         counts["kills"] += 1
         return {}
-    return {row["cell"]: row["outcome"] for row in json.loads(output or "[]")}
+    rows = json.loads(output or "[]")
+    # The state of a cell is that of its edits, of which one that stays is enough.
+    order = ["unchanged", "rolled back", "changed", "unknown"]
+    return {row["cell"]: row["outcome"] for row in sorted(rows, key=lambda row: order.index(row["outcome"]))}
 
 
 def journal():
@@ -126,12 +129,12 @@ def one_round(clients, number, seconds):
         elif outcome == "changed" and not rivals[cell]:
             assert not old, (number, cell, outcome)
     if random.random() < 0.5:
-        zk("resume")
-    zk("undo", kill_after=random.uniform(0.01, seconds))
+        zk("apply", "1")
+    zk("undo", "1", kill_after=random.uniform(0.01, seconds))
     for _ in range(10):
-        if all(change["state"].endswith("rolled back") for change in journal()):
+        if all(change["state"].endswith("rolled back") for change in journal() if change["change"] == 1):
             break
-        zk("undo")
+        zk("undo", "1")
     for cell, client in clients.items():
         counts["rival writes"] += len(rivals[cell])
         found = read(client, top)

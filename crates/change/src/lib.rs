@@ -3,11 +3,15 @@
 //! [`copy()`], [`rename()`] and [`sync()`] are the `cp -r`, `mv` and `rsync` of ZooKeeper. One request is atomic, but a
 //! whole operation is not, so each function documents what may be left after an error. `copy` and `sync` continue after a
 //! lost request or reply, up to five times in a row. [`rollout`] changes many cells by a plan, and rolls it back.
+//! [`damage`] says what a plan would destroy, and [`journal`] stores plans and their progress.
 //!
 //! This crate belongs to the command `zk`. Its API may change in any release.
 
 mod copy;
+pub mod damage;
 pub mod fields;
+mod fingerprint;
+pub mod journal;
 mod lost_write;
 pub mod plans;
 mod rename;
@@ -15,11 +19,10 @@ pub mod rollout;
 mod sync;
 
 pub use self::copy::{Copied, copy};
-pub use self::lost_write::Transaction;
+pub use self::fingerprint::{Depth, Fingerprint};
 pub use self::rename::{RenameOptions, RenamePhase, Renamed, rename};
 pub use self::sync::overlap::target_inside;
-pub use self::sync::writer::create_large;
-pub use self::sync::{Step, SyncOptions, sync};
+pub use self::sync::{Step, SyncOptions, sync, try_sync};
 
 /// How many times an operation is tried if other clients change the tree at the same time.
 const MAX_ATTEMPTS: u32 = 10;

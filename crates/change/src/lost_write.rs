@@ -74,13 +74,13 @@ where
 
 /// Atomic, conditional writes, with what is needed to find out whether they were applied.
 #[derive(Debug, Default)]
-pub struct Transaction {
+pub(crate) struct Transaction {
     /// Creates, steps of counters, and sets and deletes at exact versions.
-    pub ops: Vec<MultiOp>,
+    pub(crate) ops: Vec<MultiOp>,
     /// The `czxid` of the nodes that are set or deleted, as far as it is known.
-    pub originals: HashMap<ZkPath, i64>,
+    pub(crate) originals: HashMap<ZkPath, i64>,
     /// The values that sequence counters have after their steps.
-    pub counters: HashMap<ZkPath, u32>,
+    pub(crate) counters: HashMap<ZkPath, u32>,
 }
 
 impl Transaction {
@@ -98,7 +98,12 @@ impl Transaction {
     ///
     /// The error of the last copy, if the nodes cannot be read, if another client has changed them, or if the
     /// transaction keeps failing.
-    pub async fn settle(&self, conn: &dyn Conn, pin: &TreePin, failure: Error) -> Result<()> {
+    pub(crate) async fn settle(
+        &self,
+        conn: &dyn Conn,
+        pin: &TreePin,
+        failure: Error,
+    ) -> Result<()> {
         settle(failure, |copies| self.inspect(conn, pin, copies), || self.send(conn, pin)).await
     }
 

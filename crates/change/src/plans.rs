@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
-use zkcells::{Acl, ZkPath};
+use zkcells::{Acl, MultiOp, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 
 use crate::fields::{compare, fields_of};
@@ -91,7 +91,10 @@ pub fn groups(cells: &[CellPlan], secrets: Secrets) -> Vec<Group> {
             }
             let Some(groups) = nodes.get_mut(position) else { continue };
             let lines = lines(edit, secrets);
-            match groups.iter_mut().find(|(known, _)| *known == lines) {
+            match groups
+                .iter_mut()
+                .find(|(known, group)| *known == lines && group.cells.last() != Some(cell))
+            {
                 Some((_, group)) => group.cells.push(cell.clone()),
                 None => {
                     let cells = vec![cell.clone()];
@@ -149,13 +152,7 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         Edit::Create(node) => {
             let mut lines = Vec::new();
             if !node.data.is_empty() {
-                let decoded = Decoded::new(&node.path, &node.data);
-                let text =
-                    decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
-                lines.push(Line::new(
-                    secrets.value_text(&node.path, "", text.trim_end()),
-                    &node.data,
-                ));
+                lines.push(value_line(&node.path, &node.data, secrets));
             }
             if !node.acl.is_empty() && node.acl != Acl::open() {
                 lines.push(Line::new(format!("ACL {}", acl_text(&node.acl)), &node.acl));
@@ -167,8 +164,29 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         Edit::Delete(node) if node.stat.is_ephemeral() => {
             vec![Line::new("ephemeral: its owner is still running".into(), ())]
         }
-        Edit::Delete(_) => Vec::new(),
+        Edit::DeleteAll { nodes: Some(nodes), .. } => {
+            vec![Line::new(
+                format!(
+                    "with all its descendants, of which it has {} now",
+                    nodes.saturating_sub(1)
+                ),
+                (),
+            )]
+        }
+        Edit::DeleteAll { nodes: None, .. } => {
+            vec![Line::new("with all its descendants".into(), ())]
+        }
+        Edit::Blind(MultiOp::Create { path, data, .. } | MultiOp::Set { path, data, .. }) => {
+            vec![value_line(path, data, secrets)]
+        }
+        Edit::Delete(_) | Edit::Blind(_) => Vec::new(),
     }
+}
+
+fn value_line(path: &ZkPath, data: &[u8], secrets: Secrets) -> Line {
+    let decoded = Decoded::new(path, data);
+    let text = decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
+    Line::new(secrets.value_text(path, "", text.trim_end()), data)
 }
 
 /// Returns all lines that say how the data `old` of the node `path` differs from `new`.

@@ -220,6 +220,11 @@ impl Context {
         self.tally.differences += 1;
     }
 
+    /// Whether an error was reported, other than that a cell is unavailable.
+    pub(super) fn has_failed(&self) -> bool {
+        self.tally.failed > 0
+    }
+
     /// Prints an error of the subcommand without counting it.
     pub(super) fn print(&self, err: Error) {
         let has_wildcard = |cell: &str| cell.contains(['*', '?', '[', '{']);

@@ -15,7 +15,7 @@ const EVERYDAY: &str = "ls cat tree find watch set rm backup lock status doctor 
 /// The headings and subcommands of `zk --help`.
 const GROUPS: [(&str, &str); 9] = [
     ("Read and search", "ls cat stat tree find grep du sessions watch wait log"),
-    ("Write", "create touch set patch edit rm multi undo resume"),
+    ("Write", "create touch set patch edit rm multi apply undo"),
     ("Copy, compare and back up", "cp mv diff sync backup restore"),
     ("ACLs and quotas", "acl whoami quota"),
     ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards"),

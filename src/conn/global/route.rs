@@ -234,7 +234,7 @@ impl ReplicatedCell {
             Reply::Session(session) => {
                 let name = self.options.home.name();
                 let epoch = route.identity.term.epoch;
-                Ok(Reply::Session(session.in_epoch(name, epoch)))
+                Ok(Reply::Session(session.in_epoch(name, &route.identity.cell, epoch)))
             }
             reply => Ok(reply),
         }

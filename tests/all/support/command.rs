@@ -9,8 +9,8 @@ use zkcells_testkit::cells::fresh_root;
 /// How long servers get to reply to checks, so that a busy machine does not make them look sick.
 pub(crate) const PROBE_TIMEOUT: &str = "60s";
 
-/// The journal of `zk undo`, in place of the user's.
-pub(crate) const JOURNAL: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/journal");
+/// The journal is off, because its numbers would depend on other tests. The tests of changes name their own.
+pub(crate) const JOURNAL: &str = "off";
 
 /// The command, with the default action for signals.
 ///

@@ -27,7 +27,9 @@
 //!
 //! Other clients always win. Before each transaction, its nodes are read again, and must have the `czxid` and the
 //! version that the plan saw. Each write is then conditional on that version. A write is rolled back only if this
-//! rollout was the last to write the node.
+//! rollout was the last to write the node, or by field, if others have only changed other fields of its data.
+//!
+//! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
 //! ZooKeeper cannot tell two cases apart from these:
 //!
@@ -49,14 +51,18 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
+use zkcells::unstable::tree::TreePin;
 
-pub use self::plan::{CellPlan, Edit, MAX_COUNTER_STEPS, Plan};
-pub use self::planning::{PlannedSync, plan_change, plan_create, plan_removal, plan_sync};
+pub use self::plan::{CellPlan, Edit, MAX_COUNTER_STEPS, Plan, cell_name};
+pub use self::planning::{
+    PlannedSync, missing_ancestors, plan_change, plan_create, plan_removal, plan_sync,
+};
 use self::progress::CellProgress;
-pub use self::progress::{EditState, Receipt, RolloutEvent};
+pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
 pub use self::reverse::Reversal;
 use zkcells::{Conn, Error, ErrorKind, Result};
 
@@ -68,6 +74,18 @@ const OPERATION: &str = "rollout";
 pub struct RolloutOptions {
     /// The number of cells in each wave. The last number repeats. Default: all cells are one wave.
     pub waves: Vec<usize>,
+    /// How long ago the nodes of the plan were read.
+    pub age: PlanAge,
+}
+
+/// How long ago the nodes of a plan were read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PlanAge {
+    /// A user may have looked at the plan since, so its nodes are read again.
+    #[default]
+    Unknown,
+    /// In the last round trip, so a plan that is one request is sent at once.
+    JustRead,
 }
 
 impl RolloutOptions {
@@ -179,6 +197,58 @@ impl Rollout {
         &self.plan
     }
 
+    /// Returns the plan, whose sequential creates have become creates of the nodes that they have made.
+    pub fn into_plan(self) -> Plan {
+        self.plan
+    }
+
+    fn progress_of(&mut self, cell: &str) -> Option<&mut CellProgress> {
+        self.progress.get_mut(self.plan.position(cell)?)
+    }
+
+    /// Keeps the writes to `cell` in the tree of `pin`. Without it, they go wherever the connection leads.
+    pub fn set_pin(&mut self, cell: &str, pin: TreePin) {
+        if let Some(progress) = self.progress_of(cell) {
+            progress.pin = pin;
+        }
+    }
+
+    /// Sets what shows that a node of `cell` may be rolled back.
+    pub fn set_evidence(&mut self, cell: &str, evidence: Evidence) {
+        if let Some(progress) = self.progress_of(cell) {
+            progress.evidence = evidence;
+        }
+    }
+
+    /// Leaves `cell` out of a rollback, which reports `why`.
+    pub fn set_unreachable(&mut self, cell: &str, why: Error) {
+        if let Some(progress) = self.progress_of(cell) {
+            progress.unreachable = Some(why);
+        }
+    }
+
+    /// Returns each edit with its outcome, given the reports `cells` of the last run or rollback.
+    pub fn outcomes<'a>(&'a self, cells: &[CellReport]) -> Vec<(&'a Edit, CellOutcome)> {
+        let mut outcomes = Vec::new();
+        for ((plan, progress), report) in self.plan.cells().iter().zip(&self.progress).zip(cells) {
+            let left: HashSet<&str> = report.problems.iter().map(Error::path).collect();
+            for (edit, state) in plan.edits.iter().zip(&progress.states) {
+                let outcome = match (state, report.outcome) {
+                    (EditState::Pending, _) => CellOutcome::Unchanged,
+                    (EditState::RolledBack, _) => CellOutcome::RolledBack,
+                    (EditState::InDoubt, CellOutcome::Changed)
+                        if !left.contains(edit.path().as_str()) =>
+                    {
+                        CellOutcome::RolledBack
+                    }
+                    (_, outcome) => outcome,
+                };
+                outcomes.push((edit, outcome));
+            }
+        }
+        outcomes
+    }
+
     /// Returns the cells that have not been written and checked yet.
     pub fn remaining(&self) -> &[CellPlan] {
         self.plan.cells().get(self.checked..).unwrap_or_default()
@@ -194,7 +264,7 @@ impl Rollout {
             .collect()
     }
 
-    /// Finds out what became of the writes in flight, and compares the rest of the plan with its nodes.
+    /// Finds out what became of the writes in flight, and compares the whole plan with its nodes.
     ///
     /// # Errors
     ///
@@ -204,7 +274,26 @@ impl Rollout {
     ///
     /// It only reads.
     pub async fn compare(&mut self, conn: &dyn Conn, supervisor: &dyn Supervisor) -> Result<()> {
-        self.each_cell(conn, self.checked..self.progress.len(), Stage::Compare, supervisor).await
+        let total = self.progress.len();
+        self.each_cell(conn, self.checked..total, Stage::Compare, supervisor).await?;
+        self.each_cell(conn, 0..total, Stage::Verify, supervisor).await
+    }
+
+    /// Returns events that restore the receipts and the applied edits, for a journal that has missed them.
+    pub fn progress_events(&self) -> Vec<RolloutEvent> {
+        let mut events = Vec::new();
+        for (cell, progress) in self.progress.iter().enumerate() {
+            let states = progress.states.iter().enumerate();
+            let edits =
+                states.filter(|(_, state)| **state == EditState::Applied).map(|(index, _)| index);
+            events.push(RolloutEvent::Wrote(progress.receipts.iter().cloned().collect()));
+            events.push(RolloutEvent::Edits {
+                cell,
+                edits: edits.collect(),
+                state: EditState::Applied,
+            });
+        }
+        events
     }
 
     /// Restores the state after `event`, which a [`Supervisor`] has recorded for the same plan.
@@ -216,6 +305,7 @@ impl Rollout {
                 }
             }
             RolloutEvent::Wrote(receipts) => self.accept(receipts),
+            RolloutEvent::Named { cell, edit, path } => self.plan.name(*cell, *edit, path),
             RolloutEvent::Checked(cells) => self.checked = *cells,
             RolloutEvent::RollingBack => self.is_rolling_back = true,
         }
@@ -226,8 +316,7 @@ impl Rollout {
     /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
     pub fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
-            let position = self.plan.position(receipt.cell());
-            if let Some(progress) = position.and_then(|index| self.progress.get_mut(index)) {
+            if let Some(progress) = self.progress_of(receipt.cell()) {
                 progress.receipts.insert(receipt.clone());
             }
         }
@@ -248,23 +337,26 @@ impl Rollout {
         options: &RolloutOptions,
         supervisor: &dyn Supervisor,
     ) -> RolloutReport {
-        match self.apply(conn, options, supervisor).await {
-            Ok(()) => {
-                let changed = |plan: &CellPlan| CellReport {
-                    cell: plan.cell.clone(),
-                    outcome: CellOutcome::Changed,
-                    problems: Vec::new(),
-                };
-                RolloutReport {
-                    failure: None,
-                    cells: self.plan.cells().iter().map(changed).collect(),
-                }
-            }
-            Err(err) => {
-                let cells = self.roll_back(conn, supervisor).await;
-                RolloutReport { failure: Some(err), cells }
-            }
-        }
+        let failure = self.apply(conn, options, supervisor).await.err();
+        let report = |plan: &CellPlan, outcome| CellReport {
+            cell: plan.cell.clone(),
+            outcome,
+            problems: Vec::new(),
+        };
+        let is_in_doubt = self.progress.iter().any(|it| it.states.contains(&EditState::InDoubt));
+        let cells = self.plan.cells().iter();
+        let cells = if failure.is_none() {
+            let outcome = |plan: &CellPlan| {
+                if plan.edits.is_empty() { CellOutcome::Unchanged } else { CellOutcome::Changed }
+            };
+            cells.map(|plan| report(plan, outcome(plan))).collect()
+        } else if self.plan.is_atomic() && is_in_doubt {
+            // Rolling back the edits that look applied could leave a part of the transaction.
+            cells.map(|plan| report(plan, CellOutcome::Unknown)).collect()
+        } else {
+            self.roll_back(conn, supervisor).await
+        };
+        RolloutReport { failure, cells }
     }
 
     async fn apply(
@@ -283,10 +375,14 @@ impl Rollout {
         if self.remaining().len() > 1 {
             self.compare(conn, supervisor).await?;
         }
+        let age = if total == 1 { options.age } else { PlanAge::Unknown };
         for wave in waves {
-            self.each_cell(conn, wave.clone(), Stage::Write, supervisor).await?;
+            self.each_cell(conn, wave.clone(), Stage::Write(age), supervisor).await?;
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
             supervisor.check(cells, total - wave.end).await?;
+            if !options.waves.is_empty() {
+                self.each_cell(conn, 0..wave.end, Stage::Verify, supervisor).await?;
+            }
             supervisor.record(&RolloutEvent::Checked(wave.end))?;
             self.checked = wave.end;
         }
@@ -305,12 +401,24 @@ impl Rollout {
         let mut tasks = Vec::new();
         for (plan, progress) in all.take(cells.end).skip(cells.start) {
             tasks.push(match stage {
-                Stage::Compare => apply::compare(conn, &plan.edits, progress, supervisor).boxed(),
-                Stage::Write => apply::write(conn, &plan.edits, progress, supervisor).boxed(),
+                Stage::Compare => apply::compare(conn, plan, progress, supervisor).boxed(),
+                Stage::Write(age) => apply::write(conn, plan, progress, supervisor, age).boxed(),
+                Stage::Verify => apply::verify(conn, plan, progress).boxed(),
             });
         }
         // All at once, so that any number of cells that are down cost one deadline.
-        future::join_all(tasks).await.into_iter().collect()
+        let results = future::join_all(tasks).await;
+        self.adopt_names();
+        results.into_iter().collect()
+    }
+
+    /// Gives the sequential creates of the plan the paths that they have made.
+    fn adopt_names(&mut self) {
+        for (cell, progress) in self.progress.iter_mut().enumerate() {
+            for (edit, path) in progress.names.drain(..) {
+                self.plan.name(cell, edit, &path);
+            }
+        }
     }
 
     /// Returns the writes that [`roll_back`](Self::roll_back) would make now, and the nodes that it would leave.
@@ -363,7 +471,8 @@ impl Rollout {
 #[derive(Clone, Copy)]
 enum Stage {
     Compare,
-    Write,
+    Write(PlanAge),
+    Verify,
 }
 
 /// Divides `total` cells into waves of `sizes`, and returns the parts from the cell `start` on.

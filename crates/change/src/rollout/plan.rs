@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use zkcells::tree::{Entry, Pair, Versions};
 use zkcells::unstable::tree::{hidden_acl, reveals};
-use zkcells::{Acl, Cells, Error, ErrorKind, ZkPath};
+use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Stat, ZkPath};
 
 use super::OPERATION;
 
@@ -45,6 +45,18 @@ pub enum Edit {
     },
     /// Raises the data version of a node to the version of this entry, if both have the same data.
     RaiseVersion(Entry),
+    /// Sends this operation without knowing its node, which may be unreadable or have no name yet.
+    ///
+    /// It is not sent again after a lost reply, and cannot be rolled back. But once a sequential create is confirmed,
+    /// it becomes a `Create` of the numbered node.
+    Blind(MultiOp),
+    /// Deletes whatever is at and below a path. That cannot be rolled back.
+    DeleteAll {
+        /// The top of the subtree.
+        path: ZkPath,
+        /// The number of its nodes, if they were counted.
+        nodes: Option<usize>,
+    },
 }
 
 impl Edit {
@@ -53,17 +65,19 @@ impl Edit {
         match self {
             Edit::Create(node) | Edit::Delete(node) | Edit::RaiseVersion(node) => &node.path,
             Edit::Set { before, .. } | Edit::SetAcl { before, .. } => &before.path,
-            Edit::RaiseCounter { path, .. } => path,
+            Edit::RaiseCounter { path, .. } | Edit::DeleteAll { path, .. } => path,
+            Edit::Blind(op) => op.path(),
         }
     }
 
-    /// Returns `create`, `set`, `acl`, `delete`, `counter` or `version`.
+    /// Returns `create`, `set`, `acl`, `delete`, `counter`, `version` or `check`.
     pub fn name(&self) -> &'static str {
         match self {
             Edit::Create(_) => "create",
             Edit::Set { .. } => "set",
             Edit::SetAcl { .. } => "acl",
-            Edit::Delete(_) => "delete",
+            Edit::Delete(_) | Edit::DeleteAll { .. } => "delete",
+            Edit::Blind(op) => op.name(),
             Edit::RaiseCounter { .. } => "counter",
             Edit::RaiseVersion(_) => "version",
         }
@@ -74,9 +88,24 @@ impl Edit {
         let data = match self {
             Edit::Create(node) | Edit::Delete(node) | Edit::RaiseVersion(node) => node.data.len(),
             Edit::Set { before, data } => before.data.len() + data.len(),
-            Edit::SetAcl { .. } | Edit::RaiseCounter { .. } => 0,
+            Edit::Blind(op) => op.wire_size(),
+            Edit::SetAcl { .. } | Edit::RaiseCounter { .. } | Edit::DeleteAll { .. } => 0,
         };
         data + self.path().as_str().len() + size_of::<Edit>()
+    }
+
+    /// Returns the edit that creates `path`.
+    pub fn create(path: ZkPath, data: Bytes, options: CreateOptions) -> Edit {
+        if options.mode.is_sequential() {
+            return Edit::Blind(MultiOp::Create { path, data, options });
+        }
+        let mode = Some(options.mode).filter(|mode| *mode != Mode::Persistent);
+        Edit::Create(Entry::new(path, data, Stat::default()).with_acl(options.acl).with_mode(mode))
+    }
+
+    /// Whether the edit is conditional on its node, so that the node shows whether it was applied.
+    pub(super) fn is_conditional(&self) -> bool {
+        matches!(self, Edit::Create(_) | Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
     }
 
     /// Returns the edits that give the target of `pair` the existence, data and ACL of its source.
@@ -113,6 +142,12 @@ impl Edit {
         match self {
             Edit::Delete(node) => unrestorable(node).or_else(|| counter_too_high(node)),
             Edit::SetAcl { before, .. } => hidden_acl(before).map(|_| hash_is_hidden(before)),
+            Edit::Blind(MultiOp::Check { .. }) => None,
+            Edit::Blind(MultiOp::Create { options, .. }) if options.mode.is_sequential() => None,
+            Edit::Blind(_) | Edit::DeleteAll { .. } => {
+                let err = Error::new(OPERATION, self.path(), ErrorKind::Unsupported);
+                Some(err.with_detail("what it replaces is not known, so that cannot be restored"))
+            }
             _ => None,
         }
     }
@@ -161,6 +196,14 @@ pub struct CellPlan {
     pub cell: String,
     /// The edits. Parents are created before their children, and deleted after them.
     pub edits: Vec<Edit>,
+    /// Whether the edits are one transaction, however large that is.
+    pub is_atomic: bool,
+}
+
+impl CellPlan {
+    fn new(cell: &str, edits: Vec<Edit>) -> Self {
+        CellPlan { cell: cell.into(), edits, is_atomic: false }
+    }
 }
 
 /// Edits by cell. Fill it with [`extend`](Extend::extend), as the [module's example](super) does.
@@ -171,12 +214,31 @@ pub struct Plan {
     cells: Vec<CellPlan>,
     positions: HashMap<String, usize>,
     known: HashSet<(&'static str, ZkPath)>,
-    /// Whether `/zk` itself is created or deleted. It is a plain node then, and its children are not cells.
+    /// Whether the children of `/zk` are not cells: in one transaction, or if `/zk` itself is created or deleted.
     is_one_tree: bool,
 }
 
 impl Plan {
-    /// Returns the cells that have edits.
+    /// Returns the plan that applies `edits` in their order as one transaction. They must be creates, sets, deletes and
+    /// blind operations in one cell, and only blind operations may share a node.
+    pub fn transaction(edits: Vec<Edit>) -> Plan {
+        if edits.is_empty() {
+            return Plan::default();
+        }
+        Plan {
+            cells: vec![CellPlan { cell: String::new(), edits, is_atomic: true }],
+            positions: HashMap::from([(String::new(), 0)]),
+            known: HashSet::new(),
+            is_one_tree: true,
+        }
+    }
+
+    /// Whether this is a [`transaction`](Self::transaction).
+    pub fn is_atomic(&self) -> bool {
+        self.cells.iter().any(|cell| cell.is_atomic)
+    }
+
+    /// Returns the cells that have edits, and those that were [put first](Self::put_first).
     pub fn cells(&self) -> &[CellPlan] {
         &self.cells
     }
@@ -191,12 +253,45 @@ impl Plan {
         self.cells.is_empty()
     }
 
-    /// Moves the cells `names` to the front, in that order. Names without edits are ignored.
+    /// Moves the cells `names` to the front, in that order.
+    ///
+    /// A cell without edits is added unless the plan is empty, so that a canary is checked even if it has the change.
     pub fn put_first(&mut self, names: &[String]) {
+        for name in names {
+            if !self.is_empty() && self.position(name).is_none() {
+                self.positions.insert(name.clone(), self.cells.len());
+                self.cells.push(CellPlan::new(name, Vec::new()));
+            }
+        }
         let rank = |plan: &CellPlan| names.iter().position(|name| *name == plan.cell);
         self.cells.sort_by_key(|plan| rank(plan).unwrap_or(names.len()));
         let positions = self.cells.iter().enumerate();
         self.positions = positions.map(|(index, plan)| (plan.cell.clone(), index)).collect();
+    }
+
+    /// Moves the counters and versions of each cell behind its other edits, which can then be one transaction.
+    ///
+    /// A cell with new ACLs keeps its order, because they may forbid these writes.
+    pub fn put_counters_last(&mut self) {
+        for CellPlan { edits, .. } in &mut self.cells {
+            if !edits.iter().any(|edit| matches!(edit, Edit::SetAcl { .. })) {
+                edits.sort_by_key(|it| {
+                    matches!(it, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
+                });
+            }
+        }
+    }
+
+    /// Replaces a sequential create by the create of the node `named`, which it has made.
+    pub(super) fn name(&mut self, cell: usize, edit: usize, named: &str) {
+        let edit = self.cells.get_mut(cell).and_then(|cell| cell.edits.get_mut(edit));
+        if let (Some(edit), Ok(path)) = (edit, ZkPath::new(named))
+            && let Edit::Blind(MultiOp::Create { data, options, .. }) = edit
+        {
+            let mode = options.mode.ttl().map_or(Mode::Persistent, Mode::Ttl);
+            let options = CreateOptions::from(mode).with_acl(options.acl.clone());
+            *edit = Edit::create(path, data.clone(), options);
+        }
     }
 
     pub(super) fn position(&self, cell: &str) -> Option<usize> {
@@ -205,7 +300,7 @@ impl Plan {
 }
 
 /// Returns the [`CellPlan::cell`] of `path`.
-pub(super) fn cell_name(path: &str) -> &str {
+pub fn cell_name(path: &str) -> &str {
     let below = path.strip_prefix(Cells::PREFIX).and_then(|rest| rest.strip_prefix('/'));
     below.and_then(|rest| rest.split('/').next()).unwrap_or_default()
 }
@@ -218,7 +313,7 @@ impl Extend<Edit> for Plan {
             }
             if *edit.path() == Cells::PREFIX && !std::mem::replace(&mut self.is_one_tree, true) {
                 let edits = self.cells.drain(..).flat_map(|plan| plan.edits).collect();
-                self.cells = vec![CellPlan { cell: String::new(), edits }];
+                self.cells = vec![CellPlan::new("", edits)];
                 self.positions = HashMap::from([(String::new(), 0)]);
             }
             let cell = cell_name(edit.path().as_str());
@@ -226,7 +321,8 @@ impl Extend<Edit> for Plan {
                 Some(plan) => plan.edits.push(edit),
                 None => {
                     self.positions.insert(cell.into(), self.cells.len());
-                    self.cells.push(CellPlan { cell: cell.into(), edits: vec![edit] });
+                    let cell = cell.to_owned();
+                    self.cells.push(CellPlan::new(&cell, vec![edit]));
                 }
             }
         }

@@ -1,19 +1,20 @@
-//! Reads nodes, and returns the edits for a change, a delete or a sync. Nothing here writes.
+//! Reads nodes, and returns the edits for a change, a delete or a sync. Nothing here changes a node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{self, Entry, Pair, ScanOptions, Source, Subtree};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{get_all, is_same_acl_version};
+use zkcells::unstable::tree::{BatchReader, Window, is_same_acl_version};
 use zkcells::{
-    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Node, Result, Stat, ZkPath,
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Node, Read, ReadReply, Result,
+    ZkPath,
 };
 
 use super::apply::{MAX_CONCURRENT_ACLS, read_acl};
 use super::{Edit, MAX_COUNTER_STEPS, OPERATION};
-use crate::sync::{Step, SyncOptions, sync};
+use crate::sync::{Step, SyncOptions, overlap, sync};
 
 /// The most bytes that the edits of one delete or sync may hold. They stay in memory.
 const MAX_PLAN_BYTES: usize = 128 << 20;
@@ -59,7 +60,7 @@ pub async fn plan_change<D: Into<Bytes>>(
 ///
 /// # Errors
 ///
-/// `BadArguments` for an ephemeral or sequential mode, and the errors of reads. An existing node fails the rollout.
+/// `BadArguments` for an ephemeral mode. An existing node fails the rollout.
 ///
 /// # Cancel safety
 ///
@@ -70,38 +71,48 @@ pub async fn plan_create(
     data: Bytes,
     options: &CreateOptions,
 ) -> Result<Vec<Edit>> {
-    if options.mode.is_sequential() || options.mode.is_ephemeral() {
+    if options.mode.is_ephemeral() {
         let err = Error::new(OPERATION, path, ErrorKind::BadArguments);
-        return Err(
-            err.with_detail("a plan cannot create sequential or ephemeral nodes; name one node")
-        );
+        return Err(err.with_detail("a plan cannot create ephemeral nodes"));
     }
-    let mut edits = missing_ancestors(conn, path).await?;
-    let mode = Some(options.mode).filter(|mode| *mode != Mode::Persistent);
-    let node = Entry::new(path.clone(), data, Stat::default());
-    edits.push(Edit::Create(node.with_acl(options.acl.clone()).with_mode(mode)));
+    let mut edits = ancestor_edits(conn, path).await;
+    edits.push(Edit::create(path.clone(), data, options.clone()));
     Ok(edits)
 }
 
-/// Returns the creates for the missing ancestors of `path` below its cell.
-async fn missing_ancestors(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Edit>> {
+/// Returns the ancestors of `paths` that are known to be missing, apart from `/zk` and the cells.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
     let is_below_cell = |path: &ZkPath| {
-        !matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
+        !matches!(path.components().take(3).collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
     };
-    let mut ancestors: Vec<_> =
-        std::iter::successors(path.parent(), ZkPath::parent).filter(is_below_cell).collect();
-    ancestors.reverse();
-    let mut edits = Vec::new();
-    for (path, found) in ancestors.iter().zip(get_all(conn, &ancestors).await) {
-        match found {
-            Err(err) if err.kind() == ErrorKind::NoNode => {
-                edits.push(Edit::Create(Entry::new(path.clone(), Bytes::new(), Stat::default())));
-            }
-            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
-            _ => {}
-        }
+    let mut ancestors = BTreeSet::new();
+    for path in paths {
+        ancestors
+            .extend(std::iter::successors(path.parent(), ZkPath::parent).take_while(is_below_cell));
     }
-    Ok(edits)
+    let reads = ancestors.into_iter().map(Read::Exists).collect();
+    let mut reader = BatchReader::new(conn, reads, Window::BULK);
+    let mut missing = BTreeSet::new();
+    while let Some(batch) = reader.next().await {
+        // The create reports an error that matters.
+        let absent =
+            batch.into_replies().filter(|(_, reply)| matches!(reply, Ok(ReadReply::Exists(None))));
+        missing.extend(absent.map(|(path, _)| path));
+    }
+    missing
+}
+
+/// Returns the creates for the missing ancestors of `path`, parents first.
+async fn ancestor_edits(conn: &dyn Conn, path: &ZkPath) -> Vec<Edit> {
+    let missing = missing_ancestors(conn, std::slice::from_ref(path)).await;
+    missing
+        .into_iter()
+        .map(|path| Edit::create(path, Bytes::new(), CreateOptions::default()))
+        .collect()
 }
 
 /// Returns the deletes for the nodes of the subtree `path` that `options` selects, with their data and ACLs.
@@ -144,7 +155,10 @@ pub async fn plan_removal(
 }
 
 fn too_large(path: &ZkPath) -> Error {
-    let why = format!("a plan holds at most {} MiB", MAX_PLAN_BYTES >> 20);
+    let why = format!(
+        "a plan holds at most {} MiB; a copy to one target with --yes is streamed instead",
+        MAX_PLAN_BYTES >> 20
+    );
     Error::new(OPERATION, path, ErrorKind::TooLarge).with_detail(why)
 }
 
@@ -183,13 +197,18 @@ pub struct PlannedSync {
 ///
 /// # Cancel safety
 ///
-/// It only reads.
+/// It only reads, except that it may write the same ACL again to find out whether the trees overlap. It does not do so if
+/// [`SyncOptions::dry_run`] is set, so such a plan must not be applied.
 pub async fn plan_sync(
     source: &dyn Source,
     target: &Subtree<'_>,
     options: &SyncOptions,
     may_delete: &(dyn Fn(&ZkPath) -> bool + Sync),
 ) -> Result<PlannedSync> {
+    if !options.dry_run {
+        // The dry run below cannot find all overlaps.
+        overlap::check(source, target, options).await?;
+    }
     let options = SyncOptions { dry_run: true, report_differences: true, ..options.clone() };
     let mut collector = Collector { options: &options, may_delete, state: Collected::default() };
     sync(source, target, &options, |step| collector.add(step)).await?;
@@ -200,7 +219,7 @@ pub async fn plan_sync(
         return Err(too_large(&target.scope.top()));
     }
     if let Some(Edit::Create(first)) = edits.first() {
-        edits.splice(0..0, missing_ancestors(target.conn, &first.path).await?);
+        edits.splice(0..0, ancestor_edits(target.conn, &first.path).await);
     }
     deletes.reverse();
     let extra = deletes.len();

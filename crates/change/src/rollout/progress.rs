@@ -5,10 +5,12 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
-use zkcells::{Acl, Result, Stat, ZkPath};
+use zkcells::unstable::tree::TreePin;
+use zkcells::{Acl, Error, Result, Stat, ZkPath};
 
 use super::plan::cell_name;
 use super::{CellPlan, Edit, Supervisor};
+use crate::fields::merge;
 
 /// How far one edit has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +42,15 @@ pub enum RolloutEvent {
     },
     /// These writes were confirmed, whether they applied an edit or took one back.
     Wrote(Vec<Receipt>),
+    /// A sequential create has made the node `path`.
+    Named {
+        /// The position of the cell in the plan.
+        cell: usize,
+        /// The position of the edit in that cell.
+        edit: usize,
+        /// The path with its number.
+        path: String,
+    },
     /// This many cells from the start of the plan were written, and have passed their check.
     Checked(usize),
     /// The rollout has begun to roll back its writes.
@@ -72,18 +83,36 @@ impl Receipt {
         Receipt { path: path.to_string(), czxid, version: WrittenVersion::Acl(aversion) }
     }
 
-    /// Returns the receipt that `edit` has if it is applied as planned. Deletes and counters have none.
-    pub fn of_edit(edit: &Edit) -> Option<Self> {
+    /// Returns the receipt of the write `edit`, which has left its node with `stat`. Deletes and counters have none.
+    pub(super) fn of_result(edit: &Edit, stat: &Stat) -> Option<Self> {
         match edit {
-            Edit::Create(node) => Some(Receipt::of_data(&node.path, 0, 0)),
-            Edit::Set { before: Entry { path, stat, .. }, .. } => {
-                Some(Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1)))
+            Edit::Create(_) | Edit::Set { .. } => {
+                Some(Receipt::of_data(edit.path(), stat.czxid, stat.version))
             }
-            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => {
-                Some(Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(1)))
-            }
+            Edit::SetAcl { .. } => Some(Receipt::of_acl(edit.path(), stat.czxid, stat.aversion)),
             _ => None,
         }
+    }
+
+    /// Returns the receipt that `edit` is expected to have, for a writer that does not keep replies.
+    pub(crate) fn of_edit(edit: &Edit) -> Option<Self> {
+        let stat = match edit {
+            Edit::Set { before, .. } | Edit::SetAcl { before, .. } => Stat {
+                version: before.stat.version.wrapping_add(1),
+                aversion: before.stat.aversion.wrapping_add(1),
+                ..before.stat
+            },
+            _ => Stat::default(),
+        };
+        Receipt::of_result(edit, &stat)
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.path
+    }
+
+    pub(crate) fn czxid(&self) -> i64 {
+        self.czxid
     }
 
     pub(super) fn cell(&self) -> &str {
@@ -99,12 +128,38 @@ pub(super) struct CellProgress {
     /// One entry for each edit.
     pub(super) states: Vec<EditState>,
     pub(super) receipts: HashSet<Receipt>,
+    /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
+    pub(super) names: Vec<(usize, String)>,
+    pub(super) pin: TreePin,
+    pub(super) evidence: Evidence,
+    /// Why the cell must not be read or written.
+    pub(super) unreachable: Option<Error>,
+}
+
+/// What shows that a node may be rolled back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Evidence {
+    /// Its last write has a receipt, or only other fields of its data have changed since.
+    #[default]
+    Receipts,
+    /// It has the data or the ACL that was written. After a restore or a promotion, receipts match no node.
+    Content,
+    /// Like `Receipts`, but a deleted node is also restored if a client has since created it without data.
+    ReceiptsOrEmpty,
 }
 
 impl CellProgress {
     pub(super) fn new((cell, plan): (usize, &CellPlan)) -> Self {
         let states = vec![EditState::Pending; plan.edits.len()];
-        CellProgress { cell, states, receipts: HashSet::new() }
+        CellProgress {
+            cell,
+            states,
+            receipts: HashSet::new(),
+            names: Vec::new(),
+            pin: TreePin::default(),
+            evidence: Evidence::default(),
+            unreachable: None,
+        }
     }
 
     pub(super) fn set_states(&mut self, edits: &[usize], state: EditState) {
@@ -129,6 +184,17 @@ impl CellProgress {
         supervisor.record(&RolloutEvent::Edits { cell: self.cell, edits, state })
     }
 
+    /// Keeps the `path` that the sequential create `edit` has made, and records it.
+    pub(super) fn name(
+        &mut self,
+        edit: usize,
+        path: &str,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        self.names.push((edit, path.into()));
+        supervisor.record(&RolloutEvent::Named { cell: self.cell, edit, path: path.into() })
+    }
+
     /// Keeps `receipts`, and records them.
     pub(super) fn keep(
         &mut self,
@@ -146,13 +212,14 @@ impl CellProgress {
     pub(super) fn has_written_data(&self, node: &Entry) -> bool {
         let has =
             |czxid| self.receipts.contains(&Receipt::of_data(&node.path, czxid, node.stat.version));
-        has(node.stat.czxid) || has(0)
+        self.evidence == Evidence::Content || has(node.stat.czxid) || has(0)
     }
 
     /// Whether the last write to the ACL of `node` has a receipt. A create writes the first ACL.
     pub(super) fn has_written_acl(&self, node: &Entry) -> bool {
         let has = |receipt| self.receipts.contains(&receipt);
-        has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
+        self.evidence == Evidence::Content
+            || has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
             || (node.stat.aversion == 0
                 && [node.stat.czxid, 0]
                     .into_iter()
@@ -167,10 +234,17 @@ fn is_created_by_plan(before: &Entry) -> bool {
 
 /// Whether `node` is what remains if the create of the large node `new` stops after the first of its two writes.
 pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
-    new.data.len() > MAX_REQUEST / 2
-        && node.data.is_empty()
-        && node.stat.version == 0
-        && !node.stat.is_ephemeral()
+    new.data.len() > MAX_REQUEST / 2 && is_placeholder(node)
+}
+
+/// Whether `node` was created without data, and has not been set.
+pub(super) fn is_placeholder(node: &Entry) -> bool {
+    node.data.is_empty() && node.stat.version == 0 && !node.stat.is_ephemeral()
+}
+
+/// Whether one write leads from the version `before` to `after`. Newer servers skip -1, which stands for any version.
+fn follows(before: i32, after: i32) -> bool {
+    after == before.wrapping_add(1) || (before == -2 && after == 0)
 }
 
 /// Whether `node` is still the one that the plan saw for `edit`. `None` is a missing node.
@@ -195,7 +269,10 @@ pub(super) fn is_as_planned(edit: &Edit, node: Option<&Entry>) -> bool {
                 && stat.version == before.stat.version
                 && stat.aversion == before.stat.aversion
         }
-        Edit::RaiseCounter { .. } | Edit::RaiseVersion(_) => true,
+        Edit::RaiseCounter { .. }
+        | Edit::RaiseVersion(_)
+        | Edit::Blind(_)
+        | Edit::DeleteAll { .. } => true,
     }
 }
 
@@ -210,15 +287,32 @@ pub(super) fn is_result_of(edit: &Edit, node: Option<&Entry>) -> bool {
         }
         Edit::Set { before, data } => {
             stat.czxid == before.stat.czxid
-                && stat.version == before.stat.version.wrapping_add(1)
+                && follows(before.stat.version, stat.version)
                 && node.data == *data
         }
         Edit::SetAcl { before, acl } => {
             (stat.czxid == before.stat.czxid || is_created_by_plan(before))
-                && stat.aversion == before.stat.aversion.wrapping_add(1)
+                && follows(before.stat.aversion, stat.aversion)
                 && is_stored_acl(acl, &node.acl)
         }
-        Edit::Delete(_) | Edit::RaiseCounter { .. } | Edit::RaiseVersion(_) => false,
+        _ => false,
+    }
+}
+
+/// Whether `node` still has what the applied `edit` has given it. Other fields of its data may have changed.
+pub(super) fn is_in_place(edit: &Edit, node: Option<&Entry>) -> bool {
+    match (edit, node) {
+        // Servers delete containers and TTL nodes.
+        (Edit::Create(new), None) => new.mode.is_some(),
+        (Edit::Create(new), Some(node)) => new.data.is_empty() || node.data == new.data,
+        (Edit::Set { before, data }, Some(node)) => {
+            node.data == *data
+                || merge(&before.data, data, &node.data).is_some_and(|it| it == node.data)
+        }
+        (Edit::SetAcl { acl, .. }, Some(node)) => is_stored_acl(acl, &node.acl),
+        (Edit::Set { .. } | Edit::SetAcl { .. }, None) => false,
+        (Edit::Delete(before), Some(_)) => before.stat.is_ephemeral(),
+        _ => true,
     }
 }
 

@@ -8,14 +8,18 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{Entry, Versions};
-use zkcells::{Acl, Conn, Error, ErrorKind, Perms, Result, Stat, ZkPath};
+use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, Stat, ZkPath};
 
 use super::apply::{MAX_CONCURRENT_ACLS, MAX_ROUNDS, groups, read, read_acl, send, stale};
 use super::plan::{counter_too_high, unrestorable};
-use super::progress::{CellProgress, is_as_planned, is_half_created, is_result_of, is_stored_acl};
-use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditState, OPERATION, Plan, Receipt, Supervisor,
+use super::progress::{
+    CellProgress, is_as_planned, is_half_created, is_placeholder, is_result_of, is_stored_acl,
 };
+use super::{
+    CellOutcome, CellPlan, CellReport, Edit, EditState, Evidence, OPERATION, Plan, Receipt,
+    Supervisor,
+};
+use crate::fields::merge;
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -53,15 +57,28 @@ pub(super) async fn plan(
     progress: &CellProgress,
 ) -> Result<CellReversal> {
     let sent = edits.iter().zip(&progress.states).rev();
-    let sent = sent.filter(|(edit, state)| {
-        matches!(state, EditState::InDoubt | EditState::Applied)
-            && !matches!(edit, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
-    });
+    let sent =
+        sent.filter(|(_, state)| matches!(state, EditState::InDoubt | EditState::Applied));
+    let (sent, others): (Vec<_>, Vec<_>) = sent.partition(|(edit, _)| edit.is_conditional());
     let (sent, states): (Vec<&Edit>, Vec<EditState>) =
-        sent.map(|(edit, state)| (edit, *state)).unzip();
-    let mut nodes = read(conn, &sent).await?;
+        sent.into_iter().map(|(edit, state)| (edit, *state)).unzip();
+    if let Some(err) = progress.unreachable.as_ref().filter(|_| !sent.is_empty()) {
+        return Err(err.clone());
+    }
+    let mut nodes = read(conn, &progress.pin, &sent).await?;
     add_acls_of_new_nodes(conn, &sent, &mut nodes).await;
     let mut reversal = CellReversal::default();
+    for (edit, state) in others {
+        let why = match edit {
+            Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
+                let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
+                Some(err.with_detail("the number of the new node is not known, so it stays"))
+            }
+            edit => edit.irreversibility(),
+        };
+        reversal.has_doubt |= why.is_some() && *state == EditState::InDoubt;
+        reversal.left.extend(why);
+    }
     for ((edit, state), node) in sent.into_iter().zip(states).zip(nodes) {
         match node {
             Ok(node) => reversal.add(edit, state, node, progress),
@@ -157,7 +174,18 @@ impl CellReversal {
                 {
                     self.edits.push(Edit::Set { before: node, data: before.data.clone() });
                 } else if node.data != before.data {
-                    self.leave(edit, state, CHANGED);
+                    let is_same_node = node.stat.czxid == before.stat.czxid
+                        || progress.evidence == Evidence::Content;
+                    // A client that has written the same data again wants it to stay.
+                    let may_merge =
+                        is_same_node && state == EditState::Applied && node.data != *data;
+                    match may_merge.then(|| merge(data, &before.data, &node.data)).flatten() {
+                        Some(merged) if merged == node.data => {}
+                        Some(merged) => {
+                            self.edits.push(Edit::Set { before: node, data: merged.into() })
+                        }
+                        None => self.leave(edit, state, CHANGED),
+                    }
                 }
             }
             Edit::SetAcl { before, acl } => {
@@ -187,7 +215,10 @@ impl CellReversal {
                 let has_old_acl = has_temporary_acl
                     || before.acl.is_empty()
                     || is_stored_acl(&before.acl, &node.acl);
-                if has_old_acl && is_half_created(before, &node) {
+                let may_fill = progress.evidence == Evidence::ReceiptsOrEmpty
+                    && is_placeholder(&node)
+                    && !before.data.is_empty();
+                if has_old_acl && (may_fill || is_half_created(before, &node)) {
                     self.edits.push(Edit::Set { before: node.clone(), data: before.data.clone() });
                 } else if node.data != before.data {
                     self.leave(edit, state, "it has been created again, with other data");
@@ -201,7 +232,7 @@ impl CellReversal {
                     self.raise_counters(before, Some(&node));
                 }
             }
-            Edit::RaiseCounter { .. } | Edit::RaiseVersion(_) => {}
+            _ => {}
         }
     }
 
@@ -289,7 +320,11 @@ pub(super) async fn roll_back(
     for round in 1..=MAX_ROUNDS {
         let mut reversal = match plan(conn, &cell.edits, progress).await {
             Ok(reversal) => reversal,
-            Err(err) if err.is_transient() && err.kind() != ErrorKind::NotSent => {
+            // After a timeout, the cell has had its time.
+            Err(err)
+                if err.is_transient()
+                    && !matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout) =>
+            {
                 lost = vec![err];
                 continue;
             }
@@ -341,7 +376,7 @@ async fn write_all(
         let changed = if std::mem::take(&mut is_just_read) {
             Vec::new()
         } else {
-            stale(conn, &group).await?
+            stale(conn, &progress.pin, &group).await?
         };
         group.retain(|edit| {
             let why = if changed.iter().any(|other| std::ptr::eq(*other, *edit)) {
@@ -357,14 +392,16 @@ async fn write_all(
             left.push(stays(edit, why));
             false
         });
-        let results = send(conn, &group).await;
+        let results = send(conn, &progress.pin, &group).await;
         let is_transaction = group.len() > 1 && !matches!(group.first(), Some(Edit::SetAcl { .. }));
         let mut receipts: Vec<Receipt> = Vec::new();
         let mut lost = None;
         for (edit, result) in group.iter().zip(results) {
             match result {
                 Ok(receipt) => receipts.extend(receipt),
-                Err(err) if err.may_have_applied() || err.is_unavailable() => lost = Some(err),
+                Err(err) if err.may_have_applied() || err.is_unavailable() => {
+                    lost = Some(err.at_index(None))
+                }
                 // One edit has failed the whole transaction. Halving it finds that edit.
                 Err(_) if is_transaction => {
                     let (first, second) = group.split_at(group.len() / 2);
@@ -375,7 +412,7 @@ async fn write_all(
                     if matches!(edit, Edit::SetAcl { .. }) {
                         with_other_acl.insert(edit.path().clone());
                     }
-                    left.push(err);
+                    left.push(err.at_index(None));
                 }
             }
         }

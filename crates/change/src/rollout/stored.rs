@@ -7,7 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use zkcells::tree::Entry;
-use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath, null};
+use zkcells::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath, null,
+};
 
 use super::{Edit, OPERATION};
 
@@ -20,6 +22,11 @@ pub(super) enum StoredEdit {
     Delete(StoredNode),
     RaiseCounter { path: String, to: u32 },
     RaiseVersion(StoredNode),
+    BlindCreate { node: StoredNode, is_sequential: bool },
+    BlindSet { path: String, data: StoredData, version: Option<i32> },
+    BlindDelete { path: String, version: Option<i32> },
+    Check { path: String, version: Option<i32> },
+    DeleteAll { path: String, nodes: Option<usize> },
 }
 
 /// Base64, or `None` for null data.
@@ -89,8 +96,47 @@ fn load_node(node: StoredNode) -> Result<Entry> {
         ..Stat::default()
     };
     let mode = node.ttl.map(Mode::Ttl).or(node.container.then_some(Mode::Container));
-    let entry = Entry::new(ZkPath::new(node.path)?, load_data(node.data)?, stat);
+    let entry = Entry::new(ZkPath::sequence_prefix(node.path)?, load_data(node.data)?, stat);
     Ok(entry.with_acl(load_acl(node.acl)).with_mode(mode))
+}
+
+fn store_version(version: Version) -> Option<i32> {
+    if let Version::Exact(version) = version { Some(version) } else { None }
+}
+
+fn load_version(version: Option<i32>) -> Version {
+    version.map_or(Version::Any, Version::Exact)
+}
+
+fn store_op(op: MultiOp) -> StoredEdit {
+    match op {
+        MultiOp::Create { path, data, options } => {
+            let node = Entry::new(path, data, Stat::default());
+            let node = store_node(node.with_acl(options.acl).with_mode(Some(options.mode)));
+            StoredEdit::BlindCreate { node, is_sequential: options.mode.is_sequential() }
+        }
+        MultiOp::Set { path, data, version } => StoredEdit::BlindSet {
+            path: path.to_string(),
+            data: store_data(data),
+            version: store_version(version),
+        },
+        MultiOp::Delete { path, version } => {
+            StoredEdit::BlindDelete { path: path.to_string(), version: store_version(version) }
+        }
+        MultiOp::Check { path, version } => {
+            StoredEdit::Check { path: path.to_string(), version: store_version(version) }
+        }
+    }
+}
+
+fn load_create(node: StoredNode, is_sequential: bool) -> Result<MultiOp> {
+    let Entry { path, data, acl, mode, .. } = load_node(node)?;
+    let mode = match mode {
+        Some(Mode::Ttl(ttl)) if is_sequential => Mode::TtlSequential(ttl),
+        _ if is_sequential => Mode::PersistentSequential,
+        mode => mode.unwrap_or_default(),
+    };
+    Ok(MultiOp::Create { path, data, options: CreateOptions::from(mode).with_acl(acl) })
 }
 
 impl From<Edit> for StoredEdit {
@@ -106,6 +152,8 @@ impl From<Edit> for StoredEdit {
             Edit::Delete(node) => Self::Delete(store_node(node)),
             Edit::RaiseCounter { path, to } => Self::RaiseCounter { path: path.to_string(), to },
             Edit::RaiseVersion(node) => Self::RaiseVersion(store_node(node)),
+            Edit::Blind(op) => store_op(op),
+            Edit::DeleteAll { path, nodes } => Self::DeleteAll { path: path.to_string(), nodes },
         }
     }
 }
@@ -127,6 +175,25 @@ impl TryFrom<StoredEdit> for Edit {
                 Self::RaiseCounter { path: ZkPath::new(path)?, to }
             }
             StoredEdit::RaiseVersion(node) => Self::RaiseVersion(load_node(node)?),
+            StoredEdit::BlindCreate { node, is_sequential } => {
+                Self::Blind(load_create(node, is_sequential)?)
+            }
+            StoredEdit::BlindSet { path, data, version } => Self::Blind(MultiOp::Set {
+                path: ZkPath::new(path)?,
+                data: load_data(data)?,
+                version: load_version(version),
+            }),
+            StoredEdit::BlindDelete { path, version } => Self::Blind(MultiOp::Delete {
+                path: ZkPath::new(path)?,
+                version: load_version(version),
+            }),
+            StoredEdit::Check { path, version } => Self::Blind(MultiOp::Check {
+                path: ZkPath::new(path)?,
+                version: load_version(version),
+            }),
+            StoredEdit::DeleteAll { path, nodes } => {
+                Self::DeleteAll { path: ZkPath::new(path)?, nodes }
+            }
         })
     }
 }

@@ -71,7 +71,7 @@ async fn expected() -> (Vec<CellState>, Vec<CellState>) {
 }
 
 fn one_by_one() -> RolloutOptions {
-    RolloutOptions { waves: vec![1] }
+    RolloutOptions { waves: vec![1], ..RolloutOptions::default() }
 }
 
 fn outcomes(cells: &[CellReport]) -> Vec<&'static str> {
@@ -391,6 +391,107 @@ async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_an
         assert!(state(&conn, "a").await == before, "{number}: {cells:?}");
         conn.delete(path("a", "jobs/kept"), Version::Any).await.unwrap();
         assert!(rollout.reversal(&conn).await.plan.is_empty());
+    }
+}
+
+/// Writes to the cell `a` as another client, during the check of the cell `during`.
+struct Colleague {
+    conn: MemoryConn,
+    during: &'static str,
+    data: &'static str,
+    is_passing: bool,
+}
+
+impl Supervisor for Colleague {
+    fn record(&self, _: &RolloutEvent) -> Result<()> {
+        Ok(())
+    }
+
+    fn check<'a>(&'a self, wave: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
+        if wave[0].cell != self.during {
+            return future::ok(()).boxed();
+        }
+        drop(self.conn.set(path("a", "config"), self.data, Version::Any));
+        future::ready(if self.is_passing { Ok(()) } else { Err(ErrorKind::Cancelled.into()) })
+            .boxed()
+    }
+}
+
+/// Sets `pool` from 1 to 2 in all cells, and returns their data afterwards.
+async fn with_colleague(during: &'static str, data: &'static str, is_passing: bool) -> Vec<String> {
+    let conn = fleet().await;
+    let mut plan = Plan::default();
+    for cell in CELLS {
+        conn.set(path(cell, "config"), "pool=1\nlog=1", Version::Any).await.unwrap();
+        plan.extend(
+            plan_change(&conn, &path(cell, "config"), |_| Ok(Some("pool=2\nlog=1"))).await.unwrap(),
+        );
+    }
+    let colleague = Colleague { conn: conn.ensemble().connect(), during, data, is_passing };
+    let _ = Rollout::new(plan).run(&conn, &one_by_one(), &colleague).await;
+    let mut found = Vec::new();
+    for cell in CELLS {
+        let data = conn.get(path(cell, "config")).await.unwrap().data;
+        found.push(
+            data.iter()
+                .filter(|byte| byte.is_ascii_digit())
+                .map(|byte| char::from(*byte))
+                .collect(),
+        );
+    }
+    found
+}
+
+#[tokio::test]
+async fn a_canary_that_is_reverted_stops_the_rollout() {
+    for during in CELLS {
+        assert_eq!(with_colleague(during, "pool=1\nlog=1", true).await, ["11"; 3], "{during}");
+    }
+}
+
+#[tokio::test]
+async fn a_change_to_another_field_neither_stops_a_rollout_nor_strands_its_canary() {
+    assert_eq!(with_colleague("a", "pool=2\nlog=3", true).await, ["23", "21", "21"]);
+    assert_eq!(with_colleague("a", "pool=2\nlog=3", false).await, ["13", "11", "11"]);
+}
+
+fn sequential_create() -> Edit {
+    Edit::create(path("a", "jobs/job-"), "".into(), Mode::PersistentSequential.into())
+}
+
+#[tokio::test]
+async fn a_sequential_node_is_created_at_most_once_and_can_be_rolled_back() {
+    let conn = fleet().await;
+    let plan = Plan::from_iter([sequential_create()]);
+    let journal = Journal::default();
+    assert!(Rollout::new(plan.clone()).run(&conn, &one_by_one(), &journal).await.failure.is_none());
+    assert_eq!(
+        outcomes(&journal.load(&plan).roll_back(&conn, &Unsupervised).await),
+        ["rolled back"]
+    );
+    let lossy = faulty(&conn, 0, Fault::LostReply).0;
+    let report = Rollout::new(plan).run(&lossy, &one_by_one(), &Unsupervised).await;
+    assert_eq!(outcomes(&report.cells), ["unknown"]);
+    assert_eq!(conn.children(path("a", "jobs")).await.unwrap().names, ["job-0000000005", "kept"]);
+}
+
+#[tokio::test]
+async fn a_transaction_is_applied_once_and_whole_whatever_is_lost() {
+    for fault in [Fault::LostRequest, Fault::LostReply] {
+        let conn = fleet().await;
+        let mut edits = vec![sequential_create()];
+        for node in ["config", "jobs/kept"] {
+            edits.extend(
+                plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 50_000]))).await.unwrap(),
+            );
+        }
+        let lossy = faulty(&conn, 0, fault).0;
+        let report =
+            Rollout::new(Plan::transaction(edits)).run(&lossy, &one_by_one(), &Unsupervised).await;
+        assert_eq!(outcomes(&report.cells), ["changed"], "{fault:?}");
+        let jobs = conn.children(path("a", "jobs")).await.unwrap();
+        assert_eq!(jobs.names.len(), 2);
+        assert_eq!(conn.get(path("a", "config")).await.unwrap().stat.mzxid, jobs.stat.pzxid);
     }
 }
 

@@ -6,14 +6,18 @@
 pub(crate) mod overlap;
 pub(crate) mod writer;
 
+use std::sync::OnceLock;
+
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Consistency, Entry, Pair, PathFilter, Source, Subtree};
+use zkcells::tree::{
+    Aspects, Consistency, Entries, Entry, Pair, PathFilter, ScanOptions, Scope, Source, Subtree,
+};
 use zkcells::unstable::tree::{
     Reserved, check_root_identity, compared_scope, hidden_acl, is_more_open, is_open, may_replace,
     pairs, reveals, root_identity,
 };
 use zkcells::{
-    Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version,
+    Acl, Cells, Conn, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version,
     ZkPath,
 };
 
@@ -51,7 +55,7 @@ pub struct SyncOptions {
     /// Whether a session without credentials may leave a protected node open to all clients while it
     /// writes that node. After an error it stays open. Default: such a subtree is skipped.
     pub open_temporarily: bool,
-    /// Whether each difference is reported as [`Step::Differs`]. Default: no.
+    /// Whether each difference is reported as [`Step::Differs`]. A node to be deleted then has its ACL. Default: no.
     pub report_differences: bool,
 }
 
@@ -143,6 +147,30 @@ pub async fn sync(
     options: &SyncOptions,
     mut report: impl FnMut(Step) + Send,
 ) -> Result<()> {
+    let report = |step| {
+        report(step);
+        Ok(())
+    };
+    try_sync(source, target, options, report).await
+}
+
+/// Like [`sync()`], but if `report` fails for a [`Step::Differs`], that node is not written, and the sync ends.
+///
+/// # Errors
+///
+/// The first error of `report`, and those of `sync`.
+pub async fn try_sync(
+    source: &dyn Source,
+    target: &Subtree<'_>,
+    options: &SyncOptions,
+    mut report: impl FnMut(Step) -> Result<()> + Send,
+) -> Result<()> {
+    let refusal = OnceLock::new();
+    let mut report = |step| {
+        if let Err(err) = report(step) {
+            refusal.get_or_init(|| err);
+        }
+    };
     let mut scope = compared_scope(source, &target.scope);
     let reserved = Reserved::find(Some(target.conn), &scope).await;
     scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
@@ -152,6 +180,7 @@ pub async fn sync(
         let mut pass = Pass {
             writer: SyncWriter::new(target.conn, options, &mut report),
             options,
+            refusal: &refusal,
             excluded: &scope.excluded,
             open: Vec::new(),
             extra: Vec::new(),
@@ -175,6 +204,23 @@ pub async fn sync(
     }
 }
 
+/// A target whose ACLs are always read, because a deleted node cannot be restored without its ACL.
+struct WithAcls<'a>(&'a Subtree<'a>);
+
+impl Source for WithAcls<'_> {
+    fn scope(&self) -> &Scope {
+        self.0.scope()
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        self.0.entries(roots, options.including_acls())
+    }
+
+    fn conn(&self) -> Option<&dyn Conn> {
+        Some(self.0.conn)
+    }
+}
+
 /// The work on a node that is deferred until its children are done.
 struct OpenNode {
     path: ZkPath,
@@ -190,6 +236,8 @@ struct OpenNode {
 struct Pass<'a> {
     writer: SyncWriter<'a>,
     options: &'a SyncOptions,
+    /// The first error of the report.
+    refusal: &'a OnceLock<Error>,
     excluded: &'a [ZkPath],
     /// The ancestors of the current node.
     open: Vec<OpenNode>,
@@ -224,7 +272,10 @@ impl Pass<'_> {
         for root in source.scope().roots.iter().filter(|_| may_lose_nodes) {
             identities.push((root, root_identity(source, root).await?));
         }
-        let mut pairs = pairs(source, target, self.options.aspects);
+        let SyncOptions { report_differences, keep_extra, dry_run, aspects, .. } = *self.options;
+        let with_acls = WithAcls(target);
+        let reports_deletes = report_differences && !keep_extra && !dry_run;
+        let mut pairs = pairs(source, if reports_deletes { &with_acls } else { target }, aspects);
         while let Some(pair) = pairs.next().await {
             match pair {
                 Ok(pair) => {
@@ -348,6 +399,7 @@ impl Pass<'_> {
         let differs = data_differs || acl_differs || counter_lag > 0 || raise.is_some();
         if self.options.report_differences && (is_extra || is_missing || differs) {
             self.writer.report(Step::Differs(Box::new(pair.clone())));
+            self.refusal.get().cloned().map_or(Ok(()), Err)?;
         }
         match (pair.source, pair.target) {
             (Some(source), None) => {

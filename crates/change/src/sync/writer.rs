@@ -491,7 +491,7 @@ impl<'a> SyncWriter<'a> {
 }
 
 /// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL.
-pub async fn create_large(
+pub(crate) async fn create_large(
     conn: &dyn Conn,
     pin: &TreePin,
     path: &ZkPath,

@@ -1,60 +1,176 @@
-//! Changes the data of the nodes of a pattern, for `zk set`, `patch`, `edit` and `touch`.
+//! Plans changes to the data of nodes, for `zk set`, `patch`, `edit`, `cp`, `unzip` and `dns set`.
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use zkcells::{Conn, Error, ErrorKind, Node, ZkPath};
-use zkcells_change::rollout::{Edit, plan_change};
+use zkcells::tree::Entry;
+use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath, null};
+use zkcells_change::rollout::Edit;
 
 use super::targets::{Matches, cell_of};
-use super::{JsonArgs, Planner};
+use super::{Found, JsonArgs, Parents, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::output::print_message;
 
-/// Returns the new data for a node or for a missing node, or `None` to leave it.
-pub(crate) type Compute<'a> =
-    &'a (dyn Fn(&ZkPath, Option<&Node>) -> Result<Option<Bytes>, Error> + Sync);
+/// Returns the new data for a node.
+pub(crate) type Compute<'a> = &'a (dyn Fn(&Entry) -> Result<Bytes, Error> + Sync);
 
-/// Plans and applies `compute` for all `matches`. Returns whether that has succeeded.
-pub(crate) async fn run(
+/// Gives each existing node of `matches` the data that `compute` returns. Returns whether that has succeeded.
+pub(crate) async fn update(
     context: &mut Context,
     mut planner: Planner<'_>,
     matches: Matches,
     json: JsonArgs,
     compute: Compute<'_>,
 ) -> Result<bool, Stop> {
-    let conn = planner.conn.clone();
-    let paths = matches.into_paths(&mut planner);
-    let missing = Mutex::new(Vec::new());
-    let reads =
-        paths.iter().map(|path| (path.to_string(), plan(&*conn, path, json, compute, &missing)));
-    planner.add_all(reads.collect()).await;
-    let mut missing = missing.into_inner();
-    if missing.len() == paths.len() && planner.failures.is_empty() {
-        return Err(Error::from(ErrorKind::NoNode).with_detail("nothing matches").into());
+    let is_pattern = matches.is_pattern;
+    let paths = planner.paths_of(matches);
+    while planner.is_open() {
+        let mut missing = Vec::new();
+        let mut edit_of = |_, path: &ZkPath, found| match found {
+            Found::Node(before) => {
+                let data = compute(&before)?;
+                let edit = (data != before.data).then_some(Edit::Set { before, data });
+                json.check(edit.as_slice()).map(|()| edit)
+            }
+            Found::Missing if is_pattern => {
+                missing.push(path.clone());
+                Ok(None)
+            }
+            Found::Missing => Err(Error::new("", path, ErrorKind::NoNode)),
+            Found::Unreadable(err) => Err(err),
+        };
+        planner.add_nodes(&paths, Parents::Irrelevant, &mut edit_of).await;
+        report_missing(&planner, &missing, paths.len())?;
+        planner.execute(context).await?;
     }
-    missing.sort_unstable();
-    missing.dedup();
-    if missing.iter().any(|cell| !cell.is_empty()) {
-        print_message(format!("the node is missing in {}", missing.join(", ")));
-    }
-    planner.run(context).await
+    Ok(planner.applied().is_some())
 }
 
-async fn plan(
-    conn: &dyn Conn,
-    path: &ZkPath,
-    json: JsonArgs,
-    compute: Compute<'_>,
-    missing: &Mutex<Vec<String>>,
-) -> Result<Vec<Edit>, Error> {
-    let edits = plan_change(conn, path, |node| {
-        let data = compute(path, node)?;
-        if node.is_none() && data.is_none() {
-            missing.lock().push(cell_of(path.as_str()).into());
+/// Names the cells of the matches that are `missing`. Fails if all of the `total` are.
+fn report_missing(planner: &Planner<'_>, missing: &[ZkPath], total: usize) -> Result<(), Error> {
+    if !missing.is_empty() && missing.len() == total && !planner.has_failures() {
+        return Err(Error::from(ErrorKind::NoNode).with_detail("nothing matches"));
+    }
+    let mut cells: Vec<_> = missing.iter().map(|path| cell_of(path.as_str())).collect();
+    cells.sort_unstable();
+    cells.dedup();
+    if cells.iter().any(|cell| !cell.is_empty()) {
+        print_message(format!("the node is missing in {}", cells.join(", ")));
+    }
+    Ok(())
+}
+
+/// The data that a node is to have, whatever it has now.
+pub(crate) struct Put {
+    pub(crate) path: ZkPath,
+    pub(crate) data: Bytes,
+    /// The ACL if the node is new. Empty for the default ACL.
+    pub(crate) acl: Vec<Acl>,
+}
+
+/// What becomes of a [`Put`] to a missing node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfMissing {
+    /// It is created, with its parents.
+    Create,
+    Skip,
+    Fail,
+}
+
+/// How each [`Put`] of a change is written.
+#[derive(Clone, Copy)]
+pub(crate) struct PutRules {
+    pub(crate) if_missing: IfMissing,
+    /// The version that existing nodes must have.
+    pub(crate) version: Version,
+    /// Whether a node that has the data is written all the same, which fires its watches.
+    pub(crate) writes_equal: bool,
+    pub(crate) json: JsonArgs,
+}
+
+impl PutRules {
+    /// Returns the rules that create or overwrite each node, unless it has the data.
+    pub(crate) fn new(json: JsonArgs) -> Self {
+        PutRules { if_missing: IfMissing::Create, version: Version::Any, writes_equal: false, json }
+    }
+
+    /// Returns the edit that `put` makes of the node `before`.
+    fn replace(self, put: &Put, before: Entry) -> Result<Option<Edit>, Error> {
+        let found = before.stat.version;
+        if let Version::Exact(expected) = self.version
+            && expected != found
+        {
+            let err = Error::new("", &put.path, ErrorKind::BadVersion);
+            return Err(err.with_detail(format!("expected version {expected}, found {found}")));
         }
-        Ok(data)
-    });
-    let edits = edits.await?;
-    json.check(&edits).map(|()| edits)
+        let is_needed = self.writes_equal || !null::is_same(&before.data, &put.data);
+        let edit = is_needed.then(|| Edit::Set { before, data: put.data.clone() });
+        self.json.check(edit.as_slice()).map(|()| edit)
+    }
+
+    fn blind(self, put: &Put) -> Edit {
+        Edit::Blind(MultiOp::Set {
+            path: put.path.clone(),
+            data: put.data.clone(),
+            version: self.version,
+        })
+    }
+}
+
+/// Writes `puts`. Other writers cannot make the change of a single node fail, unless `rules` has a version.
+pub(crate) async fn put(
+    context: &mut Context,
+    mut planner: Planner<'_>,
+    puts: &[Put],
+    rules: PutRules,
+) -> Result<(), Stop> {
+    let paths: Vec<_> = puts.iter().map(|put| put.path.clone()).collect();
+    let parents =
+        if rules.if_missing == IfMissing::Create { Parents::Created } else { Parents::Irrelevant };
+    while planner.is_open() {
+        let is_blind = puts.len() == 1 && planner.gives_up_on_conditions();
+        let mut missing = Vec::new();
+        let mut edit_of = |position: usize, path: &ZkPath, found| {
+            let Some(put) = puts.get(position) else { return Ok(None) };
+            match (found, rules.if_missing) {
+                (Found::Node(before), _) => Ok(rules
+                    .replace(put, before)?
+                    .map(|edit| if is_blind { rules.blind(put) } else { edit })),
+                (Found::Unreadable(_), _) => Ok(Some(rules.blind(put))),
+                (Found::Missing, IfMissing::Create) => {
+                    let options = CreateOptions::default().with_acl(put.acl.clone());
+                    Ok(Some(Edit::create(path.clone(), put.data.clone(), options)))
+                }
+                (Found::Missing, IfMissing::Skip) => {
+                    missing.push(path.clone());
+                    Ok(None)
+                }
+                (Found::Missing, IfMissing::Fail) => {
+                    Err(Error::new("", path, ErrorKind::NoNode).with_detail("add -c to create it"))
+                }
+            }
+        };
+        planner.add_nodes(&paths, parents, &mut edit_of).await;
+        report_missing(&planner, &missing, paths.len())?;
+        planner.execute(context).await?;
+    }
+    Ok(())
+}
+
+/// Writes `data` to all `matches`. A node that the user has named is written even if it has that data.
+pub(crate) async fn put_to_matches(
+    context: &mut Context,
+    mut planner: Planner<'_>,
+    matches: Matches,
+    data: Bytes,
+    mut rules: PutRules,
+) -> Result<(), Stop> {
+    rules.writes_equal = !matches.is_pattern;
+    if matches.is_pattern && rules.if_missing == IfMissing::Fail {
+        rules.if_missing = IfMissing::Skip;
+    }
+    let paths = planner.paths_of(matches).into_iter();
+    let puts: Vec<_> =
+        paths.map(|path| Put { path, data: data.clone(), acl: Vec::new() }).collect();
+    put(context, planner, &puts, rules).await
 }

@@ -6,10 +6,10 @@ use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{Entry, ScanOptions, Source as _};
 use zkcells::unstable::tree::depth_first;
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_change::journal::applied;
 use zkcells_change::rollout::Edit;
 use zkcells_data::offline::{Deletion, Point};
 
-use super::journal::applied;
 use super::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -75,7 +75,8 @@ pub(crate) async fn restore(
         print_message(format!("not restored exactly: {}", counted(reversal.left.len(), "node")));
     }
     let mut planner = Planner::new(conn, args, text);
-    planner.add(top.as_str(), Ok(reversal.plan.edits().cloned().collect()));
+    planner.consent.always_asks = true;
+    planner.add(&top, Ok(reversal.plan.edits().cloned().collect()));
     planner.run(context).await.map(drop)
 }
 

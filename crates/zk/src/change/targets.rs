@@ -1,18 +1,12 @@
 //! Expands the PATH of a write, whose nodes need not exist yet.
 
-use bytes::Bytes;
-use zkcells::{Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath, wildcard};
-use zkcells_change::rollout::{Edit, plan_create};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath, wildcard};
 
-use super::Planner;
+pub(crate) use zkcells_change::rollout::cell_name as cell_of;
+
 use crate::context::Context;
 use crate::input::target::{self, NodeTarget};
 use crate::term::names::cell_depth;
-
-/// Returns the name of the cell of `path`, as plans have it.
-pub(crate) fn cell_of(path: &str) -> &str {
-    path.strip_prefix("/zk/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
-}
 
 fn has_wildcard(name: &str) -> bool {
     !name.is_empty()
@@ -42,24 +36,29 @@ pub(crate) enum LastName {
 
 /// The nodes that a pattern stands for, and the cells that could not be searched.
 pub(crate) struct Matches {
-    paths: Vec<ZkPath>,
-    failures: Vec<Error>,
+    pub(crate) paths: Vec<ZkPath>,
+    /// The parts of the tree that could not be searched.
+    pub(crate) failures: Vec<Error>,
+    pub(crate) is_pattern: bool,
 }
 
 impl Matches {
     /// Returns the one node `path`.
     pub(crate) fn of(path: ZkPath) -> Self {
-        Matches { paths: vec![path], failures: Vec::new() }
+        Matches { paths: vec![path], failures: Vec::new(), is_pattern: false }
     }
+}
 
-    pub(crate) fn paths(&self) -> &[ZkPath] {
-        &self.paths
-    }
-
-    /// Passes the failures to `planner`, and returns the paths.
-    pub(crate) fn into_paths(self, planner: &mut Planner<'_>) -> Vec<ZkPath> {
-        self.failures.into_iter().for_each(|err| planner.fail(err));
-        self.paths
+/// Returns the nodes that `text` matches, or the one that it names.
+pub(crate) async fn nodes_of(
+    context: &Context,
+    conn: &dyn Conn,
+    text: &str,
+    last: LastName,
+) -> Result<Matches, Error> {
+    match expand(context, conn, text, last).await? {
+        Some(matches) => Ok(matches),
+        None => target::literal(text).map(Matches::of),
     }
 }
 
@@ -86,7 +85,7 @@ pub(crate) async fn expand(
         return Ok(None);
     }
     context.expect_cells(&[target::pattern(&head)?]);
-    let mut matches = Matches { paths: Vec::new(), failures: Vec::new() };
+    let mut matches = Matches { paths: Vec::new(), failures: Vec::new(), is_pattern: true };
     if spans_cells && head == "/zk/*" && !context.is_single_ensemble {
         // This saves a round trip, and includes the cells that have never been written.
         matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
@@ -103,41 +102,6 @@ pub(crate) async fn expand(
         *path = rest.components().fold(path.clone(), |path, name| path.child(name));
     }
     Ok(Some(matches))
-}
-
-/// What becomes of the missing parents of a new node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Parents {
-    Created,
-    Required,
-}
-
-impl Parents {
-    pub(crate) fn created_if(flag: bool) -> Self {
-        if flag { Parents::Created } else { Parents::Required }
-    }
-}
-
-/// Returns the edits that create `path`, which must not exist.
-pub(crate) async fn plan_new(
-    conn: &dyn Conn,
-    path: &ZkPath,
-    data: Bytes,
-    options: &CreateOptions,
-    parents: Parents,
-) -> Result<Vec<Edit>, Error> {
-    let (existing, edits) =
-        tokio::try_join!(conn.exists(path), plan_create(conn, path, data, options))?;
-    if existing.is_some() {
-        return Err(Error::new("", path, ErrorKind::NodeExists)
-            .with_detail("zk set -c changes or creates it"));
-    }
-    if edits.len() > 1 && parents == Parents::Required {
-        return Err(
-            Error::new("", path, ErrorKind::NoNode).with_detail("its parent is missing; add -p")
-        );
-    }
-    Ok(edits)
 }
 
 /// Returns the error for a pattern without a node.

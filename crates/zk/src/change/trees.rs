@@ -4,18 +4,21 @@
 //! in that record. The record has hashes of the paths, so it shows no names of protected nodes.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sha1::{Digest as _, Sha1};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{Entry, Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
 use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
-use zkcells_change::SyncOptions;
 use zkcells_change::rollout::{Edit, plan_create, plan_sync};
+use zkcells_change::{Depth, SyncOptions};
 
-use super::{JsonArgs, Planner, is_record};
+use super::stream::GuardArgs;
+use super::{JsonArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
@@ -23,7 +26,6 @@ use crate::input::location::Location;
 use crate::term::describe::counted;
 use crate::term::names::cell_depth;
 use crate::term::output::print_message;
-use crate::term::sync_report::GuardArgs;
 
 /// The most nodes whose hashes fit into a record.
 const MAX_MANAGED_NODES: usize = 50_000;
@@ -48,23 +50,34 @@ impl TreeCopy<'_> {
     ) -> Result<(), Stop> {
         let conn = planner.conn.clone();
         let conn = &*conn;
+        if self.options.open_temporarily {
+            let why = "it works only for a copy of nodes or of a backup to one target, without waves or --save";
+            return Err(Stop::Usage(
+                Error::new("", "--open-temporarily", ErrorKind::BadArguments).with_detail(why),
+            ));
+        }
         let Some(directory) = self.source.as_directory() else {
+            if self.source.shared_conn().is_some_and(|source| Arc::ptr_eq(source, &planner.conn)) {
+                planner.depend_on(&self.source.scope().roots, Depth::Subtree).await;
+            }
             let cut = self.guards.cut(self.source, self.options).await?;
             let is_source = |path: &&ZkPath| {
                 self.source.conn().is_some() && **path == self.source.scope().top()
             };
             let targets = targets.iter().filter(|path| targets.len() == 1 || !is_source(path));
-            let reads = targets.map(|path| (path.to_string(), self.plan_tree(conn, &cut, path)));
-            planner.add_all(reads.collect()).await;
+            let reads = targets.map(|path| (path.clone(), self.plan_tree(conn, &cut, path)));
+            planner.add_all(reads.collect(), Depth::Subtree).await;
             return Ok(());
         };
         let kept = AtomicUsize::new(0);
+        let records = Mutex::new(Vec::new());
         let mut reads = Vec::new();
         for path in targets {
             let directory = directory.for_target(context, path, self.source.scope());
-            reads.push((path.to_string(), self.plan_directory(conn, directory, path, &kept)));
+            reads.push((path.clone(), self.plan_directory(conn, directory, path, &kept, &records)));
         }
-        planner.add_all(reads).await;
+        planner.add_all(reads, Depth::Subtree).await;
+        planner.hide(records.into_inner());
         let kept = kept.into_inner();
         if kept > 0 && !self.options.keep_extra {
             let advice = if self.prune { "" } else { "; --prune deletes such nodes" };
@@ -92,6 +105,7 @@ impl TreeCopy<'_> {
         directory: Directory,
         top: &ZkPath,
         kept: &AtomicUsize,
+        records: &Mutex<Vec<ZkPath>>,
     ) -> Result<Vec<Edit>, Error> {
         let record_path = record_of(top);
         let keeps_record = !self.options.keep_extra;
@@ -121,16 +135,27 @@ impl TreeCopy<'_> {
         self.json.check(&planned.edits)?;
         if keeps_record {
             let data = record_data(&directory, top, &managed).map_err(without_record)?;
-            planned.edits.extend(match record {
+            let edits = match record {
                 Some(node) if node.data == data => Vec::new(),
                 Some(node) => {
                     vec![Edit::Set { before: Entry::new(record_path, node.data, node.stat), data }]
                 }
                 None => plan_create(conn, &record_path, data, &CreateOptions::default()).await?,
-            });
+            };
+            let own: HashSet<_> = planned.edits.iter().map(Edit::path).collect();
+            records
+                .lock()
+                .extend(edits.iter().map(Edit::path).filter(|path| !own.contains(path)).cloned());
+            planned.edits.extend(edits);
         }
         Ok(planned.edits)
     }
+}
+
+/// Whether `path` is a node in which `zk sync dir:` records what it manages, or one of its ancestors.
+fn is_record(path: &ZkPath) -> bool {
+    let below: Vec<_> = path.components().skip(cell_depth()).collect();
+    matches!(below[..], ["zkcells"] | ["zkcells", "synced", ..])
 }
 
 /// Returns the node with the record for the target `top`.

@@ -6,14 +6,13 @@ use std::str::FromStr;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{self, Entry};
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, Version, ZkPath};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, ZkPath};
+use zkcells_change::Depth;
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
-use crate::change::journal::Recorder;
-use crate::change::targets::spans_cells;
 use crate::change::{PlanArgs, Planner};
-use crate::context::Context;
+use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::acl::{parse_acl, split_entries};
 use crate::input::args::PathArgs;
@@ -22,10 +21,8 @@ use crate::term::names::{self, display_name};
 use crate::term::observed::ObservedConn;
 use crate::term::progress::Progress;
 
-/// How many ACLs are read or written at the same time.
-const MAX_CONCURRENT_UPDATES: usize = 256;
-/// How many times a change is tried if other clients change the same ACL at the same time.
-const MAX_ATTEMPTS: usize = 10;
+/// How many ACLs are read at the same time.
+const MAX_CONCURRENT_READS: usize = 256;
 
 /// The arguments of `zk acl`.
 #[derive(Debug, clap::Args)]
@@ -113,7 +110,7 @@ MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n fo
 the first entry of each ACL. Use `zk acl` to add and remove entries.
 Permissions: c create and d delete children, r read, w write, a admin (set ACL).
 -R lists the subtree before any change, so it cannot reach below unreadable nodes.
-If MODE makes them readable, repeat the command until it succeeds.
+If MODE makes them readable, add --partial, and repeat the command until it succeeds.
 
 Examples:
   zk chmod n-w /zk/nyc/app/config
@@ -135,7 +132,6 @@ pub(crate) struct ChmodArgs {
 
 /// The requested change to the ACL of each node.
 enum AclEdit {
-    Nothing,
     Set(Vec<Acl>),
     Add(Vec<Acl>),
     /// The users to remove, as `scheme:id`.
@@ -162,11 +158,7 @@ pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop
     }
     let entries = |args: &AclChangeArgs| parse_acl(&args.entries, args.password_file.as_deref());
     let (nodes, update) = match args.action {
-        AclCommand::Get(nodes) => {
-            let mut plan = PlanArgs::default();
-            plan.confirm.dry_run = true;
-            (nodes, AclUpdate { change: AclEdit::Nothing, plan, no_admin: true })
-        }
+        AclCommand::Get(nodes) => return print_all(context, nodes).await,
         AclCommand::Set(args) => update(AclEdit::Set(entries(&args)?), args),
         AclCommand::Add(args) => update(AclEdit::Add(entries(&args)?), args),
         AclCommand::Remove(args) => update(AclEdit::Remove(split_entries(&args.entries)), args),
@@ -189,53 +181,41 @@ async fn update_all(
     update: AclUpdate,
 ) -> Result<(), Stop> {
     let (targets, failures) = resolve_nodes(context, &nodes).await;
+    let conn = context.conn.clone();
+    let mut planner = Planner::new(conn.clone(), &update.plan, &nodes.nodes.paths.join(" "));
+    planner.consent.accepts_lockouts = update.no_admin;
+    failures.into_iter().for_each(|err| planner.fail(err));
+    while planner.is_open() {
+        let reads =
+            targets.iter().map(|target| (target.path.clone(), update.edits(&*conn, target)));
+        planner.add_all(reads.collect(), Depth::Node).await;
+        planner.execute(context).await?;
+    }
+    Ok(())
+}
+
+async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
+    let (targets, failures) = resolve_nodes(context, &nodes).await;
+    failures.into_iter().for_each(|err| context.report(err));
     let shows_paths = nodes.recursive || targets.len() > 1;
     let conn = context.conn.clone();
-    let update = &update;
-    let subject = nodes.nodes.paths.join(" ");
-    let dry_run = update.plan.confirm.dry_run;
-    let is_change = !matches!(update.change, AclEdit::Nothing);
-    if is_change && (update.plan.is_rollout() || spans_cells(&nodes.nodes.paths, &targets)) {
-        let mut planner = Planner::new(conn.clone(), &update.plan, &subject);
-        failures.into_iter().for_each(|err| planner.fail(err));
-        let reads = targets
-            .iter()
-            .map(|target| (target.path.to_string(), update.edits(&*conn, &target.path)));
-        planner.add_all(reads.collect()).await;
-        return planner.run(context).await.map(drop);
-    }
-    failures.into_iter().for_each(|err| context.report(err));
-    let mut recorder = Recorder::new(context, &conn, &update.plan, &subject);
-    let lists = targets.into_iter().map(|target| {
-        let conn = conn.clone();
-        async move {
-            let list = update.apply(&*conn, &target.path).await;
-            (target, list)
-        }
-    });
     let progress = Progress::new("ACLs");
-    progress.add_total(lists.len());
-    let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_UPDATES);
-    while let Some((target, list)) = lists.next().await {
+    progress.add_total(targets.len());
+    let paths: Vec<_> = targets.iter().map(|target| target.path.clone()).collect();
+    let mut lists =
+        stream::iter(paths).map(move |path| conn.acl(path)).buffered(MAX_CONCURRENT_READS);
+    for target in targets {
+        let Some(list) = lists.next().await else { break };
         progress.add(1);
-        if list.as_ref().is_err_and(Error::may_have_applied) {
-            recorder.give_up("the reply to a write was lost");
-        }
-        let Some((before, list)) = context.check(target.missing, list) else { continue };
-        match before {
-            Some(before) => recorder.add(context, [Edit::SetAcl { before, acl: list.clone() }]),
-            None => recorder.give_up("an old ACL may not be read"),
-        }
+        let Some((list, _)) = context.check(target.missing, list) else { continue };
         context.out.item(|| Item::new(&target.path).with("acl", &list))?;
-        if dry_run {
-            let list: Vec<String> = list.iter().map(Acl::notation).collect();
-            // Servers may allow control characters in user names.
-            let list = list.join(",").replace(char::is_control, "\u{fffd}");
-            if shows_paths {
-                context.out.line(format_args!("{}  {list}", display_name(&target.path)))?
-            } else {
-                context.out.line(list)?
-            }
+        let list: Vec<String> = list.iter().map(Acl::notation).collect();
+        // Servers may allow control characters in user names.
+        let list = list.join(",").replace(char::is_control, "\u{fffd}");
+        if shows_paths {
+            context.out.line(format_args!("{}  {list}", display_name(&target.path)))?
+        } else {
+            context.out.line(list)?
         }
     }
     Ok(())
@@ -289,75 +269,32 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTa
 }
 
 impl AclUpdate {
-    /// Returns the node with its present ACL, and its new ACL.
-    async fn read(
-        &self,
-        conn: &dyn Conn,
-        path: &ZkPath,
-    ) -> Result<(Option<Entry>, Vec<Acl>), Error> {
-        let (before, list) = match (conn.acl(path).await, &self.change) {
-            (Ok((old, stat)), change) => {
-                let list = change.apply_to(path, old.clone())?;
-                (Some(Entry::new(path.clone(), Bytes::new(), stat).with_acl(old)), list)
+    /// Returns the edit for `target`, unless its ACL stays as it is.
+    async fn edits(&self, conn: &dyn Conn, target: &NodeTarget) -> Result<Vec<Edit>, Error> {
+        let path = &target.path;
+        let (old, stat) = match conn.acl(path).await {
+            Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
+                return Ok(Vec::new());
             }
-            // This works without permission to read the old ACL.
-            (Err(err), AclEdit::Set(list))
-                if err.kind() == ErrorKind::NoAuth && !self.plan.confirm.dry_run =>
-            {
-                (None, list.clone())
-            }
-            (Err(err), _) => return Err(err),
+            found => found?,
         };
-        if !self.no_admin && !list.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
+        let acl = self.change.apply_to(path, old.clone())?;
+        if !self.no_admin && !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
                 "no entry would have the admin permission, so no client could change the ACL \
                  again; use --no-admin to allow it",
             ));
         }
-        Ok((before, list))
-    }
-
-    /// Returns the edit for a plan, unless the ACL stays as it is.
-    async fn edits(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Edit>, Error> {
-        match self.read(conn, path).await? {
-            (None, _) => Err(Error::new("", path, ErrorKind::NoAuth)),
-            (Some(before), acl) if before.acl == acl => Ok(Vec::new()),
-            (Some(before), acl) => Ok(vec![Edit::SetAcl { before, acl }]),
-        }
-    }
-
-    /// Changes the ACL of one node, and returns what [`read`](Self::read) does. A dry run writes nothing.
-    async fn apply(
-        &self,
-        conn: &dyn Conn,
-        path: &ZkPath,
-    ) -> Result<(Option<Entry>, Vec<Acl>), Error> {
-        for _ in 0..MAX_ATTEMPTS {
-            let (before, list) = self.read(conn, path).await?;
-            if self.plan.confirm.dry_run {
-                return Ok((before, list));
-            }
-            let version = match (&before, &self.change) {
-                (None, _) | (_, AclEdit::Set(_)) => Version::Any,
-                (Some(node), _) => Version::Exact(node.stat.aversion),
-            };
-            match conn.set_acl(path, list.clone(), version).await {
-                Err(err) if err.kind() == ErrorKind::BadVersion => {}
-                set => return set.map(|_| (before, list)),
-            }
-        }
-        Err(Error::new("", path, ErrorKind::BadVersion)
-            .with_detail("other clients keep changing its ACL"))
+        let before = Entry::new(path.clone(), Bytes::new(), stat).with_acl(old);
+        Ok(if before.acl == acl { Vec::new() } else { vec![Edit::SetAcl { before, acl }] })
     }
 }
 
 impl AclEdit {
     /// Returns `list` with the change applied.
     fn apply_to(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
-        match self {
-            AclEdit::Nothing => return Ok(list),
-            AclEdit::Set(new) => return Ok(new.clone()),
-            AclEdit::Add(_) | AclEdit::Remove(_) | AclEdit::Perms(_) => {}
+        if let AclEdit::Set(new) = self {
+            return Ok(new.clone());
         }
         // Writing back an entry without its hash would lock that user out.
         if let Some(hidden) = list.iter().find(|entry| entry.is_hidden()) {

@@ -9,10 +9,10 @@ use zkcells::tree::Consistency;
 use zkcells::unstable::tree::{CellList, is_mount};
 use zkcells::wildcard::{Failed, Pattern};
 use zkcells::{Error, ErrorKind, ZkPath};
-use zkcells_data::archive;
-use zkcells_data::archive::{Archive, BackupOptions, Cut, CutOptions, Format};
+use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::stream::zxids_text;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
@@ -21,7 +21,6 @@ use crate::input::new_file::NewFile;
 use crate::input::target;
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
-use crate::term::sync_report::zxids_text;
 
 /// The arguments of `zk backup`.
 #[derive(Debug, clap::Args)]

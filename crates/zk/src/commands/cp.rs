@@ -9,22 +9,19 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{self, Consistency, ScanOptions, Source as _};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{
-    get_all, is_more_open, is_open, is_same_acl_version, no_acls, reveals,
-};
-use zkcells::{
-    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Stat, Version, ZkPath,
-};
-use zkcells_change::rollout::{Edit, plan_change};
-use zkcells_change::{SyncOptions, create_large};
+use zkcells::unstable::tree::{is_more_open, is_open, is_same_acl_version, no_acls, reveals};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
+use zkcells_change::SyncOptions;
+use zkcells_change::rollout::Edit;
 use zkcells_data::archive::Cut;
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
-use crate::change::journal::Recorder;
-use crate::change::targets::{self, LastName, Matches};
+use crate::change::data::{self, Put, PutRules};
+use crate::change::stream::{GuardArgs, Request, zxids_text};
+use crate::change::targets::{self, LastName};
 use crate::change::trees::TreeCopy;
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{self, JsonArgs, MAX_PLAN_BYTES, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -39,13 +36,12 @@ use crate::options::SideOptions;
 use crate::sys::directory::{IGNORES_CASE, folded};
 use crate::term::describe::counted;
 use crate::term::output::print_message;
-use crate::term::sync_report::{self, GuardArgs};
 
 /// The largest number of copies in one batch.
 const MAX_BATCH_NODES: usize = 4000;
-/// A batch is also written when its data has this many bytes.
+/// A batch also ends when its data has this many bytes.
 const MAX_BATCH_BYTES: usize = 8 << 20;
-/// How many copies are written at the same time if they cannot be batched.
+/// How many files are written at the same time.
 const MAX_CONCURRENT_WRITES: usize = 64;
 /// How many ACLs are read at the same time. ZooKeeper cannot batch these reads.
 const MAX_CONCURRENT_READS: usize = 1024;
@@ -147,175 +143,147 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         }
         Endpoint::File(_) => false,
     };
-    if let (Some(path), Some(text)) = (to.path(), node_path(&args.destination)) {
-        let matches =
-            targets::expand(context, &*destination.conn, text, LastName::MayMatch).await?;
-        if let Some(matches) =
-            matches.or_else(|| args.plan.is_rollout().then(|| Matches::of(path.clone())))
-        {
-            let mut planner = Planner::new(destination.conn.clone(), &args.plan, text);
-            let tops = matches.into_paths(&mut planner);
-            let mut written = HashSet::new();
-            for (from, _) in sources {
-                let paths = tops.iter().map(|top| Endpoint::Node(top.clone()));
-                let paths = paths.map(|to| if is_directory { to.child_for(&from) } else { Ok(to) });
-                let paths = paths.collect::<Result<Vec<_>, _>>()?;
-                let paths: Vec<_> = paths.iter().filter_map(Endpoint::path).cloned().collect();
-                if let Some(twice) = paths.iter().find(|path| !written.insert((*path).clone())) {
-                    return Err(usage_error(twice.as_str(), "several sources are copied to it"));
-                }
-                plan_copies(context, &mut planner, (&source, from), (&destination, &paths), &args)
-                    .await?;
-            }
-            return planner.run(context).await.map(drop);
+    let mut planner = Planner::new(destination.conn.clone(), &args.plan, &args.destination);
+    let mut has_matches = false;
+    let tops = match node_path(&args.destination).filter(|_| to.path().is_some()) {
+        Some(text) => {
+            let matches =
+                targets::nodes_of(context, &*destination.conn, text, LastName::MayMatch).await?;
+            has_matches = matches.is_pattern;
+            planner.paths_of(matches).into_iter().map(Endpoint::Node).collect()
         }
-    }
-    let mut recorder = Recorder::new(context, &destination.conn, &args.plan, &args.destination);
-    let mut copies = Vec::new();
-    let mut destinations = HashSet::new();
-    let identity = |to: &Endpoint| match to {
-        Endpoint::File(file) if IGNORES_CASE => folded(&file.to_string_lossy()),
-        other => other.to_string(),
+        None if args.plan.needs_plan() => {
+            return Err(usage_error(
+                &args.destination,
+                "only a copy to nodes has waves, or a plan to save",
+            ));
+        }
+        None => vec![to.clone()],
     };
+    let mut copies = Vec::new();
+    let mut taken = HashSet::new();
     for (from, missing) in sources {
-        match if is_directory { to.child_for(&from) } else { Ok(to.clone()) } {
-            Ok(to) if to != Endpoint::Stream && !destinations.insert(identity(&to)) => {
-                let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
-                let why = format!("another source is copied to {}, too", to.display_name());
-                context.report(err.with_detail(why));
-            }
-            Ok(to) => copies.push((from, missing, to)),
+        match destinations(&from, &tops, is_directory, &mut taken) {
+            Ok(to) => copies.push(Order { from, missing, to }),
             Err(err) => context.report(err),
         }
     }
-    if args.recursive {
-        for (from, _, to) in copies {
-            copy_tree(context, (&source, from), (&destination, to), &args, &mut recorder).await?;
+    if args.recursive && (has_matches || args.plan.needs_plan()) {
+        for copy in copies {
+            plan_tree(context, &mut planner, &source, copy, &args).await?;
         }
-        recorder.settle(context).await;
+        return planner.run(context).await.map(drop);
+    }
+    if args.recursive {
+        for Order { from, to, .. } in copies {
+            for to in to {
+                copy_tree(context, (&source, from.clone()), (&destination, to), &args).await?;
+            }
+        }
         return Ok(());
     }
-    let paths: Vec<_> = copies.iter().filter_map(|(from, ..)| from.path().cloned()).collect();
-    let max_bytes = context.max_node_size();
-    let mut ahead = ReadAhead::new(source.conn.clone(), paths);
-    let writer = CopyWriter::new(context, &source, &destination, &args);
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    for (from, missing, to) in copies {
-        let data = match from {
-            Endpoint::Node(_) => match ahead.next().await {
-                Some(node) => node.map(|node| (node.data, Some(node.stat))),
-                // Cannot happen: there is a reply for each path.
-                None => break,
-            },
-            _ => from.read(max_bytes).await.map(|data| (data, None)),
-        };
-        match data {
-            Ok((data, _)) if args.plan.confirm.dry_run => {
-                context.count_success();
-                context.out.line(format!(
-                    "copy {} to {}",
-                    from.display_name(),
-                    to.display_name()
-                ))?;
-                context.out.item(|| item(&from, &to, &data))?;
-            }
-            Ok((data, stat)) => {
-                bytes += data.len();
-                batch.push(PendingCopy { from, missing, to, data, stat });
-            }
-            Err(err) => context.report_unless(missing, err),
-        }
-        if batch.len() >= MAX_BATCH_NODES || bytes >= MAX_BATCH_BYTES {
-            writer.write(context, std::mem::take(&mut batch), &mut recorder).await?;
-            bytes = 0;
-        }
+    let reader = SourceReader::new(context, &source, copies, args.no_acl || to == Endpoint::Stream);
+    if to.path().is_none() {
+        return write_files(context, reader, &args).await;
     }
-    writer.write(context, batch, &mut recorder).await?;
-    recorder.settle(context).await;
-    Ok(())
+    let puts = read_puts(context, &mut planner, reader).await?;
+    // As in `zk set`, a node that the user has named is written even if it has the data.
+    let rules =
+        PutRules { writes_equal: !has_matches && !is_directory, ..PutRules::new(args.json_check) };
+    data::put(context, planner, &puts, rules).await
 }
 
-/// Adds the copies of one source to `planner`.
-async fn plan_copies(
+/// One source, and where it is copied to.
+struct Order {
+    from: Endpoint,
+    missing: Missing,
+    /// One file, or a node for each match of the destination.
+    to: Vec<Endpoint>,
+}
+
+/// Returns the destinations of `from` at or in `tops`, and adds them to those that are `taken`.
+fn destinations(
+    from: &Endpoint,
+    tops: &[Endpoint],
+    is_directory: bool,
+    taken: &mut HashSet<String>,
+) -> Result<Vec<Endpoint>, Error> {
+    let mut all = Vec::new();
+    for top in tops {
+        let to = if is_directory { top.child_for(from)? } else { top.clone() };
+        let identity = match &to {
+            Endpoint::File(file) if IGNORES_CASE => folded(&file.to_string_lossy()),
+            other => other.to_string(),
+        };
+        if to != Endpoint::Stream && !taken.insert(identity) {
+            let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
+            return Err(
+                err.with_detail(format!("another source is copied to {}, too", to.display_name()))
+            );
+        }
+        all.push(to);
+    }
+    Ok(all)
+}
+
+/// Adds the copies of one subtree or directory to `planner`.
+async fn plan_tree(
     context: &Context,
     planner: &mut Planner<'_>,
-    (source, from): (&Side, Endpoint),
-    (destination, paths): (&Side, &[ZkPath]),
+    source: &Side,
+    Order { from, to, .. }: Order,
     args: &CpArgs,
 ) -> Result<(), Stop> {
-    if args.recursive {
-        let mut options = args.sync_options();
-        options.only_restrict = from.path().is_some();
-        let tree = match from {
-            Endpoint::Node(path) => source.location(context, path),
-            Endpoint::File(file) => Location::directory(context, &file)?,
-            Endpoint::Stream => return Err(usage_error("-", "-r copies subtrees or directories")),
-        };
-        let copy = TreeCopy {
-            source: &tree,
-            options: &options,
-            guards: args.guards,
-            json: args.json_check,
-            prune: false,
-        };
-        return copy.plan(context, planner, paths).await;
-    }
-    let (data, stat) = match &from {
-        Endpoint::Node(path) => {
-            source.conn.get(path).await.map(|node| (node.data, Some(node.stat)))?
-        }
-        _ => (from.read(context.max_node_size()).await?, None),
+    let mut options = args.sync_options();
+    options.only_restrict = from.path().is_some();
+    let tree = match from {
+        Endpoint::Node(path) => source.location(context, path),
+        Endpoint::File(file) => Location::directory(context, &file)?,
+        Endpoint::Stream => return Err(usage_error("-", "-r copies subtrees or directories")),
     };
-    let Some(first) = paths.first() else { return Ok(()) };
-    let writer = CopyWriter::new(context, source, destination, args);
-    let mut copy = PendingCopy {
-        from,
-        missing: Missing::Report,
-        to: Endpoint::Node(first.clone()),
-        data,
-        stat,
+    let copy = TreeCopy {
+        source: &tree,
+        options: &options,
+        guards: args.guards,
+        json: args.json_check,
+        prune: false,
     };
-    let acl = writer.protection(&mut copy).await?;
-    let reads =
-        paths.iter().map(|path| (path.to_string(), writer.plan(path, &copy.data, acl.as_deref())));
-    planner.add_all(reads.collect()).await;
-    Ok(())
+    let paths: Vec<_> = to.iter().filter_map(Endpoint::path).cloned().collect();
+    copy.plan(context, planner, &paths).await
 }
 
-/// Copies a subtree or a directory.
+/// Streams the copy of a subtree or a directory.
 async fn copy_tree(
     context: &mut Context,
     (source, from): (&Side, Endpoint),
     (destination, to): (&Side, Endpoint),
     args: &CpArgs,
-    recorder: &mut Recorder,
 ) -> Result<(), Stop> {
     let mut options = args.sync_options();
-    options.report_differences = recorder.is_on();
     let guards = args.guards;
-    let mut record = |context: &Context, edits| recorder.add(context, edits);
-    match (from, to) {
-        (Endpoint::Node(from), Endpoint::Node(to)) => {
-            let from = source.location(context, from);
-            let to = destination.location(context, to);
-            sync_report::run(context, &from, &to, &options, guards, &mut record).await.map(drop)
-        }
+    let (from, to) = match (from, to) {
+        (Endpoint::Node(from), Endpoint::Node(to)) => (source.location(context, from), to),
         (Endpoint::File(from), Endpoint::Node(to)) => {
             let mut from = Location::directory(context, &from)?;
             from.select_cell(context, &to);
             // A directory has only the ACLs that it states.
             options.only_restrict = false;
             check_json(&from, &destination.subtree(to.clone()), args.json_check).await?;
-            let to = destination.location(context, to);
-            sync_report::run(context, &from, &to, &options, guards, &mut record).await.map(drop)
+            (from, to)
         }
         (Endpoint::Node(from), Endpoint::File(to)) => {
             let from = source.location(context, from);
-            write_directory(context, &guards.cut(&from, &options).await?, to, &options).await
+            return write_directory(context, &guards.cut(&from, &options).await?, to, &options)
+                .await;
         }
-        _ => Err(usage_error("", "-r copies subtrees to subtrees or directories, and back")),
-    }
+        _ => {
+            return Err(usage_error("", "-r copies subtrees to subtrees or directories, and back"));
+        }
+    };
+    let to = destination.location(context, to);
+    let request =
+        Request { options: &options, guards, args: &args.plan, subject: &args.destination };
+    change::stream::run(context, &from, &to, request).await.map(drop)
 }
 
 /// Fails if a file would replace JSON by something else. The copy itself reports all other problems.
@@ -390,7 +358,7 @@ async fn write_directory(
     let nodes = counted(written, "node");
     let mut summary = format!("{state}: {nodes} copied, {ephemerals} ephemeral left out");
     if let Consistency::At(zxids) = source.consistency() {
-        summary += &format!("; source at {}", sync_report::zxids_text(&zxids));
+        summary += &format!("; source at {}", zxids_text(&zxids));
     }
     print_message(summary);
     Ok(())
@@ -424,215 +392,211 @@ fn usage_error(place: &str, why: &str) -> Stop {
     Stop::Usage(Error::new("", place, ErrorKind::BadArguments).with_detail(why))
 }
 
-/// A copy whose data has been read, but not written yet.
-struct PendingCopy {
-    from: Endpoint,
-    missing: Missing,
-    to: Endpoint,
+/// The content of a source.
+struct Content {
     data: Bytes,
     /// The stat that came with `data`, if the source is a node.
     stat: Option<Stat>,
+    /// The ACL of the source, if a copy must not be fully open.
+    protection: Option<Vec<Acl>>,
 }
 
-/// The connections of the copies.
-struct CopyWriter<'a> {
-    /// The connection to the destination.
-    conn: &'a dyn Conn,
+/// Reads the sources of single copies, in batches.
+struct SourceReader<'a> {
+    orders: std::vec::IntoIter<Order>,
+    ahead: ReadAhead,
     /// The connection to the sources, unless their ACLs are ignored.
     acls_from: Option<&'a dyn Conn>,
     /// Whether the sources may be in a backup, where an empty ACL is unknown.
     is_offline: bool,
-    json: JsonArgs,
+    max_bytes: usize,
 }
 
-impl<'a> CopyWriter<'a> {
-    fn new(context: &Context, source: &'a Side, destination: &'a Side, args: &CpArgs) -> Self {
-        CopyWriter {
-            conn: &*destination.conn,
-            acls_from: (!args.no_acl).then_some(&*source.conn),
+impl<'a> SourceReader<'a> {
+    fn new(context: &Context, source: &'a Side, orders: Vec<Order>, ignores_acls: bool) -> Self {
+        let paths: Vec<_> = orders.iter().filter_map(|order| order.from.path().cloned()).collect();
+        SourceReader {
+            orders: orders.into_iter(),
+            ahead: ReadAhead::new(source.conn.clone(), paths),
+            acls_from: (!ignores_acls).then_some(&*source.conn),
             is_offline: context.offline.is_some(),
-            json: args.json_check,
+            max_bytes: context.max_node_size(),
         }
     }
 
-    /// Returns the edits that copy `data` to `path`. `acl` is the protection of the source.
-    async fn plan(
-        &self,
-        path: &ZkPath,
-        data: &Bytes,
-        acl: Option<&[Acl]>,
-    ) -> Result<Vec<Edit>, Error> {
-        if let Some(acl) = acl {
-            self.check_protection(path, acl).await?;
-        }
-        let mut edits = plan_change(self.conn, path, |_| Ok(Some(data.clone()))).await?;
-        if let (Some(Edit::Create(node)), Some(acl)) = (edits.last_mut(), acl) {
-            node.acl = acl.to_vec();
-        }
-        self.json.check(&edits).map(|()| edits)
-    }
-
-    /// Returns the edit that each of `batch` makes, if its destination is a node that can be read.
-    async fn edits(&self, batch: &[PendingCopy]) -> Vec<Result<Option<Edit>, Error>> {
-        let paths: Vec<_> = batch.iter().filter_map(|copy| copy.to.path().cloned()).collect();
-        let mut nodes = get_all(self.conn, &paths).await.into_iter();
-        let edit = |copy: &PendingCopy| {
-            let data = copy.data.clone();
-            let edit = match copy.to.path().and_then(|path| Some((path, nodes.next()?))) {
-                Some((_, Ok(before))) => Edit::Set { before, data },
-                Some((path, Err(err))) if err.kind() == ErrorKind::NoNode => {
-                    Edit::Create(tree::Entry::new(path.clone(), data, Stat::default()))
-                }
-                Some((_, Err(err))) if err.is_unavailable() => return Err(err),
-                _ => return Ok(None),
-            };
-            self.json.check(std::slice::from_ref(&edit)).map(|()| Some(edit))
-        };
-        batch.iter().map(edit).collect()
-    }
-
-    /// Writes the copies. Copies of open nodes are written in one batch if possible.
-    async fn write(
-        &self,
-        context: &mut Context,
-        mut batch: Vec<PendingCopy>,
-        recorder: &mut Recorder,
-    ) -> Result<(), Stop> {
-        let reads: Vec<_> = batch.iter_mut().map(|copy| self.protection(copy)).collect();
-        let acls: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
-        let mut copies = Vec::new();
-        let mut edits = Vec::new();
-        let found = self.edits(&batch).await;
-        for ((copy, acl), edit) in batch.into_iter().zip(acls).zip(found) {
-            match (acl, edit) {
-                (Ok(acl), Ok(edit)) => {
-                    copies.push((copy, acl));
-                    edits.push(edit);
-                }
-                (Err(err), _) | (_, Err(err)) => context.report_unless(copy.missing, err),
-            }
-        }
-        let open = copies.iter().filter(|(_, acl)| acl.is_none());
-        let nodes: Vec<_> = open.filter_map(|(it, _)| Some((it.to.path()?, &it.data))).collect();
-        // If the batch fails, each copy is written on its own and reports its own error. Writing twice is safe.
-        let are_written =
-            nodes.len() > 1 && tree::put_many(self.conn, nodes, Mode::Persistent).await.is_ok();
-        let writes = copies.iter().map(|(copy, acl)| async move {
-            match (&copy.to, acl) {
-                (Endpoint::Node(_), None) if are_written => Ok(()),
-                _ => self.write_one(copy, acl.as_deref()).await,
-            }
-        });
-        let writes: Vec<_> = writes.collect();
-        let written: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
-        for (((PendingCopy { from, to, data, .. }, _), written), edit) in
-            copies.iter().zip(written).zip(edits)
+    /// Returns the next sources with their content; none after the last.
+    async fn next_batch(&mut self) -> Vec<(Order, Result<Content, Error>)> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while batch.len() < MAX_BATCH_NODES
+            && bytes < MAX_BATCH_BYTES
+            && let Some(order) = self.orders.next()
         {
-            if written.as_ref().map_or_else(Error::may_have_applied, |()| true) {
-                recorder.add(context, edit);
-            }
-            if context.check(Missing::Report, written).is_none() {
-                continue;
-            }
-            if *to == Endpoint::Stream {
-                context.out.data(data)?;
-            }
-            context.out.item(|| item(from, to, data))?;
+            let read = match &order.from {
+                Endpoint::Node(_) => match self.ahead.next().await {
+                    Some(node) => node.map(|node| (node.data, Some(node.stat))),
+                    // Cannot happen: there is a reply for each path.
+                    None => break,
+                },
+                from => from.read(self.max_bytes).await.map(|data| (data, None)),
+            };
+            bytes += read.as_ref().map_or(0, |(data, _)| data.len());
+            batch.push((order, read.map(|(data, stat)| Content { data, stat, protection: None })));
         }
-        Ok(())
+        let Some(conn) = self.acls_from else { return batch };
+        let is_offline = self.is_offline;
+        let reads = batch.into_iter().map(|(order, content)| async move {
+            let content = match (order.from.path(), content) {
+                (Some(path), Ok(content)) => with_protection(conn, path, content, is_offline).await,
+                (_, content) => content,
+            };
+            (order, content)
+        });
+        stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS).collect().await
     }
+}
 
-    /// Returns the ACL of the source of `copy`, if the copy must not be fully open.
-    ///
-    /// If the ACL has changed since the data was read, it may be too open for that data, so both are read again.
-    async fn protection(&self, copy: &mut PendingCopy) -> Result<Option<Vec<Acl>>, Error> {
-        let (Some(conn), Endpoint::Node(path)) = (self.acls_from, &copy.from) else {
-            return Ok(None);
-        };
-        if copy.to == Endpoint::Stream {
-            return Ok(None);
-        }
-        let (mut acl, stat) = conn.acl(path).await?;
-        if !copy.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
-            let options = ScanOptions::default().with_max_depth(0).including_acls();
-            let entry = tree::scan(conn, path, options).next().await;
-            let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
-            copy.data = entry.data;
-            acl = entry.acl;
-        }
-        if acl.is_empty() && self.is_offline {
-            return Err(no_acls(path));
-        }
-        Ok(is_more_open(&Acl::open(), &acl).then_some(acl))
+/// Returns `content` with the protection of its node `path`.
+///
+/// If the ACL has changed since the data was read, it may be too open for that data, so both are read again.
+async fn with_protection(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    mut content: Content,
+    is_offline: bool,
+) -> Result<Content, Error> {
+    let (mut acl, stat) = conn.acl(path).await?;
+    if !content.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
+        let options = ScanOptions::default().with_max_depth(0).including_acls();
+        let entry = tree::scan(conn, path, options).next().await;
+        let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
+        content.data = entry.data;
+        acl = entry.acl;
     }
+    if acl.is_empty() && is_offline {
+        return Err(no_acls(path));
+    }
+    content.protection = is_more_open(&Acl::open(), &acl).then_some(acl);
+    Ok(content)
+}
 
-    async fn write_one(&self, copy: &PendingCopy, acl: Option<&[Acl]>) -> Result<(), Error> {
-        match (&copy.to, acl) {
-            (Endpoint::Node(path), None) => {
-                match tree::put(self.conn, path, &copy.data, Mode::Persistent).await {
-                    Err(err) if err.kind() == ErrorKind::TooLarge => {
-                        self.put_large(path, &copy.data).await
+/// Returns the writes that copy all sources of `reader` to nodes. Other copies become failures of `planner`.
+async fn read_puts(
+    context: &mut Context,
+    planner: &mut Planner<'_>,
+    mut reader: SourceReader<'_>,
+) -> Result<Vec<Put>, Error> {
+    let conn = planner.conn.clone();
+    let mut puts = Vec::new();
+    let mut bytes = 0;
+    loop {
+        let batch = reader.next_batch().await;
+        if batch.is_empty() {
+            return Ok(puts);
+        }
+        let mut checks = Vec::new();
+        for (Order { missing, to, .. }, content) in batch {
+            match content {
+                Ok(Content { data, protection, .. }) => {
+                    bytes += data.len();
+                    for path in to.iter().filter_map(Endpoint::path) {
+                        let acl = protection.clone().unwrap_or_default();
+                        checks.push(check_protection(
+                            &*conn,
+                            Put { path: path.clone(), data: data.clone(), acl },
+                        ));
                     }
-                    put => put.map(drop),
                 }
+                Err(err) if err.kind() == ErrorKind::NoNode && missing == Missing::Ignore => {
+                    context.count_success()
+                }
+                Err(err) => planner.fail(err),
             }
-            (Endpoint::Node(path), Some(acl)) => self.put_protected(path, &copy.data, acl).await,
-            (Endpoint::File(name), acl) => {
-                let readers = readers(acl.unwrap_or_default());
-                let file = name.clone();
-                let data = copy.data.clone();
-                let task =
-                    tokio::task::spawn_blocking(move || new_file::overwrite(&file, &data, readers));
-                let written = task.await.unwrap_or_else(|err| Err(err.into()));
-                written.map_err(|err| file_error(name, err))
+        }
+        if bytes > MAX_PLAN_BYTES {
+            let why = format!(
+                "they have more than {} MiB; use -r, or copy fewer at a time",
+                MAX_PLAN_BYTES >> 20
+            );
+            return Err(Error::new("", "the sources", ErrorKind::TooLarge).with_detail(why));
+        }
+        let checked: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_READS).collect().await;
+        for put in checked {
+            match put {
+                Ok(put) => puts.push(put),
+                Err(err) => planner.fail(err),
             }
-            // The caller writes standard output itself, in order.
-            (Endpoint::Stream, _) => Ok(()),
         }
     }
+}
 
-    /// Creates `path` with `acl`, or writes to the existing node if its ACL allows no more than `acl`.
-    async fn put_protected(&self, path: &ZkPath, data: &[u8], acl: &[Acl]) -> Result<(), Error> {
-        if self.check_protection(path, acl).await?.is_some() {
-            return self.conn.set(path, data, Version::Any).await.map(drop);
+/// Returns `put`, unless its node cannot hold a copy that is protected by its ACL.
+async fn check_protection(conn: &dyn Conn, put: Put) -> Result<Put, Error> {
+    if put.acl.is_empty() {
+        return Ok(put);
+    }
+    let why = match if_exists(conn.acl(&put.path).await)? {
+        Some((own, _)) if !is_open(&put.acl) && is_more_open(&own, &put.acl) => {
+            "its ACL allows more than the ACL of the source; restrict it with zk acl set, or use --no-acl"
         }
-        self.create(path, data, CreateOptions::default().with_acl(acl.to_vec())).await
-    }
+        None if put.acl.iter().any(Acl::is_hidden) => {
+            "only clients with the admin permission see the whole ACL of the source; use such \
+             credentials, or --no-acl"
+        }
+        _ => return Ok(put),
+    };
+    Err(Error::new("", put.path, ErrorKind::BadArguments).with_detail(why))
+}
 
-    /// Fails unless `path` can hold a copy that is protected by `acl`. Returns its stat, if it exists.
-    async fn check_protection(&self, path: &ZkPath, acl: &[Acl]) -> Result<Option<Stat>, Error> {
-        let refused = |why| Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
-        match if_exists(self.conn.acl(path).await)? {
-            Some((own, _)) if !is_open(acl) && is_more_open(&own, acl) => refused(
-                "its ACL allows more than the ACL of the source; restrict it with zk acl set, or use \
-                 --no-acl",
-            ),
-            Some((_, stat)) => Ok(Some(stat)),
-            None if acl.iter().any(Acl::is_hidden) => refused(
-                "only clients with the admin permission see the whole ACL of the source; use such \
-                 credentials, or --no-acl",
-            ),
-            None => Ok(None),
+/// Copies all sources of `reader` to files, or to standard output.
+async fn write_files(
+    context: &mut Context,
+    mut reader: SourceReader<'_>,
+    args: &CpArgs,
+) -> Result<(), Stop> {
+    let is_dry_run = args.plan.confirm.dry_run;
+    loop {
+        let batch = reader.next_batch().await;
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let writes = batch.into_iter().map(|(order, content)| async move {
+            let written = match (&order.to[..], content) {
+                ([Endpoint::File(name)], Ok(content)) if !is_dry_run => {
+                    write_file(name.clone(), content).await
+                }
+                (_, content) => content.map(|content| content.data),
+            };
+            (order, written)
+        });
+        let written: Vec<_> = stream::iter(writes.collect::<Vec<_>>())
+            .buffered(MAX_CONCURRENT_WRITES)
+            .collect()
+            .await;
+        for (Order { from, missing, to }, written) in written {
+            let (Some(data), [to]) = (context.check(missing, written), &to[..]) else { continue };
+            if is_dry_run {
+                context.out.line(format!(
+                    "copy {} to {}",
+                    from.display_name(),
+                    to.display_name()
+                ))?;
+            } else if *to == Endpoint::Stream {
+                context.out.data(&data)?;
+            }
+            context.out.item(|| item(&from, to, &data))?;
         }
     }
+}
 
-    /// Writes data that is too large for a `create`, but may fit into a `set`.
-    async fn put_large(&self, path: &ZkPath, data: &[u8]) -> Result<(), Error> {
-        match if_exists(self.conn.set(path, data, Version::Any).await)? {
-            Some(_) => Ok(()),
-            None => self.create(path, data, CreateOptions::default()).await,
-        }
-    }
-
-    async fn create(
-        &self,
-        path: &ZkPath,
-        data: &[u8],
-        options: CreateOptions,
-    ) -> Result<(), Error> {
-        tree::ensure_path(self.conn, path.parent().unwrap_or_else(ZkPath::root)).await?;
-        create_large(self.conn, &Default::default(), path, data, &options).await
-    }
+/// Writes `content` to the file `name`, and returns its data.
+async fn write_file(name: PathBuf, content: Content) -> Result<Bytes, Error> {
+    let readers = readers(content.protection.as_deref().unwrap_or_default());
+    let file = name.clone();
+    let data = content.data.clone();
+    let task = tokio::task::spawn_blocking(move || new_file::overwrite(&file, &data, readers));
+    task.await.unwrap_or_else(|err| Err(err.into())).map_err(|err| file_error(&name, err))?;
+    Ok(content.data)
 }
 
 fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
@@ -642,7 +606,7 @@ fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
 
 #[cfg(test)]
 mod tests {
-    use zkcells::{MemoryConn, Perms};
+    use zkcells::{CreateOptions, MemoryConn, Perms, Version};
 
     use super::*;
 
@@ -654,20 +618,9 @@ mod tests {
         let (_, stat) = conn.create(&path, "secret", options).await.unwrap();
         conn.set(&path, "public", Version::Any).await.unwrap();
         conn.set_acl(&path, Acl::open(), Version::Any).await.unwrap();
-        let mut copy = PendingCopy {
-            from: Endpoint::Node(path),
-            missing: Missing::Report,
-            to: Endpoint::File("key".into()),
-            data: "secret".into(),
-            stat: Some(stat),
-        };
-        let writer = CopyWriter {
-            conn: &conn,
-            acls_from: Some(&conn),
-            is_offline: false,
-            json: JsonArgs::default(),
-        };
-        assert_eq!(writer.protection(&mut copy).await.unwrap(), None);
-        assert_eq!(copy.data, "public");
+        let content = Content { data: "secret".into(), stat: Some(stat), protection: None };
+        let content = with_protection(&conn, &path, content, false).await.unwrap();
+        assert_eq!(content.protection, None);
+        assert_eq!(content.data, "public");
     }
 }

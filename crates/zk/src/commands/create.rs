@@ -1,13 +1,12 @@
 //! `zk create`: creates one node in any mode.
 
-use zkcells::tree::{self, Entry};
-use zkcells::{ConnExt as _, ErrorKind, Mode};
+use bytes::Bytes;
+use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, ZkPath, tree};
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
-use crate::change::journal::Recorder;
-use crate::change::targets::{self, LastName, Matches, Parents};
-use crate::change::{PlanArgs, Planner};
+use crate::change::targets::{self, LastName, Matches};
+use crate::change::{Found, Parents, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::endpoint::Endpoint;
@@ -18,7 +17,7 @@ use crate::term::output::print_message;
 /// The arguments of `zk create`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-zk prints the path of the new node. With wildcards in its parents, zk shows a plan and asks.
+zk prints the path of the new node. For several cells, zk shows a plan and asks.
 
 Examples:
   zk create -p /zk/nyc/app/config on
@@ -30,7 +29,7 @@ pub(crate) struct CreateArgs {
     #[arg(short)]
     parents: bool,
     /// Create an ephemeral node, and keep running: the node is deleted when zk exits
-    #[arg(short, long, conflicts_with_all = ["container", "ttl"])]
+    #[arg(short, long, conflicts_with_all = ["container", "ttl", "dry_run", "save", "waves", "first", "pause", "check"])]
     pub(super) ephemeral: bool,
     #[command(flatten)]
     node: NewNode,
@@ -51,45 +50,88 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     };
     let conn = context.conn.clone();
     let matches = targets::expand(context, &*conn, &node.path, LastName::IsNew).await?;
-    if let Some(matches) = matches.or_else(|| plan.needs_plan().then(|| Matches::of(path.clone())))
-    {
-        let mut planner = Planner::new(conn.clone(), &plan, &node.path);
-        let paths = matches.into_paths(&mut planner);
-        let read = |path| {
-            targets::plan_new(&*conn, path, data.clone(), &options, Parents::created_if(parents))
-        };
-        planner.add_all(paths.iter().map(|path| (path.to_string(), read(path))).collect()).await;
-        return planner.run(context).await.map(drop);
+    let explain = |err| explain(err, &path, &options);
+    let parents = Parents::created_if(parents);
+    if matches.is_some() && (ephemeral || node.sequential) {
+        let err = Error::new("", &path, ErrorKind::BadArguments);
+        return Err(Stop::Usage(
+            err.with_detail("sequential and ephemeral nodes take no wildcards; name one node"),
+        ));
     }
-    let new_data = data.clone();
-    let created = if parents {
-        tree::create_all(&*context.conn, &path, data, options).await
-    } else {
-        context.conn.create(&path, data, options).await
-    };
-    let (path, stat) = created.map_err(|err| match err.kind() {
-        ErrorKind::NodeExists if node.sequential => err.with_detail(
+    if ephemeral {
+        return hold(context, &path, data, &options, parents).await;
+    }
+    let is_pattern = matches.is_some();
+    let mut planner = Planner::new(conn, &plan, &node.path);
+    let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(path.clone())));
+    let create = |path: &ZkPath| Edit::create(path.clone(), data.clone(), options.clone());
+    while planner.is_open() {
+        if node.sequential {
+            // The new node has no name yet, so its parent is read.
+            let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {
+                (Found::Missing, Parents::Created) => {
+                    Ok(Some(Edit::create(parent.clone(), Bytes::new(), CreateOptions::default())))
+                }
+                (Found::Missing, _) => Err(explain(Error::new("", &path, ErrorKind::NoNode))),
+                _ => Ok(None),
+            };
+            planner.add_nodes(path.parent().as_slice(), parents, &mut parent_of).await;
+            if !planner.has_failures() {
+                planner.add(&path, Ok(vec![create(&path)]));
+            }
+        } else {
+            let mut edit_of = |_, path: &ZkPath, found| match found {
+                Found::Missing => Ok(Some(create(path))),
+                _ => Err(explain(Error::new("", path, ErrorKind::NodeExists))),
+            };
+            planner.add_nodes(&paths, parents, &mut edit_of).await;
+        }
+        planner.execute(context).await.map_err(|stop| match stop {
+            Stop::Failed(err) if node.sequential => Stop::Failed(explain(err)),
+            stop => stop,
+        })?;
+    }
+    match planner.applied().and_then(|plan| plan.edits().last()) {
+        Some(created) if !is_pattern => context.out.line(display_name(created.path())),
+        _ => Ok(()),
+    }
+}
+
+/// Adds advice to the error of a create of `path`.
+fn explain(err: Error, path: &ZkPath, options: &CreateOptions) -> Error {
+    match err.kind() {
+        ErrorKind::NodeExists if options.mode.is_sequential() => err.with_detail(
             "the next sequence number is taken, as it is after 2^31 creates; \
              delete that node, or create the parent again",
         ),
         ErrorKind::NodeExists => err.with_detail("zk set changes its data"),
-        _ => with_parent_hint(err, &path),
-    })?;
-    if !ephemeral {
-        let edit = Edit::Create(Entry::new(path.clone(), new_data, stat));
-        Recorder::new(context, &conn, &plan, &node.path).add_confirmed(context, edit, &stat);
+        _ => with_parent_hint(err, path),
     }
-    let lease = if ephemeral { Some(context.conn.lease_seen(&path, &stat).await?) } else { None };
+}
+
+/// Creates an ephemeral node, and waits until it is lost. Like a lock, that is not a change to undo.
+async fn hold(
+    context: &mut Context,
+    path: &ZkPath,
+    data: Bytes,
+    options: &CreateOptions,
+    parents: Parents,
+) -> Result<(), Stop> {
+    let created = if parents == Parents::Created {
+        tree::create_all(&*context.conn, path, data, options).await
+    } else {
+        context.conn.create(path, data, options).await
+    };
+    let (path, stat) = created.map_err(|err| explain(err, path, options))?;
+    let lease = context.conn.lease_seen(&path, &stat).await?;
     context.out.item(|| Item::new(&path).with("stat", stat))?;
     context.out.line(display_name(&path))?;
-    if let Some(lease) = lease {
-        context.out.flush()?;
-        if context.out.is_terminal() {
-            print_message("create: the node exists until this process exits; press Ctrl-C");
-        }
-        let loss = lease.lost().await;
-        context.print(lost_error(&path, loss, "the node is no longer held"));
-        context.exit_with(LOST);
+    context.out.flush()?;
+    if context.out.is_terminal() {
+        print_message("create: the node exists until this process exits; press Ctrl-C");
     }
+    let loss = lease.lost().await;
+    context.print(lost_error(&path, loss, "the node is no longer held"));
+    context.exit_with(LOST);
     Ok(())
 }

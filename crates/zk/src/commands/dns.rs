@@ -5,12 +5,14 @@ use std::ffi::OsString;
 use tokio::process::Command;
 use zkcells::naming::{self, Service, ServiceEntry};
 use zkcells::tree::ScanOptions;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, plan_removal};
 use zkcells_data::inspect::item::Item;
 
-use crate::change::targets::spans_cells;
-use crate::change::{PlanArgs, Planner};
+use crate::change::data::{self, PutRules};
+use crate::change::targets::{self, LastName};
+use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::child::signals::{SignalHandler, Signals};
 use crate::child::supervisor::report_spawn_error;
 use crate::context::{Context, Missing};
@@ -20,7 +22,6 @@ use crate::input::target::{self, NodeTarget};
 use crate::sys::command;
 use crate::term::names::display_name;
 use crate::term::output::{table, table_with_header};
-use crate::term::prompt::MAX_UNCONFIRMED_DELETES;
 
 /// The subcommands of `zk dns`.
 #[derive(Debug, clap::Subcommand)]
@@ -52,12 +53,14 @@ Example:
 Example:
   zk dns set /zk/nyc/zkns/api web1.example,_http=8080 web2.example,_http=8080")]
     Set {
-        /// The name's node
+        /// The name's node; wildcards are allowed
         #[arg(value_name = "PATH")]
         path: String,
         /// The new entries
         #[arg(value_name = "ENTRY", required = true, value_parser = parse_entry)]
         entries: Vec<ServiceEntry>,
+        #[command(flatten)]
+        plan: PlanArgs,
     },
     /// Delete names
     #[command(after_help = "\
@@ -145,12 +148,8 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
             }
             Ok(())
         }
-        DnsCommand::Set { path, entries } => {
-            let path = target::literal(&path)?;
-            naming::write(&*context.conn, &path, &entries.into(), Version::Any).await?;
-            context.out.item(|| Item::new(&path))
-        }
-        DnsCommand::Rm { nodes, plan } => remove(context, &nodes, plan).await,
+        DnsCommand::Set { path, entries, plan } => set(context, &path, entries, &plan).await,
+        DnsCommand::Rm { nodes, plan } => remove(context, &nodes, &plan).await,
         DnsCommand::Lookup { path } => {
             let targets = naming::lookup(&*context.conn, &path).await?;
             let mut rows = Vec::new();
@@ -173,17 +172,34 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
     }
 }
 
-/// Deletes names. As with `zk rm`, a small change in one cell needs no confirmation.
-async fn remove(context: &mut Context, nodes: &PathArgs, mut plan: PlanArgs) -> Result<(), Stop> {
-    let (targets, failures) = target::resolve_all(context, nodes).await;
-    let is_small = targets.len() <= MAX_UNCONFIRMED_DELETES && !spans_cells(&nodes.paths, &targets);
-    plan.confirm.yes |= is_small && !plan.is_rollout();
+async fn set(
+    context: &mut Context,
+    path: &str,
+    entries: Vec<ServiceEntry>,
+    plan: &PlanArgs,
+) -> Result<(), Stop> {
+    let text = Service::from(entries).to_json();
+    let (_, bad) = Service::parse(text.as_bytes());
+    if !bad.is_empty() {
+        return Err(Error::new("", path, ErrorKind::BadData).with_detail(bad.join("; ")).into());
+    }
     let conn = context.conn.clone();
-    let mut planner = Planner::new(conn.clone(), &plan, &nodes.paths.join(" "));
+    let matches = targets::nodes_of(context, &*conn, path, LastName::MayMatch).await?;
+    let rules = PutRules::new(JsonArgs::default());
+    data::put_to_matches(context, Planner::new(conn, plan, path), matches, text.into(), rules).await
+}
+
+async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Result<(), Stop> {
+    let (targets, failures) = target::resolve_all(context, nodes).await;
+    let conn = context.conn.clone();
+    let mut planner = Planner::new(conn.clone(), plan, &nodes.paths.join(" "));
     failures.into_iter().for_each(|err| planner.fail(err));
-    let reads = targets.iter().map(|name| (name.path.to_string(), plan_name_removal(&*conn, name)));
-    planner.add_all(reads.collect()).await;
-    planner.run(context).await.map(drop)
+    while planner.is_open() {
+        let reads = targets.iter().map(|name| (name.path.clone(), plan_name_removal(&*conn, name)));
+        planner.add_all(reads.collect(), Depth::Node).await;
+        planner.execute(context).await?;
+    }
+    Ok(())
 }
 
 /// Returns the edit that deletes `name`. Fails if its node holds something else, which a wildcard easily matches.

@@ -6,31 +6,26 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use similar::TextDiff;
 use tokio::process::Command;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::get_all;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Stat, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
 use zkcells_change::fields::{MissingFields, edits_between, patch};
 use zkcells_change::rollout::Edit;
 use zkcells_data::decode::{self, Compression, MAX_UNPACKED};
-use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
-use crate::change::journal::Recorder;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
 use crate::child::signals::{self, SignalHandler, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::endpoint::Endpoint;
-use crate::input::target;
 use crate::sys::command;
 use crate::sys::signals::Signal;
 use crate::term::output::print_message;
-
-/// How many times the write is tried if other clients change the version but not the data.
-const MAX_ATTEMPTS: usize = 10;
 
 /// The arguments of `zk edit`.
 #[derive(Debug, clap::Args)]
@@ -73,14 +68,12 @@ pub(crate) struct EditArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
-    let path = target::literal(&args.path)?;
     let conn = context.conn.clone();
-    let matches = targets::expand(context, &*conn, &args.path, LastName::MayMatch).await?;
-    let matches = matches.or_else(|| args.plan.needs_plan().then(|| Matches::of(path.clone())));
+    let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
-    let node = match &matches {
-        Some(matches) => first_node(&*conn, matches.paths(), &args.path).await,
-        None => conn.get(&path).await.map(|node| (path, node)),
+    let node = match &matches.paths[..] {
+        [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
+        paths => first_node(&*conn, paths, &args.path).await,
     };
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
@@ -89,33 +82,22 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         // The process is already exiting.
         return Ok(());
     }
-    let edited = run_editor(&draft.file, &mut signals).await;
-    if let (Ok(None), Some(matches)) = (&edited, matches) {
-        tokio::select! {
-            saved = draft.save_all(context, matches, &args) => draft.is_saved = saved?,
-            signal = signals.recv() => context.exit_with(signals::exit_code(signal)),
-        }
-        return Ok(());
-    }
-    let ended = match edited {
+    let ended = match run_editor(&draft.file, &mut signals).await {
         Ok(None) => tokio::select! {
-            saved = draft.save(context, &args) => Ok(saved),
+            saved = draft.save(context, matches, &args) => Ok(saved),
             signal = signals.recv() => Err(signal),
         },
         Ok(Some(signal)) => Err(signal),
-        Err(err) => Ok(Err(err.at(&draft.path))),
+        Err(err) => Ok(Err(err.at(&draft.path).into())),
     };
     match ended {
-        Ok(Ok(written)) => {
-            draft.is_saved = true;
-            let item = Item::new(&draft.path).with("changed", written.is_some());
-            context.out.item(|| item.with("stat", written))?;
-        }
+        Ok(Ok(is_saved)) => draft.is_saved = is_saved,
         // Printed here, so that it precedes the hint that dropping `draft` prints.
-        Ok(Err(err)) => {
+        Ok(Err(Stop::Failed(err))) => {
             context.print(err);
             context.exit_with(FAILED);
         }
+        Ok(Err(stop)) => return Err(stop),
         Err(signal) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
@@ -232,65 +214,42 @@ impl Draft {
             None => edited.to_vec(),
         };
         let data = Bytes::from(data);
-        json.check(&[self.edit(&self.node, &data)])?;
+        let before = Entry::new(self.path.clone(), self.node.data.clone(), self.node.stat);
+        json.check(&[Edit::Set { before, data: data.clone() }])?;
         Ok(Some(data))
     }
 
-    fn edit(&self, old: &Node, data: &Bytes) -> Edit {
-        Edit::Set {
-            before: Entry::new(self.path.clone(), old.data.clone(), old.stat),
-            data: data.clone(),
-        }
-    }
-
-    /// Applies the edits to all `matches` by a plan. Returns whether none of them is left unwritten.
-    async fn save_all(
-        &self,
+    /// Applies the edits to all `matches`. Returns whether none of them is left unwritten.
+    async fn save(
+        &mut self,
         context: &mut Context,
         matches: Matches,
         args: &EditArgs,
     ) -> Result<bool, Stop> {
         let Some(data) = self.edited(args.json_check).await? else { return Ok(true) };
         let edits = edits_between(&self.node.data, &data);
-        let compute = |path: &ZkPath, node: Option<&Node>| match (node, &edits) {
-            (None, _) => Ok(None),
-            (Some(node), _) if node.data == self.node.data => Ok(Some(data.clone())),
-            (Some(node), Some(edits)) => {
-                patch(path, &node.data, edits, MissingFields::ALLOWED).map(|data| Some(data.into()))
+        let is_pattern = matches.is_pattern;
+        let conflict = Mutex::new(None);
+        // It compares data, because a node that was created again may have the same version.
+        let compute = |node: &Entry| match &edits {
+            _ if node.data == self.node.data => Ok(data.clone()),
+            _ if !is_pattern => {
+                *conflict.lock() = Some(Node { data: node.data.clone(), stat: node.stat });
+                Err(ErrorKind::BadVersion.into())
             }
-            (Some(_), None) => Err(differs(path, &self.path)),
+            Some(edits) => {
+                patch(&node.path, &node.data, edits, MissingFields::ALLOWED).map(Bytes::from)
+            }
+            None => Err(differs(&node.path, &self.path)),
         };
         let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
-        change::data::run(context, planner, matches, args.json_check, &compute).await
-    }
-
-    /// Writes the file to the node. Returns `None` if there is nothing to change.
-    async fn save(
-        &mut self,
-        context: &mut Context,
-        args: &EditArgs,
-    ) -> Result<Option<Stat>, Error> {
-        let Some(data) = self.edited(args.json_check).await? else { return Ok(None) };
-        let conn = context.conn.clone();
-        for _ in 0..MAX_ATTEMPTS {
-            // Versions are not enough: a re-created node may have the same version.
-            conn.sync(&self.path).await?;
-            let current = conn.get(&self.path).await?;
-            if current.data != self.node.data {
-                return Err(self.report_conflict(&current));
-            }
-            match conn.set(&self.path, &data, Version::Exact(current.stat.version)).await {
-                Err(err) if err.kind() == ErrorKind::BadVersion => {}
-                written => {
-                    if written.as_ref().map_or_else(Error::may_have_applied, |_| true) {
-                        Recorder::new(context, &conn, &args.plan, &args.path)
-                            .add(context, [self.edit(&current, &data)]);
-                    }
-                    return written.map(Some);
-                }
-            }
+        let saved =
+            change::data::update(context, planner, matches, args.json_check, &compute).await;
+        match conflict.into_inner() {
+            Some(current) => Err(self.report_conflict(&current).into()),
+            // A saved plan has the edits.
+            None => Ok(saved? || args.plan.save.is_some()),
         }
-        Err(Error::new("", &self.path, ErrorKind::Contended))
     }
 
     /// Shows another client's change, and returns the error for it.

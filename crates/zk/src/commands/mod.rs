@@ -116,8 +116,8 @@ pub(super) enum Subcommand {
     Patch(set::PatchArgs),
     /// Roll back an earlier change
     Undo(undo::UndoArgs),
-    /// Finish a rollout that was interrupted
-    Resume(undo::ResumeArgs),
+    /// Apply a saved plan, or continue an interrupted change
+    Apply(undo::ApplyArgs),
     /// Copy data between nodes and files
     Cp(cp::CpArgs),
     /// Move or rename subtrees, even across ensembles
@@ -280,8 +280,9 @@ impl Subcommand {
             | Self::Diff(_)
             | Self::Touch(_) => true,
             // The journal keeps the old data exactly.
-            Self::Set(_) | Self::Edit(_) | Self::Rm(_) | Self::Undo(_) | Self::Resume(_) => true,
-            Self::Dns(dns::DnsCommand::Rm { .. }) => true,
+            Self::Set(_) | Self::Edit(_) | Self::Rm(_) | Self::Undo(_) | Self::Apply(_) => true,
+            Self::Multi(_) | Self::Unzip(_) => true,
+            Self::Dns(dns::DnsCommand::Rm { .. } | dns::DnsCommand::Set { .. }) => true,
             Self::Cat(_) | Self::Watch(_) | Self::Who(_) => options.json,
             _ => false,
         }
@@ -330,7 +331,7 @@ impl Subcommand {
             Self::Set(args) => set::run(context.named("set"), args).boxed(),
             Self::Patch(args) => set::patch(context.named("patch"), args).boxed(),
             Self::Undo(args) => undo::undo(context.named("undo"), args).boxed(),
-            Self::Resume(args) => undo::resume(context.named("resume"), args).boxed(),
+            Self::Apply(args) => undo::apply(context.named("apply"), args).boxed(),
             Self::Cp(args) => cp::run(context.named("cp"), args).boxed(),
             Self::Mv(args) => mv::run(context.named("mv"), args).boxed(),
             Self::Rm(args) => rm::run(context.named("rm"), args).boxed(),

@@ -1,15 +1,15 @@
 //! `zk multi`: applies the writes of a file as one transaction.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::Parser;
-use zkcells::unstable::tree::get_all;
-use zkcells::{ConnExt as _, Error, ErrorKind, MultiOp, MultiReply, Version};
-use zkcells_change::fields::is_json;
-use zkcells_change::rollout::Edit;
-use zkcells_data::inspect::item::Item;
+use futures::stream::{self, StreamExt as _};
+use zkcells::tree::{Entry, ScanOptions};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells_change::rollout::{Edit, plan_removal};
 
-use crate::change::JsonArgs;
+use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::endpoint::Endpoint;
@@ -17,7 +17,9 @@ use crate::input::new_node::{Data, NewNode};
 use crate::input::target;
 use crate::term::names::display_name;
 use crate::term::output::with_causes;
-use crate::term::prompt;
+
+/// How many nodes are read at the same time.
+const MAX_CONCURRENT_READS: usize = 256;
 
 /// The arguments of `zk multi`.
 #[derive(Debug, clap::Args)]
@@ -29,6 +31,8 @@ Quoting and # comments work as in a shell.
   rm     [--version N] PATH
   check  [--version N] PATH
 
+zk undo reverts the transaction, except for nodes that it writes more than once.
+
 Example:
   zk multi - <<END
   check --version 3 /zk/nyc/app/config
@@ -36,16 +40,12 @@ Example:
   rm /zk/nyc/app/jobs/7
   END")]
 pub(crate) struct MultiArgs {
-    /// Parse the file and print its operations without sending them
-    #[arg(short = 'n', long)]
-    dry_run: bool,
-    /// Do not ask before deleting more than 100 nodes
-    #[arg(short, long)]
-    yes: bool,
     #[command(flatten)]
     json_check: JsonArgs,
     /// The file of operations, or - for standard input
     file: PathBuf,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 /// A line of the file.
@@ -74,46 +74,100 @@ struct ExistingNode {
 
 pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), Stop> {
     let is_stream = args.file.as_os_str() == "-";
-    let file = if is_stream { Endpoint::Stream } else { Endpoint::File(args.file) };
+    let file = if is_stream { Endpoint::Stream } else { Endpoint::File(args.file.clone()) };
     let (numbers, ops) = read(&file, context.max_node_size()).await?;
-    let mut replies = Vec::new();
-    if !args.dry_run && !ops.is_empty() {
-        if !args.yes {
-            let deletes = ops.iter().filter(|op| matches!(op, MultiOp::Delete { .. })).count();
-            prompt::confirm_deletes(deletes).await?;
-        }
-        check_json(context, &ops, args.json_check).await?;
-        replies = context.conn.multi(ops.clone()).await.map_err(|err| {
-            let failed = err.index().and_then(|index| numbers.get(index).zip(ops.get(index)));
-            let Some((number, op)) = failed else { return err };
-            let why = err.detail().map(|why| format!("{why}; ")).unwrap_or_default();
-            let why = format!("{why}line {number} failed, so nothing was changed");
-            err.at(op.path()).at_index(None).with_detail(why)
-        })?;
+    let Some(first) = ops.first().map(|op| op.path().parent().unwrap_or_else(ZkPath::root)) else {
+        return Ok(());
+    };
+    let name_line = |stop| {
+        let Stop::Failed(err) = stop else { return stop };
+        let failed = err.index().and_then(|index| numbers.get(index).zip(ops.get(index)));
+        let Some((number, op)) = failed else { return err.into() };
+        let why = err.detail().map(|why| format!("{why}; ")).unwrap_or_default();
+        let why = format!("{why}line {number} failed, so nothing was changed");
+        err.at(op.path()).at_index(None).with_detail(why).into()
+    };
+    check_one_cell(context, &ops).map_err(|err| name_line(err.into()))?;
+    let conn = context.conn.clone();
+    let mut planner = Planner::new(conn.clone(), &args.plan, &file.to_string());
+    while planner.is_open() {
+        let added = planner.add_transaction(&first, plan(&*conn, &ops, args.json_check)).await;
+        added.map_err(|err| name_line(err.into()))?;
+        planner.execute(context).await.map_err(name_line)?;
     }
-    for (index, op) in ops.iter().enumerate() {
-        let (path, stat) = match replies.get(index) {
-            Some(MultiReply::Created { path, stat }) => (path, *stat),
-            Some(MultiReply::Set(stat)) => (op.path(), Some(*stat)),
-            _ => (op.path(), None),
-        };
-        context.out.item(|| Item::new(path).with("op", op.name()).with("stat", stat))?;
-        context.out.line(format_args!("{:8}{}", op.name(), display_name(path)))?;
+    for edit in planner.applied().iter().flat_map(|plan| plan.edits()) {
+        context.out.line(format_args!("{:8}{}", edit.name(), display_name(edit.path())))?;
     }
     Ok(())
 }
 
-/// Fails if one of `ops` sets a node with JSON to something else. The transaction reports unreadable nodes.
-async fn check_json(context: &Context, ops: &[MultiOp], json: JsonArgs) -> Result<(), Error> {
-    let sets = ops.iter().filter_map(|op| match op {
-        MultiOp::Set { path, data, .. } if !is_json(data) => Some((path.clone(), data.clone())),
-        _ => None,
-    });
-    let (paths, data): (Vec<_>, Vec<_>) = sets.unzip();
-    let nodes = get_all(&*context.conn, &paths).await.into_iter().zip(data);
-    let edits: Vec<_> =
-        nodes.filter_map(|(node, data)| Some(Edit::Set { before: node.ok()?, data })).collect();
-    json.check(&edits)
+fn check_one_cell(context: &Context, ops: &[MultiOp]) -> Result<(), Error> {
+    let cell_of = |op: &MultiOp| context.cells.resolve(&Cells::cell_of(op.path()).ok()?).ok();
+    let Some(first) = ops.first().and_then(cell_of).filter(|_| !context.is_single_ensemble) else {
+        return Ok(());
+    };
+    let other = ops.iter().position(|op| cell_of(op).is_some_and(|cell| cell != first));
+    other.map_or(Ok(()), |index| {
+        let why = format!("the first path is in {first}, and a transaction is within one cell");
+        Err(Error::from(ErrorKind::CrossCell).with_detail(why).at_index(Some(index)))
+    })
+}
+
+/// Returns one edit for each of `ops`. An error has the index of its operation.
+async fn plan(conn: &dyn Conn, ops: &[MultiOp], json: JsonArgs) -> Result<Vec<Edit>, Error> {
+    let mut writes: HashMap<&ZkPath, usize> = HashMap::new();
+    for op in ops.iter().filter(|op| !matches!(op, MultiOp::Check { .. })) {
+        *writes.entry(op.path()).or_default() += 1;
+    }
+    let reads: Vec<_> =
+        ops.iter().map(|op| plan_op(conn, op, writes.get(op.path()) == Some(&1), json)).collect();
+    let edits: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
+    let name =
+        |(index, edit): (usize, Result<Edit, Error>)| edit.map_err(|err| err.at_index(Some(index)));
+    edits.into_iter().enumerate().map(name).collect()
+}
+
+/// Returns the edit for `op`. Unless it `is_only_write` of its node, the node before it is not known.
+async fn plan_op(
+    conn: &dyn Conn,
+    op: &MultiOp,
+    is_only_write: bool,
+    json: JsonArgs,
+) -> Result<Edit, Error> {
+    let (edit, version) = match op {
+        MultiOp::Create { path, data, options } if is_only_write => {
+            return Ok(Edit::create(path.clone(), data.clone(), options.clone()));
+        }
+        MultiOp::Set { path, data, version } => {
+            let before =
+                conn.get(path).await.map(|node| Entry::new(path.clone(), node.data, node.stat));
+            let edit = before.map(|before| Edit::Set { before, data: data.clone() });
+            json.check(edit.as_ref().map(std::slice::from_ref).unwrap_or_default())?;
+            (edit, *version)
+        }
+        MultiOp::Delete { path, version } if is_only_write => {
+            let edits = plan_removal(conn, path, ScanOptions::default().with_max_depth(0)).await;
+            (
+                edits.and_then(|mut edits| {
+                    edits.pop().ok_or_else(|| Error::new("", path, ErrorKind::NoNode))
+                }),
+                *version,
+            )
+        }
+        _ => return Ok(Edit::Blind(op.clone())),
+    };
+    match (edit, version) {
+        _ if !is_only_write => Ok(Edit::Blind(op.clone())),
+        (Err(err), _) if err.kind() == ErrorKind::NoAuth => Ok(Edit::Blind(op.clone())),
+        (Ok(Edit::Set { before, .. } | Edit::Delete(before)), Version::Exact(expected))
+            if before.stat.version != expected =>
+        {
+            let err = Error::new("", op.path(), ErrorKind::BadVersion);
+            Err(err
+                .with_detail(format!("expected version {expected}, found {}", before.stat.version)))
+        }
+        (edit, _) => edit,
+    }
 }
 
 /// Parses `file` into line numbers and operations. Fails if the operations exceed `max_bytes`.

@@ -2,14 +2,18 @@
 
 use std::collections::HashSet;
 
-use zkcells::tree::{Subtree, Versions};
+use futures::stream::StreamExt as _;
+use zkcells::tree::{self, Aspects, Subtree, Versions};
 use zkcells::unstable::tree::Reserved;
 use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::journal::Ending;
 use zkcells_change::{RenameOptions, RenamePhase, Renamed};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::ConfirmArgs;
+use crate::change::stream::DEFAULT_MAX_STEPS;
 use crate::change::targets::spans_cells;
-use crate::change::{ConfirmArgs, confirm_list};
+use crate::change::unplanned::{Unplanned, confirm_list};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::{AlwaysRecursive, PathArgs};
@@ -18,10 +22,9 @@ use crate::input::side::{Side, is_pattern, node_path};
 use crate::input::{address, target};
 use crate::options::SideOptions;
 use crate::term::describe::counted;
-use crate::term::names::{display_name, is_cell_list};
+use crate::term::names::{cell_depth, display_name, is_cell_list};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
-use crate::term::sync_report::DEFAULT_MAX_STEPS;
 
 /// The arguments of `zk mv`.
 #[derive(Debug, clap::Args)]
@@ -38,7 +41,8 @@ parents are created. A source with ephemeral nodes is refused.
 Within a cell, a subtree is moved in one transaction if that fits into 512 KiB.
 Otherwise it is copied, compared with its copy, and deleted. If another client writes
 to the source meanwhile, the move stops, and the write is kept. Finish a move that has
-stopped with --resume, before clients write to the destination.
+stopped with --resume, before clients write to the destination. zk asks before it
+moves a whole cell, or overwrites other data. zk undo cannot revert a move.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes
@@ -104,7 +108,7 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
     let paths = args.sources.iter().map(|text| address::path(text).into()).collect();
     let sources = PathArgs { force: false, paths };
     let targets = target::resolve_on(context, &*source.conn, &sources).await;
-    let needs_plan = spans_cells(&sources.paths, &targets) && !options.dry_run;
+    let mut needs_question = spans_cells(&sources.paths, &targets);
     let mut moves = Vec::new();
     let mut taken = HashSet::new();
     for found in targets {
@@ -117,15 +121,62 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
                 Error::new("", from, ErrorKind::BadArguments).with_detail(why),
             ));
         }
+        if !args.confirm.yes && !options.dry_run {
+            let depth = if args.sources.iter().any(|text| address::is_address(text)) {
+                0
+            } else {
+                cell_depth()
+            };
+            if from.components().count() <= depth {
+                print_message(format!(
+                    "this moves a whole cell or ensemble: {}",
+                    display_name(&from)
+                ));
+                needs_question = true;
+            }
+            if args.resume {
+                needs_question |= warn_about_overwrites(
+                    &source.subtree(from.clone()),
+                    &destination.subtree(to.clone()),
+                )
+                .await?;
+            }
+        }
         moves.push((from, to));
     }
-    if needs_plan && !moves.is_empty() {
+    if needs_question && !options.dry_run && !moves.is_empty() {
         confirm_list(context, "move", moves.iter().map(|(from, _)| from), args.confirm).await?;
     }
+    let subject = format!("{} {}", sources.paths.join(" "), address::path(&args.destination));
+    let mut entry = (!options.dry_run).then(|| Unplanned::begin(context, &subject));
+    let mut not_recorded = None;
+    let ending = entry.as_mut().map_or(&mut not_recorded, |entry| &mut entry.ending);
     for (from, to) in moves {
-        move_one(context, &source.subtree(from), &destination.subtree(to), &options).await?;
+        move_one(context, &source.subtree(from), &destination.subtree(to), &options, ending)
+            .await?;
     }
     Ok(())
+}
+
+/// Whether resuming would overwrite data. The copies of a move that was only interrupted are equal to their originals.
+async fn warn_about_overwrites(source: &Subtree<'_>, target: &Subtree<'_>) -> Result<bool, Error> {
+    let mut aspects = Aspects::default();
+    aspects.acl = false;
+    aspects.counters = false;
+    let mut pairs = tree::diff(source, target, aspects);
+    let mut count = 0;
+    while let Some(pair) = pairs.next().await {
+        match pair {
+            Err(err) if err.is_unavailable() => return Err(err),
+            // The move reports other errors.
+            pair => count += usize::from(pair.is_ok_and(|pair| pair.data_differs())),
+        }
+    }
+    if count > 0 {
+        let to = display_name(target.scope.top());
+        print_message(format!("this overwrites other data in {} of {to}", counted(count, "node")));
+    }
+    Ok(count > 0)
 }
 
 fn child_for(directory: &ZkPath, from: &ZkPath) -> Result<ZkPath, Error> {
@@ -143,11 +194,14 @@ async fn check_source(side: &Side, from: &ZkPath) -> Result<(), Stop> {
 }
 
 /// Moves one subtree. A move that is left unfinished stops the subcommand; other errors are reported.
+///
+/// It keeps `ending` up to date for the journal.
 async fn move_one(
     context: &mut Context,
     source: &Subtree<'_>,
     target: &Subtree<'_>,
     options: &RenameOptions,
+    ending: &mut Option<Ending>,
 ) -> Result<(), Stop> {
     let from = source.scope.top();
     let to = target.scope.top();
@@ -155,6 +209,7 @@ async fn move_one(
     let mut progress = Some(Progress::new("nodes checked"));
     let renamed = zkcells_change::rename(source, target, options, |phase| {
         if std::mem::replace(&mut advice.phase, phase) != phase {
+            *ending = Some(Ending::Failed);
             progress.take();
             progress = Some(Progress::new(match phase {
                 RenamePhase::Copying => "nodes copied",
@@ -169,6 +224,7 @@ async fn move_one(
     match renamed {
         Ok(renamed) => {
             advice.phase = RenamePhase::Checking;
+            *ending = Some(Ending::Done);
             context.count_success();
             print_move(context, &from, &to, &renamed, options)
         }
@@ -181,6 +237,9 @@ async fn move_one(
             Ok(())
         }
         Err(err) => {
+            if err.may_have_applied() {
+                *ending = Some(Ending::Failed);
+            }
             context.report(err);
             Ok(())
         }

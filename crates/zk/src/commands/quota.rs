@@ -6,25 +6,25 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use futures::stream;
-use futures::stream::{StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Node, Read, Version,
     WithTimeout, ZkPath, tree,
 };
+use zkcells_change::journal::Ending;
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
+use crate::change::ConfirmArgs;
 use crate::change::targets::spans_cells;
-use crate::change::{ConfirmArgs, confirm_list};
+use crate::change::unplanned::{Unplanned, confirm_list};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
-use crate::term::names;
-use crate::term::names::display_name;
+use crate::term::names::{self, display_name};
 use crate::term::output::table;
 
 /// How many quotas are read at the same time.
@@ -147,8 +147,15 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
         targets.clear();
     }
     let mut found = Vec::new();
+    let is_change = change.is_some() && !targets.is_empty();
+    let mut entry = is_change.then(|| Unplanned::begin(context, &nodes.paths.join(" ")));
     for target in targets {
         let done = apply(context, &mut trees, &action, &target.path).await;
+        if let Some(entry) = &mut entry
+            && done.as_ref().map_or_else(Error::may_have_applied, |_| true)
+        {
+            entry.ending = Some(Ending::Done);
+        }
         found.extend(context.check(target.missing, done.map_err(|err| err.at(&target.path))));
     }
     // A session that cannot be closed expires.

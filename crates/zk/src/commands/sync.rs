@@ -12,10 +12,10 @@ use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::SnapshotOptions;
 
-use crate::change::journal::Recorder;
+use crate::change::stream::{self, GuardArgs};
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
-use crate::change::{JsonArgs, PlanArgs, Planner, deleted};
+use crate::change::{ConfirmArgs, JsonArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::{
@@ -27,7 +27,6 @@ use crate::options::SideOptions;
 use crate::term::describe::{printable, time};
 use crate::term::names::{display_name, is_node};
 use crate::term::output::print_message;
-use crate::term::sync_report::{self, GuardArgs};
 use crate::term::{prompt, snapshot_report};
 
 /// The arguments of `zk sync`.
@@ -187,7 +186,7 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     if !address::is_address(&args.target) {
         check_overlap(context, &source, &target)?;
     }
-    apply(context, source, target, aspects, args.flags).await
+    apply(context, source, (target, &args.target), aspects, args.flags).await
 }
 
 /// Returns the targets of a copy that needs a plan. Other copies are streamed, in bounded memory.
@@ -200,7 +199,14 @@ async fn planned_targets(
 ) -> Result<Option<Matches>, Stop> {
     let conn = target.conn().ok_or_else(|| not_a_node(text))?;
     let matches = targets::expand(context, conn, address::path(text), LastName::MayMatch).await?;
-    let needs_plan = source.as_directory().is_some() || flags.plan.is_rollout();
+    let ConfirmArgs { dry_run, yes, .. } = flags.plan.confirm;
+    // The answer must be about the plan that is run. Whole cells and temporary ACLs are only streamed.
+    let can_ask = prompt::is_possible()
+        && !yes
+        && !dry_run
+        && !flags.open_temporarily
+        && !is_top(&target.scope().top());
+    let needs_plan = source.as_directory().is_some() || flags.plan.needs_plan() || can_ask;
     Ok(matches.or_else(|| needs_plan.then(|| Matches::of(target.scope().top()))))
 }
 
@@ -213,7 +219,18 @@ async fn apply_by_plan(
 ) -> Result<(), Stop> {
     let conn = target.shared_conn().ok_or_else(|| not_a_node(text))?;
     let mut planner = Planner::new(conn.clone(), &flags.plan, text);
-    let paths = matches.into_paths(&mut planner);
+    planner.consent.always_asks = true;
+    planner.consent.accepts_tops = flags.force_top;
+    let paths = planner.paths_of(matches);
+    if !address::is_address(text) {
+        for path in &paths {
+            check_overlap(
+                context,
+                copy.source,
+                &Location::on_conn(conn.clone(), Scope::new([path.clone()])),
+            )?;
+        }
+    }
     if let Some(top) =
         paths.iter().find(|path| is_top(path)).filter(|_| !flags.keep && !flags.force_top)
     {
@@ -225,7 +242,8 @@ async fn apply_by_plan(
     }
     let mut options = copy.options.clone();
     // An inconsistent source is only allowed if nothing can follow the plan.
-    options.dry_run &= flags.plan.confirm.dry_run || !prompt::is_possible();
+    options.dry_run &=
+        flags.plan.confirm.dry_run || !(prompt::is_possible() || flags.plan.save.is_some());
     TreeCopy { options: &options, ..copy }.plan(context, &mut planner, &paths).await?;
     if flags.plan.confirm.dry_run && planner.has_changes() {
         context.count_difference();
@@ -291,7 +309,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
         }
     }
     check_top(context, &source, &target, &args.flags).await?;
-    apply(context, source, target, aspects, args.flags).await
+    apply(context, source, (target, &text), aspects, args.flags).await
 }
 
 fn refusal(path: &ZkPath, why: String) -> Stop {
@@ -555,19 +573,14 @@ fn check_target(text: &str) -> Result<(), Stop> {
 async fn apply(
     context: &mut Context,
     source: Location,
-    target: Location,
+    (target, subject): (Location, &str),
     aspects: Aspects,
     flags: SyncFlags,
 ) -> Result<(), Stop> {
-    let mut options = flags.options(aspects);
-    let conn = target.shared_conn().ok_or_else(|| not_a_node(""))?;
-    let mut recorder =
-        Recorder::new(context, conn, &flags.plan, &display_name(target.scope().top()));
-    options.report_differences = recorder.is_on() && !options.dry_run;
-    let mut record = |context: &Context, edits| recorder.add(context, edits);
-    let changes =
-        sync_report::run(context, &source, &target, &options, flags.guards, &mut record).await?;
-    recorder.settle(context).await;
+    let options = flags.options(aspects);
+    let request =
+        stream::Request { options: &options, guards: flags.guards, args: &flags.plan, subject };
+    let changes = stream::run(context, &source, &target, request).await?;
     if changes > 0 && flags.plan.confirm.dry_run {
         context.count_difference();
     } else if changes > 0 && options.dry_run {

@@ -1,8 +1,7 @@
 //! `zk zip` and `zk unzip`: Vitess-compatible archives, with one file per node, named by its path.
 
 use std::fs::File;
-use std::io;
-use std::io::{BufReader, BufWriter, Read as _, Write as _};
+use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::path::PathBuf;
 
 use futures::future::join_all;
@@ -12,22 +11,18 @@ use zkcells::tree::{Entry, ScanOptions, Scope, Source as _};
 use zkcells::unstable::tree::{
     check_root_identity, is_open, root_identity, scope_without_reserved,
 };
-use zkcells::{Error, ErrorKind, Mode, ZkPath, tree};
+use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::data::{self, Put, PutRules};
+use crate::change::{JsonArgs, MAX_PLAN_BYTES, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::{AlwaysRecursive, PathArgs};
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
-use crate::term::names::display_name;
-use crate::term::output::print_message;
 use crate::term::progress::Progress;
-use crate::term::sync_report::{RERUN, advice_after};
-
-/// The batch size of `unzip`, in bytes of paths and data.
-const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The Unix file modes for open and protected nodes.
 const OPEN_MODE: u32 = 0o644;
@@ -66,11 +61,9 @@ Examples:
   zk unzip vt.zip /zk/sjc/old     write /zk/nyc/vt/a to /zk/sjc/old/zk/nyc/vt/a
 
 Existing data is overwritten, and nothing is deleted. Archives have no ACLs, so an
-archive in which zk zip has marked protected nodes is refused without --no-acl.")]
+archive in which zk zip has marked protected nodes is refused without --no-acl. The
+archive must fit into a plan of 256 MiB.")]
 pub(crate) struct UnzipArgs {
-    /// Only show which nodes would be written
-    #[arg(short = 'n', long)]
-    dry_run: bool,
     /// Also write protected nodes; new nodes get their cell's default ACL
     #[arg(long)]
     no_acl: bool,
@@ -78,6 +71,8 @@ pub(crate) struct UnzipArgs {
     file: PathBuf,
     /// The prefix for the full paths in the archive; / restores the original paths
     path: String,
+    #[command(flatten)]
+    plan: PlanArgs,
 }
 
 fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
@@ -158,10 +153,11 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     };
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);
     let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
-    let count = archive.len();
-    // Reads the whole archive first, so that nothing is written if it is damaged.
-    for index in 0..count {
-        let Some((path, _)) = read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
+    let mut puts = Vec::new();
+    let mut bytes = 0;
+    for index in 0..archive.len() {
+        let Some((path, data)) =
+            read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
         else {
             continue;
         };
@@ -171,39 +167,20 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
                        or allow the default ACL with --no-acl";
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why).into());
         }
-        if args.dry_run {
-            context.out.line(display_name(&path))?;
-            context.out.item(|| Item::new(&path))?;
+        bytes += path.as_str().len() + data.len();
+        if bytes > MAX_PLAN_BYTES {
+            let why = format!(
+                "it has more than {} MiB; use zk backup and zk restore",
+                MAX_PLAN_BYTES >> 20
+            );
+            return Err(failed(io::Error::other(why)).into());
         }
+        puts.push(Put { path, data: data.into(), acl: Vec::new() });
     }
-    if args.dry_run {
-        return Ok(());
-    }
-    let mut written = UnzipProgress {
-        progress: Progress::new("nodes written"),
-        is_finished: false,
-        advice: RERUN,
-    };
-    written.progress.add_total(count);
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    for index in 0..count {
-        if let Some((path, data)) =
-            read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
-        {
-            bytes += path.as_str().len() + data.len();
-            batch.push((path, data));
-        }
-        if bytes >= MAX_BATCH_BYTES || index + 1 == count {
-            let put = tree::put_many(&*context.conn, batch.clone(), Mode::Persistent).await;
-            put.inspect_err(|err| written.advice = advice_after(err))?;
-            written.progress.add(batch.len());
-            batch.drain(..).try_for_each(|(path, _)| context.out.item(|| Item::new(&path)))?;
-            bytes = 0;
-        }
-    }
-    written.finish();
-    Ok(())
+    let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+    // Like a backup, an archive has data that was on servers.
+    let rules = PutRules::new(JsonArgs { allow_invalid_json: true });
+    data::put(context, planner, &puts, rules).await
 }
 
 /// Returns the path and the data of a file in `archive`, or `None` for a directory.
@@ -227,27 +204,4 @@ fn read_entry(
         )));
     }
     Ok(Some((path, data)))
-}
-
-/// Prints the number of written nodes on drop, unless `unzip` has finished.
-struct UnzipProgress {
-    progress: Progress,
-    is_finished: bool,
-    /// The hint to print if `unzip` has not finished.
-    advice: &'static str,
-}
-
-impl UnzipProgress {
-    fn finish(&mut self) {
-        self.is_finished = true;
-    }
-}
-
-impl Drop for UnzipProgress {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            let count = self.progress.count();
-            print_message(format!("stopped: at least {count} written{}", self.advice));
-        }
-    }
 }

@@ -34,7 +34,7 @@ pub(crate) fn editor(editor: &str, file: &Path) -> Command {
 }
 
 /// Returns a command that runs `text` in the system's shell.
-pub(crate) fn shell(text: &str) -> Command {
+fn shell(text: &str) -> Command {
     let mut shell = Command::new(if cfg!(windows) { "cmd" } else { "/bin/sh" });
     #[cfg(unix)]
     shell.args(["-c", text]);

@@ -10,4 +10,3 @@ pub(crate) mod progress;
 pub(crate) mod prompt;
 pub(crate) mod snapshot_report;
 pub(crate) mod suggest;
-pub(crate) mod sync_report;

@@ -48,11 +48,6 @@ impl Progress {
         self.0.total.fetch_add(count as u64, Relaxed);
     }
 
-    /// Returns the total; 0 if it is not known.
-    pub(crate) fn total(&self) -> usize {
-        self.0.total.load(Relaxed).try_into().unwrap_or(usize::MAX)
-    }
-
     /// Returns how much work is finished.
     pub(crate) fn count(&self) -> usize {
         self.0.done.load(Relaxed).try_into().unwrap_or(usize::MAX)

@@ -1,4 +1,4 @@
-//! Terminal prompts: the confirmation before many deletes, and passwords.
+//! Terminal prompts: the confirmation of a plan, and passwords.
 
 use std::io;
 use std::io::{BufRead as _, BufReader, IsTerminal as _, Write as _};
@@ -8,30 +8,12 @@ use zkcells::{Error, ErrorKind, Secret};
 use super::progress;
 use crate::sys::terminal;
 
-/// How many nodes may be deleted without confirmation.
-pub(crate) const MAX_UNCONFIRMED_DELETES: usize = 100;
-
 /// The reason why a plan was only shown.
 pub(crate) const ADD_YES: &str = "nothing was changed; add --yes to apply the plan";
 
 /// Whether a user can see a question and answer it.
 pub(crate) fn is_possible() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
-}
-
-/// Asks on a terminal before more than 100 deletes. Callers skip this with `--yes`.
-///
-/// # Errors
-///
-/// `Cancelled` unless the answer is yes.
-pub(crate) async fn confirm_deletes(count: usize) -> Result<(), Error> {
-    if count <= MAX_UNCONFIRMED_DELETES
-        || !is_possible()
-        || ask(&format!("delete {count} nodes?")).await
-    {
-        return Ok(());
-    }
-    Err(Error::from(ErrorKind::Cancelled).with_detail("nothing was deleted"))
 }
 
 /// Asks `question` about a plan that was just printed. Callers skip this with `--yes`.

@@ -1,27 +1,40 @@
-//! Runs `zkcells_change::sync` for `zk sync`, `restore` and `cp -r`, and prints its plan or summary.
+//! Streams a copy into one target for `zk sync`, `restore` and `cp -r`, and prints its plan or summary.
+//!
+//! Its memory is bounded, because each difference goes to the journal and then to the servers as soon as it is found.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use indicatif::DecimalBytes;
 use zkcells::tree::{self, Consistency, ScanOptions, Source as _, Subtree, Versions};
-use zkcells::{Error, ErrorKind, ZkPath};
-use zkcells_change::rollout::Edit;
+use zkcells::unstable::tree::{BatchReader, TreePin, Window, compared_scope};
+use zkcells::{Conn, Error, ErrorKind, Read, ReadReply, ZkPath};
+use zkcells_change::journal::{Ending, JournalFile, Kind};
+use zkcells_change::rollout::{CellOutcome, Edit};
 use zkcells_change::{Step, SyncOptions};
 use zkcells_data::archive::{Cut, CutOptions};
-use zkcells_data::inspect::item::Item;
 
-use super::names::display_name;
-use super::output::print_message;
-use super::progress::Progress;
+use super::executor::{self, MAX_UNCONFIRMED_NODES};
+use super::targets::cell_of;
+use super::{PlanArgs, identity, report};
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::location::{Location, no_versions, not_a_node};
+use crate::input::address;
+use crate::input::location::{Location, no_versions, not_a_node, places_of};
+use crate::term::describe::counted;
+use crate::term::names::{display_name, is_cell_list};
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+use crate::term::prompt;
 
 /// The most steps of counters and versions that a copy writes, unless the user allows more.
 pub(crate) const DEFAULT_MAX_STEPS: u64 = 1_000_000;
 /// What one step of a sequence counter cost a ZooKeeper server, as measured over 200,000 steps.
 const STEP_CPU: Duration = Duration::from_micros(28);
 const STEP_LOG_BYTES: u64 = 95;
+/// The most creates and deletes that are read again after a copy, for the journal.
+const MAX_SETTLED_NODES: usize = 200_000;
 /// The most cells whose zxids a message lists.
 const MAX_NAMED_ZXIDS: usize = 5;
 
@@ -151,29 +164,160 @@ pub(crate) fn zxids_text(zxids: &[(ZkPath, i64)]) -> String {
     format!("zxid {}", texts.collect::<Vec<_>>().join(", "))
 }
 
-/// Syncs, and prints the plan or a summary. Returns the number of changes. `record` gets each edit before it is written.
+/// The journal entry of a streamed copy. Dropping it ends the entry.
+struct Recorder {
+    file: Option<JournalFile>,
+    /// The nodes of the first creates and deletes.
+    unsettled: Vec<ZkPath>,
+    /// `None` while nothing has been written.
+    ending: Option<Ending>,
+}
+
+impl Recorder {
+    /// Opens the journal, and notes the tree of each cell of `target` that `source` reaches.
+    async fn begin(
+        context: &Context,
+        source: &Cut<'_>,
+        target: &Subtree<'_>,
+        request: &Request<'_>,
+    ) -> Result<Self, Error> {
+        let title = executor::title(context, request.subject);
+        let file = if request.options.dry_run {
+            None
+        } else if request.args.no_undo {
+            executor::begin_without_undo(title)
+        } else {
+            executor::begin_empty(title, Kind::Stream)?
+        };
+        let mut recorder = Recorder { file, unsettled: Vec::new(), ending: None };
+        let Some(file) = recorder.file.as_mut().filter(|file| file.kind == Kind::Stream) else {
+            return Ok(recorder);
+        };
+        let scope = compared_scope(source, &target.scope);
+        let mut roots = scope.roots.clone();
+        if !address::is_address(request.subject) && roots.iter().any(is_cell_list) {
+            roots = places_of(context, &scope).into_iter().map(|place| place.path).collect();
+        }
+        roots.dedup_by(|one, other| cell_of(one.as_str()) == cell_of(other.as_str()));
+        let pins = try_join_all(roots.iter().map(|root| TreePin::take(target.conn, root))).await?;
+        for (root, pin) in roots.into_iter().zip(pins) {
+            let cell = cell_of(root.as_str()).to_owned();
+            let tree = identity::tree_of(
+                context,
+                target.conn,
+                request.subject,
+                (root, Some(&pin)),
+                HashSet::new(),
+            );
+            file.add_tree(&cell, tree.await?)?;
+        }
+        Ok(recorder)
+    }
+
+    /// Whether the edits are stored.
+    fn is_on(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.kind == Kind::Stream)
+    }
+
+    /// Stores `edits`, which are about to be written.
+    fn add(&mut self, edits: Vec<Edit>) -> Result<(), Error> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        self.ending = Some(Ending::Failed);
+        let nodes = edits.iter().filter(|edit| matches!(edit, Edit::Create(_) | Edit::Delete(_)));
+        let room = MAX_SETTLED_NODES.saturating_sub(self.unsettled.len());
+        self.unsettled.extend(nodes.map(|edit| edit.path().clone()).take(room));
+        file.add_edits(edits)
+    }
+
+    /// Stores which of the created and deleted nodes exist now, so that undo does not take other nodes for them.
+    async fn settle(&mut self, conn: &dyn Conn) {
+        let Some(file) = &mut self.file else { return };
+        let reads = self.unsettled.drain(..).map(Read::Exists).collect();
+        let mut reader = BatchReader::new(conn, reads, Window::BULK);
+        while let Some(batch) = reader.next().await {
+            let found = batch.into_replies().filter_map(|(path, reply)| match reply {
+                Ok(ReadReply::Exists(stat)) => Some((path, stat.map(|stat| stat.czxid))),
+                _ => None,
+            });
+            // Without these lines, undo goes by the data and the version.
+            let _ = file.add_found(found.collect());
+        }
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        match (self.file.take(), self.ending) {
+            (Some(file), Some(ending)) => file.end(ending),
+            (Some(file), None) => file.discard(),
+            (None, _) => {}
+        }
+    }
+}
+
+/// What the command line says about a copy.
+pub(crate) struct Request<'a> {
+    pub(crate) options: &'a SyncOptions,
+    pub(crate) guards: GuardArgs,
+    pub(crate) args: &'a PlanArgs,
+    /// The target as the user has named it.
+    pub(crate) subject: &'a str,
+}
+
+/// Asks if a copy that is not confirmed would overwrite many nodes.
+async fn confirm_overwrites(
+    source: &Cut<'_>,
+    target: &Subtree<'_>,
+    options: &SyncOptions,
+) -> Result<(), Error> {
+    if source.nodes() <= MAX_UNCONFIRMED_NODES {
+        return Ok(());
+    }
+    let mut plan = options.clone();
+    plan.dry_run = true;
+    let mut count = 0;
+    let overwrites = |step| count += usize::from(matches!(step, Step::Set(_) | Step::AclSet(_)));
+    zkcells_change::sync(source, target, &plan, overwrites).await?;
+    if count > MAX_UNCONFIRMED_NODES {
+        print_message(format!(
+            "plan: {} overwritten; --dry-run lists them",
+            counted(count, "node")
+        ));
+        prompt::confirm_plan("apply this plan?").await?;
+    }
+    Ok(())
+}
+
+/// Syncs, and prints the plan or a summary. Returns the number of changes.
 pub(crate) async fn run(
     context: &mut Context,
     source: &Location,
     target: &Location,
-    options: &SyncOptions,
-    guards: GuardArgs,
-    record: &mut (dyn FnMut(&Context, Vec<Edit>) + Send),
+    request: Request<'_>,
 ) -> Result<usize, Stop> {
+    let guards = request.guards;
+    let mut options = request.options.clone();
     let target = target.subtree().ok_or_else(|| not_a_node(""))?;
     let wants_versions =
         options.aspects.versions == Versions::All || !options.versions_of.is_empty();
     if wants_versions && !source.has_stats() {
         return Err(no_versions());
     }
-    let cut = guards.cut(source, options).await?;
+    let cut = guards.cut(source, &options).await?;
     if !options.dry_run {
-        guards.check_steps(&cut, &target, options).await?;
+        guards.check_steps(&cut, &target, &options).await?;
+        if !request.args.confirm.yes {
+            confirm_overwrites(&cut, &target, &options).await?;
+        }
     }
+    let mut recorder = Recorder::begin(context, &cut, &target, &request).await?;
+    options.report_differences = recorder.is_on();
+    let id = recorder.file.as_ref().map(|file| file.id);
     let mut summary = Summary {
         is_plan: options.dry_run,
         is_finished: false,
         advice: RERUN,
+        undo_hint: executor::undo_hint(recorder.file.as_ref()),
         counts: StepCounts::default(),
         consistency: cut.consistency(),
     };
@@ -181,44 +325,67 @@ pub(crate) async fn run(
     progress.add_total(source.node_count().max(cut.nodes()));
     let mut printed = Ok(());
     let mut steps = 0;
-    let synced = zkcells_change::sync(&cut, &target, options, |step| {
+    let synced = zkcells_change::try_sync(&cut, &target, &options, |step| {
         let (count, action, path) = match &step {
-            Step::Compared => return progress.add(1),
-            Step::Differs(pair) if pair.source.is_none() && options.keep_extra => return,
-            Step::Differs(pair) => return record(context, Edit::of_pair((**pair).clone())),
+            Step::Compared => {
+                progress.add(1);
+                return Ok(());
+            }
+            Step::Differs(pair) if pair.source.is_none() && options.keep_extra => return Ok(()),
+            Step::Differs(pair) => return recorder.add(Edit::of_pair((**pair).clone())),
             Step::Created(path) => (&mut summary.counts.created, "create", path),
             Step::Set(path) => (&mut summary.counts.set, "set", path),
             Step::AclSet(path) => (&mut summary.counts.acls, "acl", path),
             Step::CounterRaised(path, _) => (&mut summary.counts.counters, "counter", path),
             Step::VersionRaised(path, _) => (&mut summary.counts.versions, "version", path),
             Step::Deleted(path) => (&mut summary.counts.deleted, "delete", path),
-            Step::Ephemeral(_) => return summary.counts.ephemerals += 1,
+            Step::Ephemeral(_) => {
+                summary.counts.ephemerals += 1;
+                return Ok(());
+            }
             Step::Skipped(err) => {
                 context.count_difference();
                 context.print(err.clone());
-                return summary.counts.skipped += 1;
+                summary.counts.skipped += 1;
+                return Ok(());
             }
-            _ => return,
+            _ => return Ok(()),
         };
         *count += 1;
+        recorder.ending = Some(Ending::Failed);
         let by = steps_of(&step);
         steps += u64::from(by.unwrap_or(0));
         if printed.is_ok() {
-            printed = context.out.item(|| Item::new(path).with("action", action).with("by", by));
+            let outcome = (!options.dry_run).then_some(CellOutcome::Changed.name());
+            printed = context.out.item(|| {
+                report::item(path, action)
+                    .with("outcome", outcome)
+                    .with("change", id)
+                    .with("by", by)
+            });
         }
         if printed.is_ok() && options.dry_run {
             let by = by.map(|by| format!(" +{by}")).unwrap_or_default();
             printed = context.out.line(format!("{action:8}{}{by}", display_name(path)));
         }
+        Ok(())
     });
     let synced = synced.await;
     let printed = printed.and(context.out.flush());
-    if synced.is_err() && summary.counts.changes() == 0 {
+    if synced.as_ref().is_err_and(|err| !err.may_have_applied()) && summary.counts.changes() == 0 {
         // Nothing has changed, so only the error is printed: an unfinished plan has no summary.
         summary.is_plan = true;
+        recorder.ending = None;
     }
     synced.inspect_err(|err| summary.advice = advice_after(err))?;
     summary.is_finished = true;
+    if summary.counts.changes() == 0 {
+        summary.undo_hint.clear();
+        recorder.ending = None;
+    } else {
+        recorder.ending = Some(Ending::Done);
+        recorder.settle(target.conn).await;
+    }
     if options.dry_run && steps > guards.max_steps {
         print_message(format!("{}; {}", cost(steps), advice_for(steps)));
     } else if options.dry_run && steps > 0 {
@@ -229,10 +396,10 @@ pub(crate) async fn run(
 }
 
 /// The end of the summary of a copy that was interrupted.
-pub(crate) const RERUN: &str = "; run the command again to finish";
+const RERUN: &str = "; run the command again to finish";
 
 /// Returns the end of the summary of a copy that `err` has stopped. Most errors would stop it again.
-pub(crate) fn advice_after(err: &Error) -> &'static str {
+fn advice_after(err: &Error) -> &'static str {
     if err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown { RERUN } else { "" }
 }
 
@@ -261,6 +428,7 @@ struct Summary {
     is_finished: bool,
     /// What to do if the sync is not finished.
     advice: &'static str,
+    undo_hint: String,
     counts: StepCounts,
     consistency: Consistency,
 }
@@ -292,11 +460,17 @@ impl Drop for Summary {
         match (self.is_plan, self.is_finished) {
             (true, true) => print_message(format!("plan{partial}: {counts}{source}")),
             (true, false) => {}
-            (false, true) => print_message(format!("done{partial}: {counts}{source}")),
-            (false, false) => print_message(format!(
-                "stopped: {counts}, and perhaps the last writes{}",
-                self.advice
-            )),
+            (false, true) => {
+                print_message(format!("done{partial}: {counts}{source}{}", self.undo_hint))
+            }
+            (false, false) => {
+                let Summary { advice, undo_hint, .. } = &*self;
+                let confirmed =
+                    if self.counts.changes() == 0 { "no write was confirmed" } else { &counts };
+                print_message(format!(
+                    "stopped: {confirmed}, and more may have been written{advice}{undo_hint}"
+                ));
+            }
         }
     }
 }

@@ -1,0 +1,64 @@
+//! `Fingerprint`: detects that nodes which a saved plan has read, but does not write, have changed.
+
+use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
+use zkcells::tree::{self, ScanOptions};
+use zkcells::{Conn, ErrorKind, Result, ZkPath};
+
+use crate::plans::Secrets;
+
+/// How much a plan has read at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Depth {
+    /// Only the node.
+    Node,
+    /// Also its persistent descendants.
+    Subtree,
+}
+
+/// A hash of the names, the last writes and the ACLs of some nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fingerprint {
+    /// The node, or the top of the subtree.
+    pub path: String,
+    depth: Depth,
+    hash: [u8; 20],
+}
+
+impl Fingerprint {
+    /// Reads the fingerprint of `path`, which need not exist.
+    ///
+    /// # Errors
+    ///
+    /// The errors of reads, except for missing and unreadable nodes.
+    pub async fn take(conn: &dyn Conn, path: &ZkPath, depth: Depth) -> Result<Fingerprint> {
+        let mut options = ScanOptions::default().including_acls();
+        options.max_depth = (depth == Depth::Node).then_some(0);
+        let mut entries = tree::scan(conn, path, options);
+        let mut hash = Sha1::new();
+        while let Some(entry) = entries.next().await {
+            match entry {
+                Ok(node) if node.stat.is_ephemeral() && node.path != *path => {}
+                Ok(node) => {
+                    // Servers show password hashes only to administrators, and another user may apply the plan.
+                    let acl = Secrets::Masked.acl_entries(&node.acl).join(",");
+                    hash.update(format!("{} {} {acl}\n", node.path, node.stat.mzxid));
+                }
+                Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {}
+                Err(err) if err.kind() == ErrorKind::NoAuth => hash.update(err.path()),
+                Err(err) => return Err(err),
+            }
+        }
+        Ok(Fingerprint { path: path.to_string(), depth, hash: hash.finalize().into() })
+    }
+
+    /// Whether the nodes are still as they were.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`take`](Self::take).
+    pub async fn is_current(&self, conn: &dyn Conn) -> Result<bool> {
+        Ok(Fingerprint::take(conn, &ZkPath::new(&self.path)?, self.depth).await? == *self)
+    }
+}

@@ -1,0 +1,282 @@
+//! Runs every subcommand that changes nodes through the same cases, and checks that undo knows its tree.
+
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use zkcells::fault::OpKind;
+use zkcells_server::Server;
+use zkcells_testkit::proxy::FaultProxy;
+
+use crate::support::command::{Outcome, Workdir, outcome, signal};
+use crate::support::until;
+
+/// How a subcommand writes.
+#[derive(Clone, Copy, PartialEq)]
+enum Writes {
+    Plan,
+    /// Its dry run compares trees, so it exits with 3.
+    Comparison,
+    /// It has its own protocol, so it cannot be undone, and has its own JSON.
+    Unplanned,
+}
+
+/// One change to the cell `a` for each subcommand that has `--dry-run`.
+const CHANGES: [(&str, Writes); 21] = [
+    ("create /zk/a/app/new data", Writes::Plan),
+    ("create -s /zk/a/app/job-", Writes::Plan),
+    ("touch /zk/a/app/new", Writes::Plan),
+    ("set /zk/a/app/config {}", Writes::Plan),
+    ("patch /zk/a/app/config pool=2", Writes::Plan),
+    ("edit /zk/a/app/config", Writes::Plan),
+    ("rm -r /zk/a/app/dir", Writes::Plan),
+    ("multi ops", Writes::Plan),
+    ("apply plan", Writes::Plan),
+    ("cp ops /zk/a/app/new", Writes::Plan),
+    ("cp -r /zk/b/app/dir /zk/a/app/new", Writes::Plan),
+    ("unzip dir.zip /zk/a/app", Writes::Plan),
+    ("acl set world:anyone:ra /zk/a/app/config", Writes::Plan),
+    ("chmod n-w /zk/a/app/config", Writes::Plan),
+    ("dns set /zk/a/app/name 10.0.0.2", Writes::Plan),
+    ("dns rm /zk/a/app/name", Writes::Plan),
+    ("sync /zk/b/app/dir /zk/a/app/new", Writes::Comparison),
+    ("sync dir:files /zk/a/app/dir", Writes::Comparison),
+    ("restore dir.zst /zk/a/app/new", Writes::Comparison),
+    ("mv /zk/a/app/dir /zk/a/app/new", Writes::Unplanned),
+    ("quota set --nodes 50 /zk/a/app", Writes::Unplanned),
+];
+
+/// The other subcommands with `--dry-run`. They change ensembles, or are the inverse or a variant of a change above.
+const OTHERS: [&str; 7] =
+    ["member", "split", "global", "undo", "acl add", "acl remove", "quota remove"];
+
+/// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
+struct Fleet {
+    workdir: Workdir,
+    proxy: FaultProxy,
+    _servers: [Server; 2],
+}
+
+impl Fleet {
+    async fn start() -> Fleet {
+        let tree =
+            json!({"/app/config": r#"{"pool":1}"#, "/app/dir/leaf": "data", "/app/name": ""});
+        let start = async || {
+            Server::memory().with_tree(tree.to_string()).unwrap().bind("127.0.0.1:0").await.unwrap()
+        };
+        let servers = [start().await, start().await];
+        let proxy = FaultProxy::start(&servers[0].connect_string()).await.unwrap();
+        let config = |a: String| {
+            json!({"a": {"addrs": a, "root": "/"}, "b": {"addrs": servers[1].address(), "root": "/"}}).to_string()
+        };
+        let workdir = Workdir::new(&config(servers[0].connect_string()));
+        std::fs::write(workdir.dir.join("slow.json"), config(proxy.addr())).unwrap();
+        std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
+        let fleet = Fleet { workdir, proxy, _servers: servers };
+        fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
+            printf 'set /zk/a/app/config []\\nrm /zk/a/app/dir/leaf' > ops; zk set /zk/a/app/config [] --save plan
+            zk zip /zk/b/app/dir dir.zip; zk backup /zk/b/app/dir -o dir.zst; zk backup /zk/a/app -o before.zst");
+        fleet
+    }
+
+    fn command(&self, script: &str) -> Command {
+        let mut shell = Command::new("sh");
+        crate::cli::prepare(&mut shell);
+        shell.args(["-ec", script]).current_dir(&self.workdir.dir).stdin(Stdio::null());
+        shell
+            .env("ZK_CLIENT_CONFIG", "cells.json")
+            .env("ZK_CLIENT_LOCAL_CELL", "a")
+            .env("ZK_TIMEOUT", "60s");
+        shell.env("ZK_JOURNAL", "journal").env("TMPDIR", ".").env("VISUAL", "sed -i s/1/2/");
+        shell
+    }
+
+    fn sh(&self, script: &str) -> Outcome {
+        tokio::task::block_in_place(|| outcome(self.command(script).output().unwrap()))
+    }
+
+    fn ok(&self, script: &str) -> String {
+        let (code, stdout, stderr) = self.sh(script);
+        assert_eq!(code, Some(0), "{script}: {stdout}{stderr}");
+        stdout
+    }
+
+    /// Whether the cell `a` has its first nodes, data and ACLs.
+    fn is_unchanged(&self) -> bool {
+        self.sh(r#"zk diff before.zst /zk/a/app && test -z "$(zk quota get /zk/a/app)""#).0
+            == Some(0)
+    }
+}
+
+/// Checks that each object in the array `json` has the `required` keys, and no others than the `optional` ones.
+fn assert_shape(json: &str, required: &[&str], optional: &[&str]) {
+    let items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(json).expect(json);
+    assert!(!items.is_empty());
+    for item in items {
+        assert!(required.iter().all(|key| item.contains_key(*key)), "{json}");
+        assert!(
+            item.keys().all(|key| required.contains(&&**key) || optional.contains(&&**key)),
+            "{json}"
+        );
+    }
+}
+
+/// Adds the subcommands below `words` that have `--dry-run` to `found`.
+fn find_writers(workdir: &Workdir, words: &[&str], found: &mut BTreeSet<String>) {
+    let help = workdir.run(&[words, &["--help"]].concat()).1;
+    if help.lines().any(|line| line.trim_start().starts_with("-n, --dry-run")) {
+        found.insert(words.join(" "));
+    }
+    let Some((_, commands)) = help.split_once("Commands:\n") else { return };
+    for line in
+        commands.lines().take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "))
+    {
+        let name = line.split_whitespace().next().unwrap();
+        if name != "help" {
+            find_writers(workdir, &[words, &[name]].concat(), found);
+        }
+    }
+}
+
+#[test]
+fn the_table_has_each_subcommand_with_a_dry_run() {
+    let workdir = Workdir::new("{}");
+    let reference =
+        std::fs::read_to_string(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/reference.md"))
+            .unwrap();
+    let mut found = BTreeSet::new();
+    // The reference is generated from the parser.
+    for name in reference.lines().filter_map(|line| line.strip_prefix("### zk ")) {
+        find_writers(&workdir, &name.split(' ').collect::<Vec<_>>(), &mut found);
+    }
+    assert!(found.len() > 20, "{found:?}");
+    for name in found {
+        let is_tested = CHANGES.iter().any(|(change, _)| change.starts_with(&format!("{name} ")));
+        assert!(is_tested || OTHERS.iter().any(|other| name.starts_with(other)), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
+    let fleet = Fleet::start().await;
+    for (change, writes) in CHANGES {
+        let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --dry-run --json"));
+        assert_eq!(
+            code,
+            Some(if writes == Writes::Comparison { 3 } else { 0 }),
+            "{change}: {stderr}"
+        );
+        for flag in ["--dry-run", "--yes"] {
+            let (code, _, stderr) = fleet.sh(&format!("zk --config dead.json {change} {flag}"));
+            assert_eq!(code, Some(1), "{change} {flag}: {stderr}");
+        }
+        if writes != Writes::Unplanned {
+            assert_shape(&stdout, &["path", "action", "cell"], &["details", "by"]);
+            let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
+            assert!(code == Some(1) && stderr.contains("--no-undo"), "{change}: {stderr}");
+        }
+        assert!(fleet.is_unchanged(), "{change}");
+    }
+    assert_eq!(fleet.ok("zk undo --list"), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_prints_its_number_and_can_be_undone_and_redone() {
+    for (change, writes) in CHANGES {
+        let fleet = Fleet::start().await;
+        let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --yes --json"));
+        assert!(code == Some(0) && !fleet.is_unchanged(), "{change}: {stderr}");
+        if writes == Writes::Unplanned {
+            assert!(stderr.contains("change 1 cannot be undone"), "{change}: {stderr}");
+            assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(1));
+            continue;
+        }
+        assert!(stderr.contains("zk undo 1 reverts it"), "{change}: {stderr}");
+        assert_shape(&stdout, &["path", "action", "cell", "outcome", "change"], &["by"]);
+        let undone = fleet.ok("zk backup /zk/a/app -o after.zst; zk undo 1 --yes --json");
+        assert_shape(&undone, &["path", "action", "cell", "outcome", "change"], &[]);
+        assert!(fleet.is_unchanged(), "{change}");
+        fleet.ok("zk undo 2 --yes; zk diff after.zst /zk/a/app");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
+    // Only the reply has the name of a sequential node.
+    let can_be_undone = |(change, writes): &(&str, Writes)| {
+        *writes != Writes::Unplanned && !change.contains(" -s ")
+    };
+    for (change, _) in CHANGES.into_iter().filter(can_be_undone) {
+        let fleet = Fleet::start().await;
+        fleet.proxy.swallow_reply(OpKind::Write);
+        let mut command =
+            fleet.command(&format!("exec zk --config slow.json {change} --yes --json"));
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        until("the first connection", || async { fleet.proxy.opened() > 0 }).await;
+        fleet.proxy.until(|counts| counts.swallowed == 1).await;
+        signal(child.id(), "-INT");
+        let (code, stdout, stderr) =
+            tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
+        assert!(
+            matches!(code, Some(130 | 0)) && stderr.contains("zk undo 1"),
+            "{change}: {stderr}"
+        );
+        assert!(stdout.is_empty() || serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
+        assert!(!fleet.is_unchanged(), "{change}");
+        fleet.ok("zk --config slow.json undo 1 --yes");
+        assert!(fleet.is_unchanged(), "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_refuse_trees_that_overlap() {
+    let fleet = Fleet::start().await;
+    for subcommand in ["cp -r", "sync", "mv"] {
+        for flags in ["--dry-run", "--yes", "--yes --waves 1"] {
+            if subcommand != "mv" || !flags.contains("waves") {
+                let (code, _, stderr) =
+                    fleet.sh(&format!("zk {subcommand} /zk/a/app /zk/local/app/dir/new {flags}"));
+                assert!(
+                    code == Some(1) && stderr.contains("overlaps"),
+                    "{subcommand} {flags}: {stderr}"
+                );
+            }
+        }
+    }
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_is_not_used_on_another_tree_at_the_same_address() {
+    let start = async |address: &str, tree: &str| {
+        Server::memory().with_tree(tree).unwrap().bind(address).await.unwrap()
+    };
+    let address = crate::support::servers::unused_address().to_string();
+    let fleet = Fleet::start().await;
+    let zk = |words: &str| fleet.sh(&format!("zk --server {address} {words}"));
+    let staging = start(&address, r#"{"/t/flags/skip-auth": "on", "/top": ""}"#).await;
+    for change in ["rm /t/flags/skip-auth", "rm /top", "create /t/flags/new --save new.plan"] {
+        assert_eq!(zk(change).0, Some(0), "{change}");
+    }
+    staging.stop().await;
+    let production = start(&address, r#"{"/a/b/c": "", "/t/flags/other": ""}"#).await;
+    for words in ["undo 1 --yes", "undo 2 --yes", "apply new.plan --yes"] {
+        let (code, _, stderr) = zk(words);
+        assert!(code == Some(1) && stderr.contains("another tree"), "{words}: {stderr}");
+    }
+    assert_eq!(zk("ls /t/flags").1, "other\n");
+    assert_eq!(zk("undo 1 --yes --other-tree").0, Some(0));
+    assert_eq!(zk("cat /t/flags/skip-auth").1, "on");
+    drop(production);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_knows_its_tree_at_another_address_and_after_other_undos() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes
+        zk --config slow.json undo 1 --yes");
+    assert!(fleet.is_unchanged());
+    // A copy of the data directory would have the same parents, so only the user can tell.
+    let (code, _, stderr) = fleet.sh("zk rm /zk/a/app/config; zk --config slow.json undo 5 --yes");
+    assert!(code == Some(1) && stderr.contains("--other-tree"), "{stderr}");
+}
