@@ -5,6 +5,7 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use futures::future::{self, join};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
@@ -392,9 +393,11 @@ struct Merge<'a> {
 }
 
 /// Gives `bare`, which has only a name and data, the rest of `other`, so that it does not differ in that.
+///
+/// Null data in `bare` means that it does not state any data either.
 fn complete(bare: &mut Entry, other: &Entry) {
     bare.stat = Stat { ephemeral_owner: 0, ..other.stat };
-    if bare.data.is_empty() && other.data.is_empty() {
+    if null::is_null(&bare.data) || (bare.data.is_empty() && other.data.is_empty()) {
         bare.data = other.data.clone();
     }
 }
@@ -421,6 +424,9 @@ impl Merge<'_> {
                 match (&mut pair.source, &mut pair.target, self.only_data) {
                     (Some(bare), Some(other), [true, _]) | (Some(other), Some(bare), [_, true]) => {
                         complete(bare, other);
+                    }
+                    (Some(bare), None, [true, _]) if bare.data.is_empty() => {
+                        bare.data = Bytes::new()
                     }
                     _ => {}
                 }

@@ -437,6 +437,47 @@ fn a_directory_deletes_only_what_it_manages() {
     assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\n");
 }
 
+#[test]
+fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
+    let fleet = Fleet::new();
+    fleet.ok("echo ann:word > ann; zk touch -p '/zk/a/app/my keys/open'
+        zk --auth digest:ann create --acl auth::cdrwa '/zk/a/app/my keys/db' secret
+        zk --auth digest:ann acl set auth::cdrwa,world:anyone:r '/zk/a/app/my keys'
+        zk --auth digest:ann cp -r /zk/a/app repo; cp repo/zknode.acls first; zk --auth digest:ann cp -r /zk/a/app repo
+        cmp first repo/zknode.acls; chmod -R a+rX repo
+        zk set /zk/b/app mark; zk --auth digest:ann sync dir:repo /zk/b/app --yes");
+    assert_eq!(fleet.sh("zk cat '/zk/b/app/my keys/db'").0, Some(1));
+    assert_eq!(fleet.ok("zk acl get '/zk/b/app/my keys/open'"), "world:anyone:rwdca\n");
+    assert_eq!(fleet.ok("zk --auth digest:ann cp -r repo /zk/b/app; zk cat /zk/b/app"), "mark");
+}
+
+#[test]
+fn an_anonymous_client_cannot_make_a_sync_delete_a_protected_node() {
+    let fleet = Fleet::new();
+    let sync = "zk --auth digest:ann sync dir:dir /zk/a/app --yes";
+    fleet.ok(&format!("echo ann:word > ann; mkdir dir; touch dir/old dir/stays
+        zk --auth digest:ann acl set auth::cdrwa,world:anyone:r /zk/a/app; {sync}; rm dir/old; {sync}"));
+    assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nstays\n");
+    for attack in ["set /zk/a/zkcells/synced/%2Fapp x", "rm -r --yes /zk/a/zkcells/synced/%2Fapp"] {
+        fleet.fails(&format!("zk {attack}"), 1, "permission denied");
+    }
+    fleet.ok("zk --auth digest:ann acl set world:anyone:cdrwa /zk/a/zkcells/synced/%2Fapp; touch dir/new; rm dir/stays");
+    fleet.fails(sync, 1, "can change the record");
+}
+
+#[test]
+fn an_empty_directory_deletes_nothing_and_a_config_map_is_a_source() {
+    let fleet = Fleet::new();
+    fleet.ok("mkdir -p map/..2026_12_29 empty; echo 1 > map/..2026_12_29/key
+        ln -s ..2026_12_29 map/..data; ln -s ..data/key map/key; zk sync dir:map /zk/a/app --yes");
+    fleet.fails("zk sync dir:empty /zk/a/app --yes", 1, "--allow-empty");
+    assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nkey\n");
+    assert_eq!(
+        fleet.ok("zk sync dir:empty /zk/a/app --yes --allow-empty; zk ls /zk/a/app"),
+        "config\n"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_subtree_is_restored_from_the_files_of_its_server_without_touching_newer_nodes() {
     let server = Ensemble::start_aged(1, 1).await.unwrap();

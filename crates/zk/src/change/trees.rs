@@ -2,18 +2,23 @@
 //!
 //! A sync from a directory records the nodes that it manages in `/zkcells/synced` of each cell. It deletes only nodes
 //! in that record. The record has hashes of the paths, so it shows no names of protected nodes.
+//!
+//! Whoever can write the record can make the next sync delete a node. So the record gets the ACL of its target, and a
+//! child that keeps clients from replacing it. It is trusted only where its writers could delete nodes themselves.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use sha1::{Digest as _, Sha1};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{Entry, Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
-use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
+use zkcells::unstable::tree::is_more_open;
+use zkcells::{Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Perms, ZkPath};
 use zkcells_change::rollout::{Edit, plan_create, plan_sync};
 use zkcells_change::{Depth, SyncOptions};
 
@@ -24,11 +29,16 @@ use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
 use crate::input::location::Location;
 use crate::term::describe::counted;
-use crate::term::names::cell_depth;
+use crate::term::names::{cell_depth, shell_quoted};
 use crate::term::output::print_message;
 
 /// The most nodes whose hashes fit into a record.
 const MAX_MANAGED_NODES: usize = 50_000;
+
+/// The child of a record. Deleting it needs a permission on the record, and a node with a child cannot be deleted.
+const RECORD_CHILD: &str = "keep";
+/// How many ACLs are read at the same time.
+const MAX_CONCURRENT_ACLS: usize = 256;
 
 /// How a tree is copied.
 pub(crate) struct TreeCopy<'a> {
@@ -38,6 +48,8 @@ pub(crate) struct TreeCopy<'a> {
     pub(crate) json: JsonArgs,
     /// Whether a directory also deletes the nodes that it has never had.
     pub(crate) prune: bool,
+    /// Whether a directory without files may delete nodes.
+    pub(crate) allows_empty: bool,
 }
 
 impl TreeCopy<'_> {
@@ -133,6 +145,15 @@ impl TreeCopy<'_> {
         let mut planned = plan_sync(&directory, &target, self.options, &may_delete).await?;
         kept.fetch_add(planned.kept, Ordering::Relaxed);
         self.json.check(&planned.edits)?;
+        let deletes = planned.edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
+        let parents: BTreeSet<_> = deletes.filter_map(|edit| edit.path().parent()).collect();
+        if !parents.is_empty() && directory.paths().nth(1).is_none() && !self.allows_empty {
+            let why = "the directory has no files, as after a failed checkout; add --allow-empty to delete its nodes";
+            return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
+        }
+        if !parents.is_empty() && !self.prune {
+            check_record(conn, &record_path, parents).await?;
+        }
         if keeps_record {
             let data = record_data(&directory, top, &managed).map_err(without_record)?;
             let edits = match record {
@@ -140,7 +161,17 @@ impl TreeCopy<'_> {
                 Some(node) => {
                     vec![Edit::Set { before: Entry::new(record_path, node.data, node.stat), data }]
                 }
-                None => plan_create(conn, &record_path, data, &CreateOptions::default()).await?,
+                None => {
+                    let options = CreateOptions::default()
+                        .with_acl(record_acl(conn, top, &planned.edits).await?);
+                    let mut edits = plan_create(conn, &record_path, data, &options).await?;
+                    edits.push(Edit::create(
+                        record_path.child(RECORD_CHILD),
+                        Bytes::new(),
+                        options,
+                    ));
+                    edits
+                }
             };
             let own: HashSet<_> = planned.edits.iter().map(Edit::path).collect();
             records
@@ -150,6 +181,56 @@ impl TreeCopy<'_> {
         }
         Ok(planned.edits)
     }
+}
+
+/// Returns the ACL for a new record of the target `top`, to which `edits` are applied. Empty is the default ACL.
+async fn record_acl(conn: &dyn Conn, top: &ZkPath, edits: &[Edit]) -> Result<Vec<Acl>, Error> {
+    let planned = edits.iter().filter(|edit| edit.path() == top).find_map(|edit| match edit {
+        Edit::Create(Entry { acl, .. }) | Edit::SetAcl { acl, .. } => Some(acl.clone()),
+        _ => None,
+    });
+    let mut acl = match planned {
+        Some(acl) => acl,
+        None => conn.acl(top).await?.0,
+    };
+    if acl.iter().any(Acl::is_hidden) {
+        return Ok(vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)]);
+    }
+    acl.iter_mut()
+        .filter(|entry| entry.perms != Perms::READ)
+        .for_each(|entry| entry.perms = Perms::ALL);
+    Ok(acl)
+}
+
+/// Fails if a client could have forged `record` that may not delete the children of one of `parents`.
+async fn check_record(
+    conn: &dyn Conn,
+    record: &ZkPath,
+    parents: BTreeSet<ZkPath>,
+) -> Result<(), Error> {
+    let (acl, stat) = conn.acl(record).await?;
+    let may_forge =
+        |entry: &&Acl| entry.perms & (Perms::WRITE | Perms::DELETE | Perms::ADMIN) != Perms::NONE;
+    let as_deleter = |entry: &Acl| Acl::new(Perms::DELETE, &*entry.scheme, &*entry.id);
+    let mut forgers: Vec<_> = acl.iter().filter(may_forge).map(as_deleter).collect();
+    forgers.extend((stat.num_children == 0).then(|| Acl::world(Perms::DELETE)));
+    let reads: Vec<_> =
+        parents.iter().map(|parent| async move { (parent, conn.acl(parent).await) }).collect();
+    let mut acls = stream::iter(reads).buffered(MAX_CONCURRENT_ACLS);
+    while let Some((parent, read)) = acls.next().await {
+        let (mut acl, _) = read?;
+        acl.iter_mut()
+            .filter(|entry| entry.perms.has(Perms::ADMIN))
+            .for_each(|entry| entry.perms = Perms::ALL);
+        if is_more_open(&forgers, &acl) {
+            return Err(Error::new("", parent, ErrorKind::NoAuth).with_detail(format!(
+                "clients that may not delete its children can change the record of managed nodes; \
+                 restrict {} with zk acl set, and make sure that it has a child, or use --prune or --keep",
+                shell_quoted(record)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Whether `path` is a node in which `zk sync dir:` records what it manages, or one of its ancestors.

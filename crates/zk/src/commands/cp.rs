@@ -69,7 +69,8 @@ With -r, its ACL is replaced instead, provided that no client gains a permission
 and the node keeps an administrator.
 
 With -r, a node with children is a directory, and its own data is in the file
-zknode.data, as for solr zk cp -r. .git is left out, symbolic links are refused,
+zknode.data, as for solr zk cp -r. Without that file, a node keeps its data. The ACLs
+of protected nodes are in the file zknode.acls. .git is left out, symbolic links are refused,
 and nothing is deleted. The destination itself becomes the copy, even if it exists.
 
 Files are overwritten in place. Unless the node is world-readable, the file is
@@ -247,6 +248,7 @@ async fn plan_tree(
         guards: args.guards,
         json: args.json_check,
         prune: false,
+        allows_empty: false,
     };
     let paths: Vec<_> = to.iter().filter_map(Endpoint::path).cloned().collect();
     copy.plan(context, planner, &paths).await
@@ -312,7 +314,7 @@ async fn write_directory(
     if options.aspects.acl && !source.has_acls() {
         return Err(no_acls(&scope.top()).into());
     }
-    let mut writer = DirectoryWriter::new(scope.top(), top);
+    let mut writer = DirectoryWriter::new(scope.top(), top.clone());
     let mut scan = ScanOptions::default();
     scan.acl = options.aspects.acl;
     scan.excluded = scope.excluded;
@@ -325,6 +327,7 @@ async fn write_directory(
             Ok(entry) if skipped.as_ref().is_some_and(|path| entry.path.is_in(path)) => continue,
             Ok(entry) if entry.stat.is_ephemeral() => {
                 ephemerals += 1;
+                writer.keep_parent_of(&entry.path).map_err(|err| file_error(&top, err))?;
                 continue;
             }
             Ok(entry) => entry,
@@ -354,6 +357,12 @@ async fn write_directory(
         context.out.item(|| item(&from, &to, &entry.data))?;
     }
     context.out.flush()?;
+    if writer.protected > 0 && writer.can_state_acls() {
+        let nodes = counted(writer.protected, "protected node");
+        print_message(format!("{nodes}: zknode.acls has the ACLs, with their password hashes"));
+    } else if writer.protected > 0 {
+        print_message("the node is protected, but a single file cannot state its ACL");
+    }
     let state = if options.dry_run { "plan" } else { "done" };
     let nodes = counted(written, "node");
     let mut summary = format!("{state}: {nodes} copied, {ephemerals} ephemeral left out");

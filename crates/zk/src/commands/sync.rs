@@ -63,6 +63,9 @@ pub(crate) struct SyncArgs {
     /// From a directory: also delete the nodes that it has never had
     #[arg(long, conflicts_with = "keep")]
     prune: bool,
+    /// From a directory without files: delete nodes all the same
+    #[arg(long, conflicts_with = "keep")]
+    allow_empty: bool,
     #[command(flatten)]
     json_check: JsonArgs,
     /// A node, zk://HOST:PORT/PATH, dir:DIRECTORY, a backup or a data directory; with --server, write file:/PATH for a file
@@ -167,6 +170,10 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     check_target(&args.target)?;
     let target = Side::open_tree(context, &args.target, &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
+    if (args.prune || args.allow_empty) && source.as_directory().is_none() {
+        let why = "--prune and --allow-empty need a source such as dir:conf";
+        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+    }
     if let Some(matches) =
         planned_targets(context, &source, &target, &args.target, &args.flags).await?
     {
@@ -177,6 +184,7 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
             guards: args.flags.guards,
             json: args.json_check,
             prune: args.prune,
+            allows_empty: args.allow_empty,
         };
         return apply_by_plan(context, copy, (&target, &args.target), matches, &args.flags).await;
     }
@@ -298,6 +306,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
             guards: args.flags.guards,
             json: JsonArgs::default(),
             prune: false,
+            allows_empty: false,
         };
         return apply_by_plan(context, copy, (&target, &text), matches, &args.flags).await;
     }

@@ -1,26 +1,25 @@
 //! Directories of files as trees of nodes, in the layout of `solr zk cp -r`.
 //!
 //! A node without children is a file. A node with children is a directory, and its own data is in the file
-//! `zknode.data`. Symbolic links below the top are never followed, and `.git` is never read or written.
+//! `zknode.data`; without that file, it states no data. Symbolic links below the top are never followed, except for the
+//! one of a Kubernetes volume. `.git` is never read or written.
 //!
 //! The top may have a file `zknode.acls` with ACLs, and a directory `zknode.cells` with a directory for each cell that
 //! has files of its own.
 
-use std::collections::{BTreeMap, HashSet};
-use std::fs::File;
-use std::io::Read as _;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use bytes::Bytes;
 use futures::stream;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
-use zkcells::unstable::tree::depth_first;
-use zkcells::{Acl, Cells, Error, ErrorKind, Perms, Stat, ZkPath};
+use zkcells::unstable::tree::{depth_first, is_open};
+use zkcells::{Acl, Cells, Error, ErrorKind, Perms, Stat, ZkPath, null};
 
 use super::acl::split_entries;
-use super::new_file;
-use super::new_file::{Readers, file_error};
+use super::new_file::{self, Readers, file_error};
 use crate::context::Context;
 use crate::sys::directory::{
     IGNORES_CASE, OpenDirectory, folded, is_in_the_way, is_plain_name, open_plain,
@@ -32,6 +31,8 @@ const DATA_FILE: &str = "zknode.data";
 const ACL_FILE: &str = "zknode.acls";
 /// The directory with a tree for each cell, whose files replace the common ones.
 const CELLS_DIRECTORY: &str = "zknode.cells";
+/// The link to the current files of a mounted ConfigMap or Secret. The visible names are links through it.
+const VOLUME_LINK: &str = "..data";
 
 /// Each node and the file with its data, in the order of `walk`.
 type Listing = Vec<(ZkPath, Option<PathBuf>)>;
@@ -60,6 +61,8 @@ impl Directory {
         let real = top.canonicalize().map_err(|err| file_error(top, err))?;
         let name = real.file_name().and_then(|name| ZkPath::root().join(name.to_str()?).ok());
         let root = name.unwrap_or_else(|| ZkPath::root().child("dir"));
+        let volume = volume_files(&real);
+        let top = volume.as_deref().unwrap_or(top);
         let scope = Scope::new([root.clone()]);
         let mut directory = Directory {
             scope,
@@ -126,8 +129,7 @@ impl Directory {
     }
 
     fn parse_acl_line(&self, root: &ZkPath, line: &str) -> Result<(ZkPath, Vec<Acl>), String> {
-        let (below, entries) =
-            line.split_once(char::is_whitespace).ok_or("expected PATH ENTRIES")?;
+        let (below, entries) = split_acl_line(line).ok_or("expected PATH ENTRIES")?;
         let names = below.split('/').filter(|name| !matches!(*name, "" | "."));
         let path = names.fold(root.clone(), |path, name| path.child(name));
         if !self.nodes.iter().chain(self.cells.values().flatten()).any(|(node, _)| *node == path) {
@@ -168,7 +170,7 @@ impl Directory {
         let mut directory = Directory { scope: scope.clone(), ..self.clone() };
         let cell = Cells::cell_of(target).and_then(|cell| context.cells.resolve(&cell));
         if let Some(own) = cell.ok().and_then(|cell| self.cells.get(cell.as_str())) {
-            let mut nodes: std::collections::HashMap<_, _> = directory.nodes.into_iter().collect();
+            let mut nodes: HashMap<_, _> = directory.nodes.into_iter().collect();
             for (path, file) in own {
                 let common = nodes.entry(path.clone()).or_default();
                 *common = file.clone().or(common.take());
@@ -246,16 +248,36 @@ impl Directory {
     }
 
     fn read(&self, path: &ZkPath, file: Option<&Path>) -> Result<Entry, Error> {
+        // Null stands for whatever data the other tree has.
+        let Some(name) = file else {
+            return Ok(Entry::new(path.clone(), null::data(), Stat::default()));
+        };
         let mut data = Vec::new();
-        if let Some(name) = file {
-            let mut file = self.open_file(name)?.take(self.max_bytes as u64 + 1);
-            let size = file.read_to_end(&mut data).map_err(|err| file_error(name, err))?;
-            self.check_size(name, size as u64)?;
-        }
-        let data = Bytes::from(data);
-        let stat = Stat::default();
-        Ok(Entry::new(path.clone(), data, stat))
+        let mut file = self.open_file(name)?.take(self.max_bytes as u64 + 1);
+        let size = file.read_to_end(&mut data).map_err(|err| file_error(name, err))?;
+        self.check_size(name, size as u64)?;
+        Ok(Entry::new(path.clone(), Bytes::from(data), Stat::default()))
     }
+}
+
+/// Returns the directory with the files of `top`, if that is a volume of Kubernetes. No other link is followed.
+fn volume_files(top: &Path) -> Option<PathBuf> {
+    let name = fs::read_link(top.join(VOLUME_LINK)).ok()?;
+    let is_version = name.to_str().is_some_and(|name| name.len() > 2 && name.starts_with(".."))
+        && name.components().count() == 1;
+    Some(top.join(name))
+        .filter(|files| is_version && files.symlink_metadata().is_ok_and(|it| it.is_dir()))
+}
+
+/// Returns the path and the entries in a line of the ACL file. A path may be quoted as in JSON.
+fn split_acl_line(line: &str) -> Option<(String, &str)> {
+    if !line.starts_with('"') {
+        let (path, entries) = line.split_once(char::is_whitespace)?;
+        return Some((path.into(), entries.trim()));
+    }
+    let mut values = serde_json::Deserializer::from_str(line).into_iter();
+    let path = values.next()?.ok()?;
+    Some((path, line.get(values.byte_offset()..)?.trim()))
 }
 
 impl Source for Directory {
@@ -303,12 +325,29 @@ pub(crate) struct DirectoryWriter {
     open: Vec<(ZkPath, OpenDirectory)>,
     /// The written paths in lower case, if files do not differ by case.
     written: Option<HashSet<String>>,
+    /// The ancestors of the last node whose ACLs were stated.
+    stated: Vec<(ZkPath, Vec<Acl>)>,
+    /// The entries that the ACL file had for each path, once it has been read.
+    known_acls: Option<HashMap<String, String>>,
+    /// Whether the last line of the ACL file has no end.
+    lacks_line_end: bool,
+    /// How many protected nodes were written.
+    pub(crate) protected: usize,
 }
 
 impl DirectoryWriter {
     /// Returns a writer that puts the node `root` at `top`.
     pub(crate) fn new(root: ZkPath, top: PathBuf) -> Self {
-        DirectoryWriter { root, top, open: Vec::new(), written: IGNORES_CASE.then(HashSet::new) }
+        DirectoryWriter {
+            root,
+            top,
+            open: Vec::new(),
+            written: IGNORES_CASE.then(HashSet::new),
+            stated: Vec::new(),
+            known_acls: None,
+            lacks_line_end: false,
+            protected: 0,
+        }
     }
 
     /// Returns the name of the file or directory for the node `path`, or why it cannot have one.
@@ -351,7 +390,62 @@ impl DirectoryWriter {
             if is_in_the_way(&err) { unusable(&file, why) } else { file_error(&file, err) }
         })?;
         self.open.extend(directory.map(|directory| (entry.path.clone(), directory)));
-        Ok(())
+        self.state_acl(entry).map_err(|err| file_error(&self.top.join(ACL_FILE), err))
+    }
+
+    /// Whether the top is a directory, which can have an ACL file.
+    pub(crate) fn can_state_acls(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// Adds a line to the ACL file, unless `entry` is open or has the stated ACL of an ancestor. Other lines stay.
+    fn state_acl(&mut self, entry: &Entry) -> io::Result<()> {
+        let is_protected = !entry.acl.is_empty() && !is_open(&entry.acl);
+        self.protected += usize::from(is_protected);
+        while self.stated.pop_if(|(path, _)| !entry.path.is_in(path)).is_some() {}
+        let is_needed = self.stated.last().map_or(is_protected, |(_, acl)| *acl != entry.acl);
+        let names: Vec<_> = entry.path.components().skip(self.root.components().count()).collect();
+        let below = if names.is_empty() { ".".into() } else { names.join("/") };
+        let known = self.known_acls.get_or_insert_with(|| {
+            let text = open_plain(&self.top.join(ACL_FILE))
+                .and_then(io::read_to_string)
+                .unwrap_or_default();
+            self.lacks_line_end = !text.is_empty() && !text.ends_with('\n');
+            let lines = text.lines().filter_map(|line| split_acl_line(line.trim()));
+            lines.map(|(path, entries)| (path, entries.to_owned())).collect()
+        });
+        let entries: Vec<_> = entry.acl.iter().map(Acl::notation).collect();
+        let entries = entries.join(",");
+        let old = known.get(&below);
+        // An older line must not make a protected node more open than it is.
+        let is_stale = is_protected && old.is_some_and(|old| *old != entries);
+        let Some((_, top)) = self.open.first().filter(|_| is_needed || is_stale) else {
+            return Ok(());
+        };
+        self.stated.push((entry.path.clone(), entry.acl.clone()));
+        if old == Some(&entries) {
+            return Ok(());
+        }
+        if entries.contains(char::is_control) {
+            return Err(io::Error::other("an ACL has a control character; use zk backup"));
+        }
+        let is_plain = !below.contains(char::is_whitespace) && !below.starts_with(['#', '"']);
+        let below = if is_plain { below } else { serde_json::Value::from(below).to_string() };
+        // It has password hashes.
+        let mut file = top.file(ACL_FILE.as_ref(), 0o600)?.ok_or_else(in_the_way)?;
+        file.seek(SeekFrom::End(0))?;
+        let separator = if std::mem::take(&mut self.lacks_line_end) { "\n" } else { "" };
+        writeln!(file, "{separator}{below} {entries}")
+    }
+
+    /// Gives the directory of the parent of the ephemeral node `path` a data file, because Git drops empty directories.
+    pub(crate) fn keep_parent_of(&self, path: &ZkPath) -> io::Result<()> {
+        match self.open.iter().rfind(|(open, _)| path.parent().as_ref() == Some(open)) {
+            Some((_, directory)) if directory.is_directory(DATA_FILE.as_ref()).is_none() => {
+                write_file(directory, DATA_FILE.as_ref(), b"", Readers::Usual)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The user has named the top, so it may be a symbolic link.
@@ -386,11 +480,13 @@ fn write_file(
     data: &[u8],
     readers: Readers,
 ) -> io::Result<()> {
-    let Some(file) = parent.file(name, if readers == Readers::Owner { 0o600 } else { 0o666 })?
-    else {
-        return Err(io::Error::other("it is a hard link, or not a regular file; move it away"));
-    };
+    let mode = if readers == Readers::Owner { 0o600 } else { 0o666 };
+    let file = parent.file(name, mode)?.ok_or_else(in_the_way)?;
     new_file::replace_content(file, data, readers)
+}
+
+fn in_the_way() -> io::Error {
+    io::Error::other("it is a hard link, or not a regular file; move it away")
 }
 
 fn unusable(file: &Path, why: &str) -> Error {
