@@ -494,3 +494,23 @@ async fn a_deleted_subtree_is_restored_from_the_files_of_its_server_without_touc
     assert!(code == Some(3) && stderr.contains("deleted 1400 nodes of /zk/a/app/big"), "{stderr}");
     assert_eq!(fleet.sh("zk diff -q before.zst /zk/a/app/big").1, "~ /zk/a/app/big/1: data\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_user_chooses_among_several_deletions_and_gets_only_that_one_back() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    fleet.ok("zk touch -p /zk/a/app/jobs/1 /zk/a/app/jobs/2 /zk/a/app/jobs/3 /zk/a/app/jobs/4 /zk/a/app/config/flags
+        zk rm /zk/a/app/jobs/[123]; zk set /zk/a/app/config new; zk rm -r /zk/a/app/config
+        zk rm /zk/a/app/jobs/4; zk touch /zk/a/app/config");
+    let restore = format!("zk restore {} /zk/a/app --yes --deleted", server.data_dir(1).display());
+    let (code, stdout, stderr) = fleet.sh(&restore);
+    assert!(code == Some(1) && stderr.contains("3 deletions"), "{stderr}");
+    let line = stdout.lines().find(|line| line.ends_with("/zk/a/app/config")).expect(&stdout);
+    fleet.ok(&format!("{restore}={}", line.split(' ').next().unwrap()));
+    assert_eq!(
+        fleet.ok("zk ls -R /zk/a/app").replace("/zk/a/app/", ""),
+        "config\nconfig/flags\njobs\n"
+    );
+    assert_eq!(fleet.ok("zk cat /zk/a/app/config"), "new");
+}

@@ -1,9 +1,10 @@
-//! Finds the deletion of a subtree in the transaction logs.
+//! Finds the deletions in a subtree in the transaction logs.
 //!
 //! A recursive delete is many transactions, and the top of the subtree goes last. They are recognized as the deletes
 //! of one session, without a long pause and without another write of that session to the subtree between them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use zkcells::{Error, ErrorKind, ZkPath};
@@ -13,8 +14,8 @@ use super::{History, OfflineOptions};
 
 /// The longest pause within one deletion, in milliseconds. A client may have to reconnect.
 const MAX_PAUSE: i64 = 10_000;
-/// How long before a deletion other deletes are counted, in seconds.
-const EARLIER_SECONDS: i64 = 600;
+/// The most deletions that are returned.
+const MAX_DELETIONS: usize = 100_000;
 
 /// A run of deletes by one session in one subtree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +25,10 @@ pub struct Deletion {
     pub session: i64,
     /// The zxid of the last transaction before it began.
     pub zxid_before: i64,
+    /// The zxids of its first and last transactions.
+    pub zxids: RangeInclusive<i64>,
+    /// The last node that it has deleted. After a recursive delete, that is the top.
+    pub last_path: ZkPath,
     /// When it began, in milliseconds since 1970.
     pub start: i64,
     /// When it ended, in milliseconds since 1970.
@@ -32,10 +37,6 @@ pub struct Deletion {
     pub nodes: usize,
     /// Whether the top of the subtree was deleted, too.
     pub is_whole: bool,
-    /// How many nodes of the subtree were deleted in the ten minutes before it began.
-    pub earlier_nodes: usize,
-    /// How many nodes of the subtree were deleted after it had ended.
-    pub later_nodes: usize,
     /// How often other sessions created or set persistent nodes of the subtree while it went on.
     pub concurrent_writes: usize,
     /// The number of all creates and sets in the subtree before it began.
@@ -43,18 +44,18 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Returns the last deletion of `top`, or the largest deletion below `top` if there is none, or a later one is larger.
+    /// Returns the last 100,000 deletions at and below `top`, in the order in which they began.
     ///
     /// It blocks while it reads all logs of `directory`.
     ///
     /// # Errors
     ///
     /// `NoNode` if the logs have no such deletion, and the errors of [`History::open`].
-    pub fn find(
+    pub fn find_all(
         directory: &Path,
         options: &OfflineOptions,
         top: &ZkPath,
-    ) -> Result<Deletion, Error> {
+    ) -> Result<Vec<Deletion>, Error> {
         let mut search = Search::default();
         for transaction in History::open(directory, options)? {
             match transaction {
@@ -63,23 +64,39 @@ impl Deletion {
                 Err(_) => search.last_zxid = None,
             }
         }
-        search.best.ok_or_else(|| {
-            Error::new("", top, ErrorKind::NoNode).with_detail(format!(
+        if search.deletions.is_empty() {
+            return Err(Error::new("", top, ErrorKind::NoNode).with_detail(format!(
                 "the logs in {} show no delete of it or below it; zk log lists what they have",
                 directory.display()
-            ))
-        })
+            )));
+        }
+        Ok(search.deletions.into_values().collect())
+    }
+
+    /// Returns the nodes that it has deleted. It blocks while it reads the logs of `directory`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`History::open`].
+    pub fn paths(
+        &self,
+        directory: &Path,
+        options: &OfflineOptions,
+    ) -> Result<HashSet<ZkPath>, Error> {
+        let history = History::open(directory, options)?.flatten();
+        let own = history.filter(|it| it.session == self.session && self.zxids.contains(&it.zxid));
+        let path = |change| if let LoggedOp::Delete(path) = change { Some(path) } else { None };
+        Ok(own.flat_map(|transaction| transaction.changes).filter_map(path).collect())
     }
 }
 
 #[derive(Default)]
 struct Search {
-    /// The deletion that each session may still continue.
-    running: HashMap<i64, Deletion>,
-    best: Option<Deletion>,
+    /// The deletions, by their first zxids.
+    deletions: BTreeMap<i64, Deletion>,
+    /// The first zxid of the deletion that each session may still continue.
+    running: HashMap<i64, i64>,
     ephemerals: HashSet<ZkPath>,
-    /// The number of recent deletes in each second.
-    recent: BTreeMap<i64, usize>,
     last_zxid: Option<i64>,
     /// The number of creates and sets so far.
     writes: usize,
@@ -88,12 +105,12 @@ struct Search {
 impl Search {
     fn add(&mut self, transaction: &Transaction, top: &ZkPath) {
         let mut nodes = 0;
-        let mut is_whole = false;
+        let mut last_path = None;
         for change in &transaction.changes {
             match change {
                 LoggedOp::Delete(path) if path.is_in(top) && !self.ephemerals.remove(path) => {
                     nodes += 1;
-                    is_whole |= path == top;
+                    last_path = Some(path);
                 }
                 LoggedOp::Create { path, mode, .. } if path.is_in(top) && mode.is_ephemeral() => {
                     self.ephemerals.insert(path.clone());
@@ -111,40 +128,46 @@ impl Search {
                 _ => {}
             }
         }
-        if nodes > 0 {
-            self.add_deletes(transaction, nodes, is_whole);
+        if let Some(path) = last_path {
+            self.add_deletes(transaction, nodes, path, top);
         }
         self.last_zxid = Some(transaction.zxid);
     }
 
-    fn add_deletes(&mut self, transaction: &Transaction, nodes: usize, is_whole: bool) {
+    fn add_deletes(
+        &mut self,
+        transaction: &Transaction,
+        nodes: usize,
+        last_path: &ZkPath,
+        top: &ZkPath,
+    ) {
         let Transaction { session, time, zxid, .. } = *transaction;
-        self.recent = self.recent.split_off(&(time / 1000 - EARLIER_SECONDS));
-        let running = self.running.remove(&session).filter(|it| time - it.end <= MAX_PAUSE);
-        let mut deletion = running.unwrap_or_else(|| Deletion {
+        let is_recent =
+            |first: &i64| self.deletions.get(first).is_some_and(|it| time - it.end <= MAX_PAUSE);
+        let first = self.running.remove(&session).filter(is_recent).unwrap_or(zxid);
+        let deletion = self.deletions.entry(first).or_insert_with(|| Deletion {
             session,
             zxid_before: self.last_zxid.unwrap_or(zxid - 1),
+            zxids: zxid..=zxid,
+            last_path: last_path.clone(),
             start: time,
             end: time,
             nodes: 0,
             is_whole: false,
-            earlier_nodes: self.recent.values().sum(),
-            later_nodes: 0,
             concurrent_writes: 0,
             writes_before: self.writes,
         });
+        deletion.zxids = first..=zxid;
+        deletion.last_path = last_path.clone();
         deletion.end = time;
         deletion.nodes += nodes;
-        deletion.is_whole = is_whole;
+        deletion.is_whole = last_path == top;
         deletion.concurrent_writes = self.writes - deletion.writes_before;
-        *self.recent.entry(time / 1000).or_default() += nodes;
-        if is_whole || self.best.as_ref().is_none_or(|best| deletion.nodes >= best.nodes) {
-            self.best = Some(deletion.clone());
-        } else if let Some(best) = &mut self.best {
-            best.later_nodes += nodes;
+        if !deletion.is_whole {
+            self.running.insert(session, first);
         }
-        if !is_whole {
-            self.running.insert(session, deletion);
+        if self.deletions.len() > MAX_DELETIONS {
+            self.deletions.pop_first();
         }
     }
 }

@@ -1,5 +1,7 @@
 //! `zk restore --deleted`: creates the missing nodes of a subtree again, from the files of a server.
 
+use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::path::Path;
 
 use zkcells::conn::plumbing::Rebase;
@@ -7,9 +9,11 @@ use zkcells::tree::{Entry, ScanOptions, Source as _};
 use zkcells::unstable::tree::depth_first;
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::applied;
-use zkcells_change::rollout::Edit;
+use zkcells_change::rollout::{Edit, Evidence};
+use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, Point};
 
+use super::targets::cell_of;
 use super::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -17,16 +21,20 @@ use crate::input::location::place_of;
 use crate::input::{saved, target};
 use crate::term::describe::{counted, time};
 use crate::term::names::display_name;
-use crate::term::output::print_message;
+use crate::term::output::{print_message, table_with_header};
 
 /// The most nodes that are named as staying.
 const MAX_LEFT: usize = 10;
+/// How many of the last deletions are listed, and how many of the largest.
+const MAX_LISTED: usize = 10;
 
-/// Restores the subtree `text` as it was before its deletion, or at the point of `--at`.
+/// Restores what the deletion with the first zxid `chosen` has taken from the subtree `text`, or what its only deletion
+/// has. With `--at`, it restores all that has been deleted since then.
 pub(crate) async fn restore(
     context: &mut Context,
     directory: &Path,
     text: &str,
+    chosen: Option<i64>,
     args: &PlanArgs,
 ) -> Result<(), Stop> {
     let top = target::literal(text)?;
@@ -42,9 +50,34 @@ pub(crate) async fn restore(
     let saved_top = place_of(context, &top).and_then(|place| place.server_path);
     let saved_top = saved_top.ok_or_else(|| Error::new("", &top, ErrorKind::UnknownCell))?;
     let mut options = context.offline_options.clone();
+    let mut wanted = None;
+    if options.at.is_some() && chosen.is_some() {
+        let why = "choose a deletion or a time with --at, not both";
+        return Err(Stop::Usage(
+            Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
+        ));
+    }
     if options.at.is_none() {
-        let deletion = Deletion::find(directory, &options, &saved_top)?;
-        describe(&deletion, &top);
+        let deletions = Deletion::find_all(directory, &options, &saved_top)?;
+        let Some(deletion) = choose(&deletions, chosen) else {
+            list(context, &deletions, &Rebase::new(saved_top, top.clone()))?;
+            let why = match chosen {
+                Some(zxid) => format!("no deletion begins at {zxid:#x}"),
+                None => format!("the logs show {}", counted(deletions.len(), "deletion")),
+            };
+            let why = format!(
+                "{why}; choose one with --deleted=ZXID, or restore all since a time with --at"
+            );
+            return Err(Error::new("", top, ErrorKind::Cancelled).with_detail(why).into());
+        };
+        describe(deletion, deletions.len(), &top);
+        if !deletion.is_whole {
+            let paths = deletion.paths(directory, &options)?;
+            let with_ancestors = paths
+                .into_iter()
+                .flat_map(|path| std::iter::successors(Some(path), ZkPath::parent));
+            wanted = Some(with_ancestors.collect::<HashSet<_>>());
+        }
         if deletion.concurrent_writes > 0 {
             context.count_difference();
         }
@@ -56,7 +89,10 @@ pub(crate) async fn restore(
     let mut nodes = Vec::new();
     while let Some(entry) = entries.next().await {
         let entry = entry?;
-        if let Some(path) = to_live.apply(&entry.path).filter(|_| !entry.stat.is_ephemeral()) {
+        let is_wanted = wanted.as_ref().is_none_or(|paths| paths.contains(&entry.path));
+        if let Some(path) =
+            to_live.apply(&entry.path).filter(|_| is_wanted && !entry.stat.is_ephemeral())
+        {
             nodes.push(
                 Entry::new(path, entry.data, entry.stat).with_acl(entry.acl).with_mode(entry.mode),
             );
@@ -64,8 +100,10 @@ pub(crate) async fn restore(
     }
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
-    let mut reversal =
-        applied(nodes.into_iter().map(Edit::Delete).collect()).reversal(&*conn).await;
+    let mut deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
+    // Applications create their missing parents again, without data.
+    deletes.set_evidence(cell_of(top.as_str()), Evidence::ReceiptsOrEmpty);
+    let mut reversal = deletes.reversal(&*conn).await;
     if let Some(err) = reversal.unreachable.pop() {
         return Err(err.into());
     }
@@ -80,8 +118,53 @@ pub(crate) async fn restore(
     planner.run(context).await.map(drop)
 }
 
-fn describe(deletion: &Deletion, top: &ZkPath) {
-    let Deletion { session, zxid_before, start, nodes, earlier_nodes, .. } = *deletion;
+/// Returns the deletion that begins at the zxid `chosen`, or else the one that is meant beyond doubt.
+fn choose(deletions: &[Deletion], chosen: Option<i64>) -> Option<&Deletion> {
+    if chosen.is_some() {
+        return deletions.iter().find(|deletion| Some(*deletion.zxids.start()) == chosen);
+    }
+    let (last, earlier) = deletions.split_last()?;
+    // Smaller deletions before that of the whole subtree were its everyday work.
+    let is_routine =
+        |other: &Deletion| last.is_whole && !other.is_whole && other.nodes < last.nodes;
+    earlier.iter().all(is_routine).then_some(last)
+}
+
+/// Prints the last and the largest of `deletions`, newest first.
+fn list(context: &mut Context, deletions: &[Deletion], to_live: &Rebase) -> Result<(), Stop> {
+    let mut largest: Vec<_> = deletions.iter().rev().skip(MAX_LISTED).collect();
+    largest.sort_by_key(|deletion| Reverse(deletion.nodes));
+    largest.truncate(MAX_LISTED);
+    largest.sort_by_key(|deletion| Reverse(*deletion.zxids.start()));
+    let mut rows = Vec::new();
+    for Deletion { session, zxids, start, nodes, last_path, .. } in
+        deletions.iter().rev().take(MAX_LISTED).chain(largest)
+    {
+        let zxid = format!("{:#x}", zxids.start());
+        let session = format!("{session:#x}");
+        let path = to_live.apply(last_path).unwrap_or_else(|| last_path.clone());
+        context.out.item(|| {
+            Item::new(&path)
+                .with("zxid", &zxid)
+                .with("time", start)
+                .with("session", &session)
+                .with("nodes", nodes)
+        })?;
+        rows.push(vec![
+            zxid,
+            time(*start, "%F %T"),
+            session,
+            nodes.to_string(),
+            display_name(&path),
+        ]);
+    }
+    table_with_header(&mut context.out, &["ZXID", "TIME", "SESSION", "NODES", "LAST NODE"], &rows)?;
+    context.out.flush()
+}
+
+/// Says what `deletion`, which is one of `total`, has deleted.
+fn describe(deletion: &Deletion, total: usize, top: &ZkPath) {
+    let Deletion { session, zxid_before, start, nodes, .. } = *deletion;
     let place = if deletion.is_whole { "of" } else { "below" };
     print_message(format!(
         "session {session:#x} deleted {} {place} {} at {}; restoring the state after zxid {zxid_before:#x}",
@@ -95,17 +178,10 @@ fn describe(deletion: &Deletion, top: &ZkPath) {
             "not included: {writes} by other sessions while it went on; zk log shows them"
         ));
     }
-    if deletion.later_nodes > 0 {
-        let nodes = counted(deletion.later_nodes, "node");
+    if total > 1 {
+        let others = counted(total - 1, "other deletion");
         print_message(format!(
-            "{nodes} deleted later; zk log shows when, and --at restores the state of another time"
-        ));
-    }
-    if earlier_nodes > 0 {
-        print_message(format!(
-            "not included: {} deleted in the 10 minutes before that; --at '{}' goes back further",
-            counted(earlier_nodes, "node"),
-            time(start - 600_000, "%F %T"),
+            "not included: {others}; --at restores all that was deleted since a time"
         ));
     }
 }

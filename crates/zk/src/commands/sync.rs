@@ -86,8 +86,9 @@ Examples:
   zk restore all.zst --data-dir data      write a snapshot for new servers
   zk restore /var/lib/zookeeper /zk/nyc/app --deleted
 
---deleted finds the last deletion of PATH in a server's logs, and creates the nodes
-that are missing as they were before it began. Existing nodes stay as they are.
+--deleted finds the deletion of PATH or below it in a server's logs, and creates its nodes
+as they were before it began. If there are several, it lists them. Existing nodes stay
+as they are, unless they were created again without data.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
@@ -113,9 +114,10 @@ pub(crate) struct RestoreArgs {
     /// Restore only this subtree of the backup
     #[arg(long, value_name = "SAVED_PATH")]
     only: Option<String>,
-    /// Undo the last deletion of PATH, from a data directory; --at chooses another time
-    #[arg(long, requires = "target", conflicts_with_all = ["data_dir", "only", "exclude", "no_acl", "no_counters"])]
-    deleted: bool,
+    /// Undo a deletion at or below PATH, from a data directory; ZXID chooses one of several
+    #[arg(long, value_name = "ZXID", require_equals = true, value_parser = parse_zxid, requires = "target")]
+    #[arg(conflicts_with_all = ["data_dir", "only", "exclude", "no_acl", "no_counters"])]
+    deleted: Option<Option<i64>>,
     /// Write a snapshot into this empty directory, from which new servers start
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
@@ -260,14 +262,15 @@ async fn apply_by_plan(
 }
 
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
-    if let Some(path) = args.target.as_deref().filter(|_| args.deleted) {
+    if let Some((path, chosen)) = args.target.as_deref().zip(args.deleted) {
         if address::is_address(path) || !file_name(&args.file).is_dir() {
             let why = "it needs a server's data directory and a plain path; for other servers, use --server";
             return Err(Stop::Usage(
                 Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
             ));
         }
-        return deleted::restore(context, file_name(&args.file), path, &args.flags.plan).await;
+        return deleted::restore(context, file_name(&args.file), path, chosen, &args.flags.plan)
+            .await;
     }
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
@@ -601,6 +604,11 @@ async fn apply(
 /// Whether `path` is a whole ensemble, all cells, or one cell.
 fn is_top(path: &ZkPath) -> bool {
     matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
+}
+
+fn parse_zxid(text: &str) -> Result<i64, &'static str> {
+    let zxid = text.strip_prefix("0x").and_then(|digits| i64::from_str_radix(digits, 16).ok());
+    zxid.ok_or("expected a zxid from the list, such as 0x100000a2b")
 }
 
 /// Parses a glob, in which `*` stays within a name and `**` stands for any number of levels.
