@@ -18,9 +18,9 @@ use crate::term::output::print_message;
 /// The arguments of `zk cells add`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An ensemble in use is added as it is: /zk/NAME/x is its node /x. An empty ensemble,
-or one that has /zk/NAME, stores whole paths, as in Vitess. Nothing is written to
-the servers.
+An ensemble is added as it is: /zk/NAME/x is its node /x. One that has /zk/NAME stores
+whole paths, as in Vitess; for an empty ensemble, choose that with --root /zk/NAME.
+Nothing is written to the servers.
 
 The entry goes into the file of --config or $ZK_CLIENT_CONFIG, or else into
 ~/.config/zookeeper/zk_client.json. It includes the options for TLS and
@@ -61,7 +61,7 @@ pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop
     let top_level = top_level.without_empty_zk(conn.exists(Cells::PREFIX).await.ok().flatten());
     let root = match given_root {
         Some(root) => root,
-        None => find_root(&*conn, &name, &hosts, &top_level).await?,
+        None => find_root(&*conn, &name, &top_level).await?,
     };
     let mut entry = args.settings;
     entry.insert("addrs".into(), hosts.to_string().into());
@@ -114,7 +114,6 @@ async fn exists(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
 async fn find_root(
     conn: &dyn Conn,
     name: &CellName,
-    hosts: &Hosts,
     top_level: &TopLevel,
 ) -> Result<ZkPath, Error> {
     let top = Cells::path_of(name);
@@ -131,8 +130,7 @@ async fn find_root(
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why));
     }
-    // A chroot is the root of an application, even while it is empty.
-    Ok(if hosts.chroot().is_root() { top } else { ZkPath::root() })
+    Ok(ZkPath::root())
 }
 
 /// Adds `line` to `file`, while a lock file keeps other runs from doing the same.
