@@ -63,17 +63,19 @@ pub(super) async fn run(context: &mut Context, args: LogArgs) -> Result<(), Stop
     let pattern = pattern.transpose().map_err(Stop::Usage)?;
     let mut history = History::open(&args.directory, &context.offline_options)?;
     let mut doubtful = 0;
+    let mut has_match = false;
     for transaction in &mut history {
         match transaction {
             Ok(transaction) => {
                 context.count_success();
                 doubtful += usize::from(transaction.is_doubtful);
                 if args.session.is_none_or(|session| session == transaction.session) {
-                    let mut lines = transaction.changes.iter().flat_map(lines);
-                    lines.try_for_each(|line| match &pattern {
-                        Some(pattern) if !is_selected(pattern, line.path) => Ok(()),
-                        _ => show(&mut context.out, &transaction, line),
-                    })?;
+                    for line in transaction.changes.iter().flat_map(lines) {
+                        if pattern.as_ref().is_none_or(|pattern| is_selected(pattern, line.path)) {
+                            has_match = true;
+                            show(&mut context.out, &transaction, line)?;
+                        }
+                    }
                 }
             }
             Err(err) => {
@@ -84,6 +86,11 @@ pub(super) async fn run(context: &mut Context, args: LogArgs) -> Result<(), Stop
     }
     context.out.flush()?;
     history.warnings().iter().for_each(print_error_as_typed);
+    if !has_match && args.pattern.is_some_and(|text| text.starts_with("/zk/")) {
+        print_message(
+            "nothing matches; logs have the paths on the servers, so replace /zk/CELL by the cell's root",
+        );
+    }
     if doubtful > 0 {
         context.count_difference();
         print_message(format!(
