@@ -1,8 +1,8 @@
 //! `TreePin`: keeps the writes of a long operation in the tree that it started on.
 //!
 //! An address is not an identity: after a reconnect, a forwarded port or a DNS name may lead to another ensemble.
-//! That ensemble does not know the session. So writes are bound to a session, and move to a later session only after
-//! it has shown one of the nodes that the operation saw at its start.
+//! That ensemble does not know the session. So writes are bound to a session, and move to a later session only if
+//! one of the nodes that the operation saw at its start is still there.
 //!
 //! Copies of one data directory have the same nodes, so a pin cannot tell them apart.
 
@@ -66,6 +66,11 @@ pub enum Recognition {
 }
 
 impl TreeIdentity {
+    /// Whether nothing identifies the tree.
+    pub fn is_empty(&self) -> bool {
+        self.anchors.is_empty() && self.replicated.is_none()
+    }
+
     /// Compares the identity with the tree of the cell of `path`.
     ///
     /// # Errors
@@ -103,7 +108,7 @@ impl TreeIdentity {
         is_deleted: &(dyn Fn(&str) -> bool + Sync),
     ) -> Result<TreeIdentity> {
         self.anchors.retain(|anchor| !is_deleted(&anchor.path));
-        if !self.anchors.is_empty() || self.replicated.is_some() {
+        if !self.is_empty() {
             return Ok(self);
         }
         let names = unless_unavailable(conn.children(top).await)?.unwrap_or_default().names;

@@ -72,6 +72,8 @@ pub fn remove_all(
             }
             let now = pin.sync(conn, &path).and_then(|()| conn.exists(&path)).await;
             match (pin.czxid_of(&path), now) {
+                // Nothing was sent, so the next attempt is as good as the first.
+                (_, Ok(None)) if !has_written => {}
                 (Some(original), Ok(Some(now))) if now.czxid == original => {}
                 (_, Ok(None)) => return Ok(tally.total()),
                 (Some(_), Ok(Some(_))) => {
@@ -138,8 +140,10 @@ async fn remove_with_children(
         backoff::after_conflicts(round, Duration::MAX).await;
         let walked = match walk_partial(conn, path).await {
             Ok(walked) => walked,
-            // Another client has deleted `path`.
-            Err(err) if err.kind() == ErrorKind::NoNode => return Ok(()),
+            // Another client has deleted `path`, unless this is another tree.
+            Err(err) if err.kind() == ErrorKind::NoNode => {
+                return pin.sync(conn, path).await.map_err(|err| err.with_op(OPERATION));
+            }
             Err(err) => return Err(err.with_op(OPERATION)),
         };
         // Nodes that may not be listed can still be deleted, unless they have children.

@@ -353,6 +353,24 @@ async fn an_operation_does_not_continue_in_another_ensemble() {
 }
 
 #[tokio::test]
+async fn a_sync_into_a_new_top_node_outlasts_its_session() {
+    let source = MemoryConn::new();
+    let nodes = (0..2000).map(|n| (format!("/a/{n:04}"), vec![0; 1000]));
+    tree::create_many(&source, nodes, Mode::Persistent).await.unwrap();
+    let target = MemoryConn::new();
+    let mut created = 0;
+    let expire_once = |_| {
+        created += 1;
+        if created == 1000 {
+            target.expire();
+        }
+    };
+    let (from, to) = (Subtree::at(&source, "/a").unwrap(), Subtree::at(&target, "/new").unwrap());
+    zkcells_change::sync(&from, &to, &SyncOptions::default(), expire_once).await.unwrap();
+    assert_eq!(target.children("/new").await.unwrap().names.len(), 2000);
+}
+
+#[tokio::test]
 async fn a_sync_fails_if_a_restore_has_undone_its_confirmed_writes() {
     let conn = Arc::new(MemoryConn::new());
     let nodes = (0..200).map(|n| (format!("/a/{n:03}"), vec![0; 1000]));

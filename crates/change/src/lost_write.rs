@@ -107,7 +107,7 @@ impl Transaction {
         settle(failure, |copies| self.inspect(conn, pin, copies), || self.send(conn, pin)).await
     }
 
-    /// Returns one of the writes, by which [`Sample::is_lost`] can tell later whether the transaction is still applied.
+    /// Returns one of the writes, by which [`Sample::is_undone`] can tell later whether the transaction is still applied.
     pub(crate) fn sample(&self) -> Option<Sample> {
         self.ops.iter().rev().filter(|op| op.path().name() != COUNTER_STEP).find_map(|op| {
             let before = match op {
@@ -229,7 +229,7 @@ enum Before {
 
 impl Sample {
     /// Whether `stat` shows the node as it was before the write.
-    pub(crate) fn is_lost(&self, stat: Option<Stat>) -> bool {
+    pub(crate) fn is_undone(&self, stat: Option<Stat>) -> bool {
         match self.before {
             Before::Missing => stat.is_none(),
             Before::Version(old) => stat.is_none_or(|stat| stat.version.wrapping_sub(old) <= 0),

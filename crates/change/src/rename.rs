@@ -105,6 +105,7 @@ pub struct Renamed {
 ///   DELETE permission is found before anything is copied, but not by a dry run.
 /// - `TooLarge` if a node does not fit into the target, or [`RenameOptions::max_steps`] is not enough.
 /// - `Contended` if other clients change the trees during the move.
+/// - `SessionExpired` if a session ends, and `WrongEnsemble` if the next one shows none of the nodes of the first.
 ///
 /// # Cancel safety
 ///
@@ -300,6 +301,7 @@ impl Move<'_> {
         if let Some(parent) = self.target.scope.top().parent()
             && conn.exists(&parent).await?.is_none()
         {
+            self.pin.sync(conn, &self.source.scope.top()).await?;
             ensure_path(conn, parent).await?;
         }
         let Transaction { writes: mut ops, originals, .. } = transaction;

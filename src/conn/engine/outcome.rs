@@ -41,7 +41,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 
 /// Finds out whether `request` was applied, by reading through `conn`.
 ///
-/// `zxid_before` is the highest zxid that was seen when the request was sent.
+/// `zxid_before` is the highest zxid that was seen when the request was sent, or `i64::MIN` if that session has ended.
 ///
 /// # Errors
 ///

@@ -138,10 +138,14 @@ pub(crate) async fn wait_for_older(
     let path = waiter.limit.path.as_str();
     warn!(target: "zkcells::recipes", path, warning, "a contender must wait");
     waiter.watch().await;
-    // Some servers accept a watch on a node that this client may not read, but send no event for it.
-    while waiter.conn.get(&older.path).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
-        waiter.pause(LONG_PAUSE).await?;
+    loop {
+        match waiter.conn.get(&older.path).await {
+            // Some servers accept a watch on a node that this client may not read, but send no event for it.
+            Err(err) if err.kind() == ErrorKind::NoAuth => waiter.pause(LONG_PAUSE).await?,
+            Err(err) if err.kind() != ErrorKind::NoNode => waiter.pause_after(err).await?,
+            _ if waiter.until_deleted(&older.path, &warning).await? == Woken::ByEvent => break,
+            _ => {}
+        }
     }
-    while waiter.until_deleted(&older.path, &warning).await? == Woken::ForRecheck {}
     Ok(Older::Awaited)
 }

@@ -57,8 +57,7 @@ pub(super) async fn plan(
     progress: &CellProgress,
 ) -> Result<CellReversal> {
     let sent = edits.iter().zip(&progress.states).rev();
-    let sent =
-        sent.filter(|(_, state)| matches!(state, EditState::InDoubt | EditState::Applied));
+    let sent = sent.filter(|(_, state)| matches!(state, EditState::InDoubt | EditState::Applied));
     let (sent, others): (Vec<_>, Vec<_>) = sent.partition(|(edit, _)| edit.is_conditional());
     let (sent, states): (Vec<&Edit>, Vec<EditState>) =
         sent.into_iter().map(|(edit, state)| (edit, *state)).unzip();

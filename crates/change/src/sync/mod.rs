@@ -17,8 +17,7 @@ use zkcells::unstable::tree::{
     pairs, reveals, root_identity,
 };
 use zkcells::{
-    Acl, Cells, Conn, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version,
-    ZkPath,
+    Acl, Conn, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
 };
 
 use self::writer::{Needs, SyncWriter, VersionRaise};
@@ -175,10 +174,11 @@ pub async fn try_sync(
     let reserved = Reserved::find(Some(target.conn), &scope).await;
     scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
     overlap::check(source, target, options).await?;
-    let mut has_written = false;
+    let mut writer = SyncWriter::new(target.conn, options, &mut report);
+    writer.pin(&scope).await.map_err(|err| err.with_op(OPERATION))?;
     loop {
         let mut pass = Pass {
-            writer: SyncWriter::new(target.conn, options, &mut report),
+            writer,
             options,
             refusal: &refusal,
             excluded: &scope.excluded,
@@ -189,14 +189,15 @@ pub async fn try_sync(
             is_partial: false,
             has_versions: source.has_stats(),
         };
-        let done = pass.run(source, target, &scope.roots).await;
+        let done = pass.run(source, target).await;
+        writer = pass.writer;
         // Even after an error, so that all confirmed writes are reported.
-        let flushed = pass.writer.flush().await;
+        let flushed = writer.flush().await;
         let deleted = match (done, flushed) {
-            (Ok(deleted), Ok(())) => pass.writer.verify().await.map(|()| deleted),
+            (Ok(deleted), Ok(())) => writer.verify().await.map(|()| deleted),
             (Err(err), _) | (_, Err(err)) => Err(err),
         };
-        has_written |= pass.writer.has_written();
+        let has_written = writer.has_written();
         let deleted = deleted.map_err(|err| err.with_op(OPERATION).after_write_if(has_written))?;
         if deleted < MAX_DELETES_PER_PASS || options.dry_run {
             return Ok(());
@@ -254,17 +255,8 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Runs the pass over the `roots` of `target`, and returns the number of deleted nodes.
-    async fn run(
-        &mut self,
-        source: &dyn Source,
-        target: &Subtree<'_>,
-        roots: &[ZkPath],
-    ) -> Result<usize> {
-        // Before the target is read. `enter` pins the other roots, and the cells below `/zk`.
-        if let Some(first) = roots.first() {
-            self.writer.pin(first).await?;
-        }
+    /// Runs the pass, and returns the number of deleted nodes.
+    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize> {
         let mut identities = Vec::new();
         // A cut has been read completely, so it does not depend on its session any more.
         let may_lose_nodes =
@@ -363,9 +355,6 @@ impl Pass<'_> {
             return Ok(());
         }
         self.leave_until(Some(&path)).await?;
-        if self.open.last().is_none_or(|parent| parent.path == Cells::PREFIX) {
-            self.writer.pin(&path).await?;
-        }
         if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
             self.writer.report(Step::Ephemeral(entry.path));
             // One of several roots: nothing says what its target should contain.

@@ -3,8 +3,9 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use zkcells::conn::plumbing::{MAX_REQUEST, Reply};
-use zkcells::tree::{Entry, ensure_path};
+use zkcells::tree::{Entry, Scope, ensure_path};
 use zkcells::unstable::tree::{
     Batch, BatchReader, TreePin, Window, counter_step, is_interrupted, repeat, send_batch,
 };
@@ -16,6 +17,8 @@ use zkcells::{
 use super::{OPERATION, Step, SyncOptions};
 use crate::lost_write::{AclChange, Sample, Transaction};
 
+/// How many roots are pinned at the same time.
+const MAX_CONCURRENT_PINS: usize = 32;
 /// How many batches may wait for their replies at the same time.
 const MAX_IN_FLIGHT: usize = 8;
 
@@ -112,14 +115,40 @@ impl<'a> SyncWriter<'a> {
         }
     }
 
-    /// Keeps the writes at and below `root` in the tree that is there now, unless they are pinned already.
-    pub(super) async fn pin(&mut self, root: &ZkPath) -> Result<()> {
-        let covers =
-            |it: &PinnedRoot| it.root == *root || (root.is_in(&it.root) && it.start.is_some());
-        if !self.dry_run && !self.roots.iter().any(covers) {
-            self.add_pin(root, TreePin::take(self.conn, root).await?);
+    /// Keeps the writes to `scope` in the trees that are there now. Call it before they are read.
+    pub(super) async fn pin(&mut self, scope: &Scope) -> Result<()> {
+        let mut roots = Vec::new();
+        for root in scope.roots.iter().filter(|_| !self.dry_run) {
+            roots.push(root.clone());
+            // Each cell below `/zk` is a tree of its own.
+            if root == Cells::PREFIX && self.conn.session(root).await.is_err() {
+                let cells = self.conn.children(root).await.unwrap_or_default().names;
+                roots.extend(cells.iter().map(|cell| root.child(cell)));
+            }
+        }
+        roots.retain(|root| !scope.excluded.iter().any(|excluded| root.is_in(excluded)));
+        for roots in roots.chunks(MAX_CONCURRENT_PINS) {
+            let pins: Vec<_> = roots.iter().map(|root| TreePin::take(self.conn, root)).collect();
+            for (root, pin) in roots.iter().zip(join_all(pins).await) {
+                self.add_pin(root, pin?);
+            }
         }
         Ok(())
+    }
+
+    /// Records the confirmed write `sample`. If no node identifies its tree yet, the written one does from now on.
+    async fn add_sample(&mut self, sample: Sample) {
+        let Some(pinned) = self.roots.iter_mut().rfind(|it| sample.path.is_in(&it.root)) else {
+            return;
+        };
+        if let Some((session, interruptions)) = &pinned.start
+            && pinned.pin.identity().is_empty()
+            && let Ok(pin) = TreePin::take(self.conn, &sample.path).await
+            && session.interruptions() == *interruptions
+        {
+            pinned.pin = pin;
+        }
+        pinned.samples.push(sample);
     }
 
     pub(crate) fn add_pin(&mut self, root: &ZkPath, pin: TreePin) {
@@ -146,7 +175,7 @@ impl<'a> SyncWriter<'a> {
             let reads = samples.iter().map(|sample| Read::Exists(sample.path.clone())).collect();
             let replies = BatchReader::new(self.conn, reads, Window::BULK).read_to_end().await?;
             for (sample, reply) in samples.iter().zip(replies) {
-                if matches!(reply, Ok(ReadReply::Exists(stat)) if sample.is_lost(stat)) {
+                if matches!(reply, Ok(ReadReply::Exists(stat)) if sample.is_undone(stat)) {
                     let err = Error::new(OPERATION, &sample.path, ErrorKind::Contended);
                     return Err(err.with_detail(
                         "a confirmed write to it is gone, so its servers were restored \
@@ -341,6 +370,7 @@ impl<'a> SyncWriter<'a> {
     pub(super) async fn create_ancestors(&mut self, path: &ZkPath) -> Result<()> {
         match path.parent() {
             Some(parent) if !self.dry_run && self.conn.exists(&parent).await?.is_none() => {
+                self.pin_of(path).sync(self.conn, path).await?;
                 ensure_path(self.conn, parent).await
             }
             _ => Ok(()),
@@ -474,10 +504,8 @@ impl<'a> SyncWriter<'a> {
                 }
                 written => written.map(drop),
             };
-            if let Some(sample) = transaction.sample().filter(|_| written.is_ok())
-                && let Some(pinned) = self.roots.iter_mut().rfind(|it| sample.path.is_in(&it.root))
-            {
-                pinned.samples.push(sample);
+            if let Some(sample) = transaction.sample().filter(|_| written.is_ok()) {
+                self.add_sample(sample).await;
             }
             done = done.and(written.map(|()| steps.into_iter().for_each(&mut *self.report)));
         }
