@@ -59,7 +59,7 @@ pub enum Recognition {
     Same,
     /// It is the same replicated cell with another primary, so its nodes have other zxids and versions.
     Promoted,
-    /// It is another tree, or an older state, or the nodes that identified it are gone.
+    /// It is another tree, or the nodes that identified it are gone.
     Other,
     /// The identity has no node to go by.
     Unknown,
@@ -69,6 +69,11 @@ impl TreeIdentity {
     /// Whether nothing identifies the tree.
     pub fn is_empty(&self) -> bool {
         self.anchors.is_empty() && self.replicated.is_none()
+    }
+
+    /// Whether it is the id of a replicated cell, whose ensembles may have any address.
+    pub fn is_replicated(&self) -> bool {
+        self.replicated.is_some()
     }
 
     /// Compares the identity with the tree of the cell of `path`.

@@ -271,12 +271,56 @@ async fn a_change_is_not_used_on_another_tree_at_the_same_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_knows_its_tree_at_another_address_and_after_other_undos() {
+async fn undo_knows_its_tree_after_other_undos_and_suspects_another_address() {
     let fleet = Fleet::start().await;
-    fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes
-        zk --config slow.json undo 1 --yes");
-    assert!(fleet.is_unchanged());
-    // A copy of the data directory would have the same parents, so only the user can tell.
-    let (code, _, stderr) = fleet.sh("zk rm /zk/a/app/config; zk --config slow.json undo 5 --yes");
+    fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes");
+    // A copy of the data directory would have the same nodes, so only the user can tell.
+    let (code, _, stderr) = fleet.sh("zk --config slow.json undo 1 --yes");
     assert!(code == Some(1) && stderr.contains("--other-tree"), "{stderr}");
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_offers_a_change_that_was_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "zk touch /zk/a/app/older; zk set /zk/a/app/config []; zk undo 2 --yes; zk undo 3 --yes",
+    );
+    assert!(fleet.ok("zk undo --dry-run").contains("/zk/a/app/config"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_that_had_the_change_must_keep_it() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk patch /zk/a/app/config pool=2
+        zk patch '/zk/*/app/config' pool=2 --yes --first a --check 'zk patch /zk/a/app/config pool=1'");
+    assert!(code == Some(1) && stderr.contains("has changed since"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/b/app/config"), r#"{"pool":1}"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_several_subtrees_is_one_change() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk cp -r '/zk/b/app/*' /zk/a/app/dir/; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "export ZK_JOURNAL=off; zk touch -p /zk/b/app/dir/x /zk/b/app/dir/y/new /zk/a/app/dir/job
+        zk create --acl world:anyone:ra /zk/a/app/dir/y",
+    );
+    fleet.proxy.swallow_reply(OpKind::Write);
+    let mut sync =
+        fleet.command("exec zk --config slow.json sync /zk/b/app/dir /zk/a/app/dir --yes");
+    let mut child = sync.stderr(Stdio::null()).spawn().unwrap();
+    until("the first connection", || async { fleet.proxy.opened() > 0 }).await;
+    fleet.proxy.until(|counts| counts.swallowed == 1).await;
+    child.kill().unwrap();
+    child.wait().unwrap();
+    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
+    assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\ny\n");
 }

@@ -447,6 +447,13 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
         cmp first repo/zknode.acls; chmod -R a+rX repo
         zk set /zk/b/app mark; zk --auth digest:ann sync dir:repo /zk/b/app --yes");
     assert_eq!(fleet.sh("zk cat '/zk/b/app/my keys/db'").0, Some(1));
+    assert_eq!(fleet.ok("zk --auth digest:ann cat '/zk/b/app/my keys/db'"), "secret");
+    // Without the hashes, a protected node is not copied, unless its ACL is given up.
+    fleet.ok(
+        "zk acl set world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",
+    );
+    fleet.fails("zk cp -r anonymous /zk/b/new", 3, "my keys");
+    fleet.ok("zk cp -r --no-acl anonymous /zk/b/open");
     assert_eq!(fleet.ok("zk acl get '/zk/b/app/my keys/open'"), "world:anyone:rwdca\n");
     assert_eq!(fleet.ok("zk --auth digest:ann cp -r repo /zk/b/app; zk cat /zk/b/app"), "mark");
 }

@@ -34,6 +34,8 @@ enum Line {
     Tree(String, Tree),
     Read(Fingerprint),
     Edit(Edit),
+    /// A streamed copy begins the deletes that it has listed. Without this line, they were never sent.
+    Deleting,
     /// The `czxid` of the node of a streamed create or delete, if it has one after all writes.
     Found(String, Option<i64>),
     Event(RolloutEvent),
@@ -115,7 +117,7 @@ pub struct Tree {
     pub servers: String,
     /// Where `path` is on these servers.
     pub server_path: String,
-    /// What tells the tree from others.
+    /// Identifies the tree.
     pub identity: TreeIdentity,
 }
 
@@ -139,14 +141,14 @@ impl Ending {
     /// Returns the ending after a rollback with the results `cells`.
     pub fn after_rolling_back(cells: &[CellReport]) -> Ending {
         use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty, TooLarge, Unsupported};
-        // Other clients' writes and what cannot be restored are final. An outage or missing credentials are not.
-        let is_final = |err: &Error| {
+        // Other clients' writes and what cannot be restored are permanent. An outage or missing credentials are not.
+        let is_permanent = |err: &Error| {
             matches!(
                 err.kind(),
                 BadVersion | NoNode | NodeExists | NotEmpty | TooLarge | Unsupported
             )
         };
-        let is_open = |cell: &CellReport| !cell.problems.iter().all(is_final);
+        let is_open = |cell: &CellReport| !cell.problems.iter().all(is_permanent);
         if cells.iter().any(is_open) {
             Ending::Unfinished
         } else if cells.iter().any(|cell| !cell.problems.is_empty()) {
@@ -292,7 +294,7 @@ impl Journal {
     ///
     /// # Errors
     ///
-    /// `Io`. The journal is unchanged then.
+    /// `Io`. The change is then not in the journal.
     pub fn begin(&self, change: &Change) -> Result<JournalFile> {
         let failed = |err| file_error(&self.0, err);
         files::create_private_dirs(&self.0).map_err(failed)?;
@@ -322,14 +324,16 @@ impl Journal {
         for (position, id) in ids.iter().enumerate() {
             let path = self.path(*id);
             let Ok(metadata) = fs::metadata(&path) else { continue };
-            bytes += metadata.len();
             let is_old =
                 metadata.modified().is_ok_and(|time| time.elapsed().is_ok_and(|age| age > MAX_AGE));
             let is_unused =
                 || File::open(&path).and_then(|file| files::try_lock(&file)).unwrap_or(false);
-            if (is_old || position + 1 >= MAX_FILES || bytes > MAX_BYTES) && is_unused() {
+            let is_too_large = bytes + metadata.len() > MAX_BYTES;
+            if (is_old || position + 1 >= MAX_FILES || is_too_large) && is_unused() {
                 // The next change tries again.
                 let _ = fs::remove_file(&path);
+            } else {
+                bytes += metadata.len();
             }
         }
     }
@@ -356,11 +360,12 @@ impl Journal {
         Some(Listed { id, header, ending, is_running })
     }
 
-    /// Returns the newest of the last few plans that was interrupted.
+    /// Returns the newest of the last few plans that was interrupted, and is not an undo.
     pub fn last_interrupted(&self) -> Option<Listed> {
         let mut recent = self.ids().ok()?.into_iter().take(10).filter_map(|id| self.list(id));
         recent.find(|it| {
-            it.ending.is_none() && !it.is_running && matches!(it.header.kind, Kind::Plan { .. })
+            let is_plan = matches!(it.header.kind, Kind::Plan { .. }) && it.header.undoes.is_none();
+            is_plan && it.ending.is_none() && !it.is_running
         })
     }
 
@@ -428,6 +433,8 @@ struct Content {
     trees: BTreeMap<String, Tree>,
     reads: Vec<Fingerprint>,
     edits: Vec<Edit>,
+    /// How many of `edits` came before the last [`Line::Deleting`].
+    before_deleting: usize,
     found: HashMap<String, Option<i64>>,
     events: Vec<RolloutEvent>,
 }
@@ -459,6 +466,7 @@ impl Content {
             }
             Line::Read(read) => self.reads.push(read),
             Line::Edit(edit) => self.edits.push(edit),
+            Line::Deleting => self.before_deleting = self.edits.len(),
             Line::Found(path, czxid) => {
                 self.found.insert(path, czxid);
             }
@@ -475,6 +483,8 @@ impl Content {
     /// Returns the rollout of a streamed copy, without the creates and deletes that are known not to be applied.
     fn streamed(&mut self) -> Rollout {
         let mut edits = std::mem::take(&mut self.edits);
+        let last = edits.split_off(self.before_deleting);
+        edits.extend(last.into_iter().filter(|edit| !matches!(edit, Edit::Delete(_))));
         let mut receipts = Vec::new();
         edits.retain(|edit| match (edit, self.found.get(edit.path().as_str())) {
             (Edit::Create(node), Some(czxid)) => {
@@ -582,6 +592,11 @@ impl JournalFile {
     /// Adds `edits` of a streamed copy, before they are written.
     pub fn add_edits(&mut self, edits: Vec<Edit>) -> Result<()> {
         self.add(edits.into_iter().map(Line::Edit))
+    }
+
+    /// Notes that the streamed deletes so far are about to be sent.
+    pub fn begin_deletes(&mut self) -> Result<()> {
+        self.add([Line::Deleting])
     }
 
     /// Adds the `czxid` that each of some streamed creates and deletes has left at its path.

@@ -40,7 +40,8 @@
 //! # Atomicity
 //!
 //! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB. A small change is therefore atomic
-//! in each cell, unless it changes ACLs. Nothing is atomic across cells.
+//! in each cell, unless it changes ACLs or has blind edits, which are sent alone. A [`Plan::transaction`] is always one
+//! request. Nothing is atomic across cells.
 
 mod apply;
 mod plan;

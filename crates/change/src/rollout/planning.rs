@@ -17,7 +17,7 @@ use super::{Edit, MAX_COUNTER_STEPS, OPERATION};
 use crate::sync::{Step, SyncOptions, overlap, sync};
 
 /// The most bytes that the edits of one delete or sync may hold. They stay in memory.
-const MAX_PLAN_BYTES: usize = 128 << 20;
+const MAX_SUBTREE_BYTES: usize = 128 << 20;
 
 /// Returns the edits for what [`retry_change`](zkcells::change::retry_change) would do now.
 ///
@@ -145,7 +145,7 @@ pub async fn plan_removal(
     while let Some(entry) = entries.next().await {
         let edit = Edit::Delete(entry?);
         bytes += edit.size();
-        if bytes > MAX_PLAN_BYTES {
+        if bytes > MAX_SUBTREE_BYTES {
             return Err(too_large(path));
         }
         edits.push(edit);
@@ -157,7 +157,7 @@ pub async fn plan_removal(
 fn too_large(path: &ZkPath) -> Error {
     let why = format!(
         "a plan holds at most {} MiB; a copy to one target with --yes is streamed instead",
-        MAX_PLAN_BYTES >> 20
+        MAX_SUBTREE_BYTES >> 20
     );
     Error::new(OPERATION, path, ErrorKind::TooLarge).with_detail(why)
 }
@@ -215,7 +215,7 @@ pub async fn plan_sync(
     let Collected { mut edits, mut counters, mut deletes, failure, bytes, mut kept, .. } =
         collector.state;
     failure.map_or(Ok(()), Err)?;
-    if bytes > MAX_PLAN_BYTES {
+    if bytes > MAX_SUBTREE_BYTES {
         return Err(too_large(&target.scope.top()));
     }
     if let Some(Edit::Create(first)) = edits.first() {
@@ -256,7 +256,7 @@ impl Collector<'_> {
     fn add(&mut self, step: Step) {
         let state = &mut self.state;
         match step {
-            _ if state.bytes > MAX_PLAN_BYTES => {}
+            _ if state.bytes > MAX_SUBTREE_BYTES => {}
             Step::Differs(pair) => self.add_pair(*pair),
             Step::CounterRaised(path, by) | Step::VersionRaised(path, by)
                 if by > MAX_COUNTER_STEPS =>

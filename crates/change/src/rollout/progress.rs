@@ -40,7 +40,7 @@ pub enum RolloutEvent {
         /// Their state.
         state: EditState,
     },
-    /// These writes were confirmed, whether they applied an edit or took one back.
+    /// These writes were confirmed, whether they applied an edit or rolled one back.
     Wrote(Vec<Receipt>),
     /// A sequential create has made the node `path`.
     Named {

@@ -66,6 +66,8 @@ pub enum Step {
     Compared,
     /// These nodes differ, and the target has not been written yet. See [`SyncOptions::report_differences`].
     Differs(Box<Pair>),
+    /// The nodes that were reported as extra since the last such step are about to be deleted. It comes with `Differs`.
+    Deleting,
     /// The node was created.
     Created(ZkPath),
     /// The data of the node was replaced.
@@ -285,6 +287,10 @@ impl Pass<'_> {
             for (root, before) in identities {
                 check_root_identity(source, root, before).await?;
             }
+            if report_differences && !dry_run {
+                self.writer.report(Step::Deleting);
+                self.refusal.get().cloned().map_or(Ok(()), Err)?;
+            }
             self.delete_extra().await?;
         }
         if count < MAX_DELETES_PER_PASS || self.options.dry_run {
@@ -382,7 +388,10 @@ impl Pass<'_> {
         let mut open =
             OpenNode { path: path.clone(), counter_lag, counter, acl: None, delete: None };
         let mut raise = self.version_raise(&pair);
-        let is_extra = pair.source.is_none()
+        // The next pass reports the rest.
+        let may_delete = self.options.dry_run || self.extra.len() < MAX_DELETES_PER_PASS;
+        let is_extra = may_delete
+            && pair.source.is_none()
             && pair.target.as_ref().is_some_and(|target| !target.stat.is_ephemeral());
         let is_missing = pair.source.is_some() && pair.target.is_none();
         let differs = data_differs || acl_differs || counter_lag > 0 || raise.is_some();

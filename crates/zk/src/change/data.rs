@@ -66,6 +66,28 @@ pub(crate) struct Put {
     pub(crate) data: Bytes,
     /// The ACL if the node is new. Empty for the default ACL.
     pub(crate) acl: Vec<Acl>,
+    /// With `acl`: the `czxid` and `aversion` of the existing node, whose ACL was found to protect the data as well.
+    pub(crate) checked: Option<(i64, i32)>,
+}
+
+impl Put {
+    pub(crate) fn new(path: ZkPath, data: Bytes) -> Self {
+        Put { path, data, acl: Vec::new(), checked: None }
+    }
+
+    /// Fails if the data is protected, and `found` is not the node whose ACL was checked.
+    fn check_protection(&self, found: &Found) -> Result<(), Error> {
+        let is_checked = match found {
+            Found::Node(node) => self.checked == Some((node.stat.czxid, node.stat.aversion)),
+            Found::Unreadable(_) => self.checked.is_some(),
+            Found::Missing => self.checked.is_none(),
+        };
+        if is_checked || self.acl.is_empty() {
+            return Ok(());
+        }
+        let why = "another client has just replaced it or its ACL; try again";
+        Err(Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why))
+    }
 }
 
 /// What becomes of a [`Put`] to a missing node.
@@ -132,6 +154,7 @@ pub(crate) async fn put(
         let mut missing = Vec::new();
         let mut edit_of = |position: usize, path: &ZkPath, found| {
             let Some(put) = puts.get(position) else { return Ok(None) };
+            put.check_protection(&found)?;
             match (found, rules.if_missing) {
                 (Found::Node(before), _) => Ok(rules
                     .replace(put, before)?
@@ -170,7 +193,6 @@ pub(crate) async fn put_to_matches(
         rules.if_missing = IfMissing::Skip;
     }
     let paths = planner.paths_of(matches).into_iter();
-    let puts: Vec<_> =
-        paths.map(|path| Put { path, data: data.clone(), acl: Vec::new() }).collect();
+    let puts: Vec<_> = paths.map(|path| Put::new(path, data.clone())).collect();
     put(context, planner, &puts, rules).await
 }

@@ -4,7 +4,9 @@ use std::io::BufWriter;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::stream::{self, StreamExt as _};
 use zkcells::{Conn, Error, ErrorKind};
+use zkcells_change::Fingerprint;
 use zkcells_change::damage::Damage;
 use zkcells_change::journal::{
     Change, Ending, Header, Journal, JournalFile, Kind, Listed, Schedule,
@@ -15,6 +17,7 @@ use zkcells_change::rollout::{
 
 use super::report::{self, View};
 use super::supervisor::CommandSupervisor;
+use super::targets::cell_of;
 use super::{ConfirmArgs, PlanArgs};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
@@ -28,7 +31,9 @@ use crate::term::prompt;
 /// How many nodes may be deleted or overwritten without a question.
 pub(super) const MAX_UNCONFIRMED_NODES: usize = 100;
 /// The most warnings of one kind.
-const MAX_WARNINGS: usize = 5;
+pub(super) const MAX_WARNINGS: usize = 5;
+/// How many of the nodes that a plan has read are compared at the same time.
+const MAX_CONCURRENT_READS: usize = 64;
 /// The most characters of the arguments in the title of a change.
 const MAX_TITLE_CHARS: usize = 200;
 
@@ -78,7 +83,7 @@ pub(crate) async fn execute(
     proposal: Proposal,
     args: &PlanArgs,
 ) -> Result<Executed, Stop> {
-    let Proposal { change, view, mut consent, mut age } = proposal;
+    let Proposal { mut change, view, mut consent, mut age } = proposal;
     let plan = change.rollout.plan();
     let is_only_shown = args.confirm.dry_run || args.save.is_some();
     let wants_undo = !args.no_undo && !matches!(Journal::from_env(), Ok(None));
@@ -110,6 +115,13 @@ pub(crate) async fn execute(
     if plan.is_empty() {
         return Ok(Executed::Applied(Plan::default()));
     }
+    if !is_small && !args.confirm.yes {
+        check_reads(&**conn, &change.reads).await?;
+    }
+    // The others hold only until the first write. A canary without edits must stay as it is.
+    let canaries = plan.cells().iter().filter(|cell| cell.edits.is_empty());
+    let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
+    change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_of(&read.path)));
     let file = if args.no_undo {
         begin_without_undo(change.header.title.clone())
     } else {
@@ -118,9 +130,22 @@ pub(crate) async fn execute(
     if let Some(file) = file.as_ref().filter(|_| !is_small) {
         file.sync()?;
     }
-    let Change { header, rollout, .. } = change;
-    let run = Run { rollout, schedule: header.schedule, file, view, age, is_small };
+    let Change { header, rollout, reads, .. } = change;
+    let run = Run { rollout, schedule: header.schedule, reads, file, view, age, is_small };
     write(context, conn, run).await
+}
+
+/// Fails if one of the nodes that a plan has read has changed since.
+pub(crate) async fn check_reads(conn: &dyn Conn, reads: &[Fingerprint]) -> Result<(), Error> {
+    let checks: Vec<_> = reads.iter().map(|read| read.is_current(conn)).collect();
+    let checks: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_READS).collect().await;
+    for (read, is_current) in reads.iter().zip(checks) {
+        if !is_current? {
+            let why = "it or a node below it has changed since the plan was made";
+            return Err(Error::new("", &*read.path, ErrorKind::BadVersion).with_detail(why));
+        }
+    }
+    Ok(())
 }
 
 /// Prints warnings about `damage`. Returns whether the plan needs a question.
@@ -146,13 +171,7 @@ fn warn_about(damage: &Damage, plan: &Plan, consent: Consent) -> bool {
         )
     });
     let has_lockouts = warn(lockouts.collect());
-    let irreversible = damage.irreversible.iter().map(|why| {
-        format!(
-            "this cannot be undone: {}: {}",
-            display_name(why.path()),
-            why.detail().unwrap_or_default()
-        )
-    });
+    let irreversible = damage.irreversible.iter().map(irreversibility_warning);
     let is_irreversible = warn(irreversible.collect());
     // With --server, the children of /zk are plain nodes.
     let spans_cells = plan.cells().len() > 1 && cell_depth() > 0;
@@ -161,6 +180,11 @@ fn warn_about(damage: &Damage, plan: &Plan, consent: Consent) -> bool {
         || has_lockouts
         || (is_irreversible && !consent.accepts_irreversible)
         || damage.nodes > if spans_cells { 0 } else { MAX_UNCONFIRMED_NODES }
+}
+
+pub(super) fn irreversibility_warning(why: &Error) -> String {
+    let path = display_name(why.path());
+    format!("this cannot be undone: {path}: {}", why.detail().unwrap_or_default())
 }
 
 fn mention_interrupted_change() {
@@ -249,7 +273,7 @@ pub(super) fn begin_without_undo(title: String) -> Option<JournalFile> {
     begin_empty(title, Kind::Irreversible).ok().flatten()
 }
 
-/// Returns the end of the last line of a change: its number, and what that is good for.
+/// Returns the end of the last line of a change: its number, and how to undo it.
 pub(super) fn undo_hint(file: Option<&JournalFile>) -> String {
     match file {
         None => String::new(),
@@ -269,6 +293,8 @@ fn is_final(edit: &Edit) -> bool {
 pub(crate) struct Run {
     pub(crate) rollout: Rollout,
     pub(crate) schedule: Schedule,
+    /// The nodes that must be unchanged after each check.
+    pub(crate) reads: Vec<Fingerprint>,
     pub(crate) file: Option<JournalFile>,
     pub(crate) view: View,
     pub(crate) age: PlanAge,
@@ -282,7 +308,7 @@ pub(crate) async fn write(
     conn: &Arc<dyn Conn>,
     run: Run,
 ) -> Result<Executed, Stop> {
-    let Run { mut rollout, schedule, file, view, age, is_small } = run;
+    let Run { mut rollout, schedule, reads, file, view, age, is_small } = run;
     let mut options = RolloutOptions::default();
     options.waves = schedule.waves.clone();
     options.age = age;
@@ -294,7 +320,8 @@ pub(crate) async fn write(
         }
         _ => undo_hint(file.as_ref()),
     };
-    let supervisor = CommandSupervisor::new(schedule, file, rollout.remaining());
+    let mut supervisor = CommandSupervisor::new(schedule, file, rollout.remaining());
+    supervisor.reads = Some((conn.clone(), reads));
     let report = rollout.run(&supervisor.observe(conn), &options, &supervisor).await;
     let writes = supervisor.writes();
     let file = supervisor.finish();
@@ -333,15 +360,14 @@ pub(crate) async fn write(
     let id = id.filter(|_| !is_unchanged);
     report::print_outcomes(context, &rollout, &report.cells, &view, id)?;
     let change = id.map(|id| format!("change {id} ")).unwrap_or_default();
+    let extent = if rollout.plan().is_atomic() { "applied as a whole" } else { "partly applied" };
     print_message(match id.filter(|_| has_edits) {
         Some(id) if any(CellOutcome::Unknown) => {
-            format!(
-                "{change}failed, and may be partly applied; run zk undo {id} when all cells respond"
-            )
+            format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
         }
         _ if any(CellOutcome::Unknown) => {
             format!(
-                "{change}failed after {} or more, and may be partly applied",
+                "{change}failed after {} or more, and may be {extent}",
                 counted(writes, "write")
             )
         }

@@ -69,7 +69,8 @@ pub(crate) struct Current {
     pub(crate) pin: TreePin,
     /// Never `Unknown`: without nodes to go by, the address decides.
     pub(crate) recognition: Recognition,
-    pub(crate) has_same_address: bool,
+    /// Whether it has another address than before. A copy of a data directory has the same nodes.
+    pub(crate) may_be_copy: bool,
 }
 
 /// Compares each tree of `change` with the one that `context` leads to. An error means that the cell is unavailable.
@@ -96,7 +97,8 @@ async fn find_tree(context: &Context, tree: &Tree) -> Result<Current, Error> {
         Recognition::Unknown => Recognition::Other,
         known => known,
     };
-    Ok(Current { pin, recognition, has_same_address })
+    let may_be_copy = !has_same_address && !tree.identity.is_replicated();
+    Ok(Current { pin, recognition, may_be_copy })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

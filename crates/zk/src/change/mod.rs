@@ -110,7 +110,7 @@ impl PlanArgs {
 
     /// Whether a copy needs its whole plan before the first write, so that it cannot be streamed.
     pub(crate) fn needs_plan(&self) -> bool {
-        self.is_rollout() || self.save.is_some()
+        self.is_rollout() || self.save.is_some() || self.partial || !self.first.is_empty()
     }
 
     fn schedule(&self) -> Schedule {

@@ -84,7 +84,7 @@ enum State {
 /// A change while it is planned.
 ///
 /// A subcommand adds edits and calls [`run`](Self::run). If it can plan again, it repeats its reads and
-/// [`execute`](Self::execute) while the planner [is open](Self::is_open), so that a small change outlasts a conflict.
+/// [`execute`](Self::execute) while the planner [is open](Self::is_open), so that a small change is retried after a conflict.
 pub(crate) struct Planner<'a> {
     pub(crate) args: &'a PlanArgs,
     pub(crate) conn: Arc<dyn Conn>,
@@ -105,7 +105,8 @@ pub(crate) struct Planner<'a> {
 impl<'a> Planner<'a> {
     pub(crate) fn new(conn: Arc<dyn Conn>, args: &'a PlanArgs, subject: &str) -> Self {
         // The user cannot know which cells a wildcard matches.
-        let always_asks = subject.split(' ').any(|text| has_cell_wildcard(address::path(text)));
+        let mut paths = subject.split(' ').map(address::path);
+        let always_asks = paths.any(|path| path.starts_with('/') && has_cell_wildcard(path));
         Planner {
             args,
             conn,
@@ -236,11 +237,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Makes a saved plan fail if one of `paths` changes. Call it before they are read.
+    /// Makes a saved plan fail if one of `paths` changes, and any plan if it is in a canary. Call it before they are read.
     pub(crate) async fn depend_on(&mut self, paths: &[ZkPath], depth: Depth) {
-        if self.args.save.is_none() {
-            return;
-        }
+        let PlanArgs { save, first, check, .. } = self.args;
+        let is_canary =
+            |path: &ZkPath| check.is_some() && first.iter().any(|it| it == cell_of(path.as_str()));
+        let paths: Vec<_> = paths.iter().filter(|path| save.is_some() || is_canary(path)).collect();
         let conn = self.conn.clone();
         let reads: Vec<_> =
             paths.iter().map(|path| Fingerprint::take(&*conn, path, depth)).collect();

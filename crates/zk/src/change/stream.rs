@@ -15,7 +15,7 @@ use zkcells_change::rollout::{CellOutcome, Edit};
 use zkcells_change::{Step, SyncOptions};
 use zkcells_data::archive::{Cut, CutOptions};
 
-use super::executor::{self, MAX_UNCONFIRMED_NODES};
+use super::executor::{self, MAX_UNCONFIRMED_NODES, MAX_WARNINGS};
 use super::targets::cell_of;
 use super::{PlanArgs, identity, report};
 use crate::context::Context;
@@ -92,7 +92,7 @@ impl GuardArgs {
     }
 
     /// Fails if the copy would raise counters and versions by too many steps.
-    async fn check_steps(
+    pub(super) async fn check_steps(
         self,
         source: &Cut<'_>,
         target: &Subtree<'_>,
@@ -169,6 +169,8 @@ struct Recorder {
     file: Option<JournalFile>,
     /// The nodes of the first creates and deletes.
     unsettled: Vec<ZkPath>,
+    /// How many edits cannot be undone.
+    irreversible: usize,
     /// `None` while nothing has been written.
     ending: Option<Ending>,
 }
@@ -189,7 +191,7 @@ impl Recorder {
         } else {
             executor::begin_empty(title, Kind::Stream)?
         };
-        let mut recorder = Recorder { file, unsettled: Vec::new(), ending: None };
+        let mut recorder = Recorder { file, unsettled: Vec::new(), irreversible: 0, ending: None };
         let Some(file) = recorder.file.as_mut().filter(|file| file.kind == Kind::Stream) else {
             return Ok(recorder);
         };
@@ -223,6 +225,12 @@ impl Recorder {
     fn add(&mut self, edits: Vec<Edit>) -> Result<(), Error> {
         let Some(file) = &mut self.file else { return Ok(()) };
         self.ending = Some(Ending::Failed);
+        for why in edits.iter().filter_map(Edit::irreversibility) {
+            self.irreversible += 1;
+            if self.irreversible <= MAX_WARNINGS {
+                print_message(executor::irreversibility_warning(&why));
+            }
+        }
         let nodes = edits.iter().filter(|edit| matches!(edit, Edit::Create(_) | Edit::Delete(_)));
         let room = MAX_SETTLED_NODES.saturating_sub(self.unsettled.len());
         self.unsettled.extend(nodes.map(|edit| edit.path().clone()).take(room));
@@ -317,7 +325,7 @@ pub(crate) async fn run(
         is_plan: options.dry_run,
         is_finished: false,
         advice: RERUN,
-        undo_hint: executor::undo_hint(recorder.file.as_ref()),
+        undo_hint: String::new(),
         counts: StepCounts::default(),
         consistency: cut.consistency(),
     };
@@ -332,7 +340,13 @@ pub(crate) async fn run(
                 return Ok(());
             }
             Step::Differs(pair) if pair.source.is_none() && options.keep_extra => return Ok(()),
-            Step::Differs(pair) => return recorder.add(Edit::of_pair((**pair).clone())),
+            Step::Differs(pair) => {
+                summary.name_change(&recorder);
+                return recorder.add(Edit::of_pair((**pair).clone()));
+            }
+            Step::Deleting => {
+                return recorder.file.as_mut().map_or(Ok(()), JournalFile::begin_deletes);
+            }
             Step::Created(path) => (&mut summary.counts.created, "create", path),
             Step::Set(path) => (&mut summary.counts.set, "set", path),
             Step::AclSet(path) => (&mut summary.counts.acls, "acl", path),
@@ -352,6 +366,7 @@ pub(crate) async fn run(
             _ => return Ok(()),
         };
         *count += 1;
+        summary.name_change(&recorder);
         recorder.ending = Some(Ending::Failed);
         let by = steps_of(&step);
         steps += u64::from(by.unwrap_or(0));
@@ -377,6 +392,13 @@ pub(crate) async fn run(
         summary.is_plan = true;
         recorder.ending = None;
     }
+    if recorder.ending.is_some() && !synced.as_ref().is_err_and(Error::is_unavailable) {
+        recorder.settle(target.conn).await;
+    }
+    if recorder.irreversible > MAX_WARNINGS {
+        let more = counted(recorder.irreversible - MAX_WARNINGS, "more node");
+        print_message(format!("the same holds for {more}"));
+    }
     synced.inspect_err(|err| summary.advice = advice_after(err))?;
     summary.is_finished = true;
     if summary.counts.changes() == 0 {
@@ -384,7 +406,6 @@ pub(crate) async fn run(
         recorder.ending = None;
     } else {
         recorder.ending = Some(Ending::Done);
-        recorder.settle(target.conn).await;
     }
     if options.dry_run && steps > guards.max_steps {
         print_message(format!("{}; {}", cost(steps), advice_for(steps)));
@@ -431,6 +452,15 @@ struct Summary {
     undo_hint: String,
     counts: StepCounts,
     consistency: Consistency,
+}
+
+impl Summary {
+    /// Adds the number of the change. Before the first write, a later change could still get that number.
+    fn name_change(&mut self, recorder: &Recorder) {
+        if recorder.ending.is_none() {
+            self.undo_hint = executor::undo_hint(recorder.file.as_ref());
+        }
+    }
 }
 
 impl Drop for Summary {

@@ -7,9 +7,11 @@ use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::Reply;
 use zkcells::{Conn, Error, ErrorKind};
+use zkcells_change::Fingerprint;
 use zkcells_change::journal::{JournalFile, Kind, Schedule};
 use zkcells_change::rollout::{CellPlan, RolloutEvent, Supervisor};
 
+use super::executor::check_reads;
 use crate::sys::command::{self, KillGroupOnDrop};
 use crate::term::describe::counted;
 use crate::term::observed::{ObservedConn, count_children};
@@ -20,6 +22,8 @@ use crate::term::progress::{self, Progress};
 pub(crate) struct CommandSupervisor {
     schedule: Schedule,
     file: Mutex<Option<JournalFile>>,
+    /// The nodes that must be unchanged after each check, and their connection.
+    pub(super) reads: Option<(Arc<dyn Conn>, Vec<Fingerprint>)>,
     progress: Progress,
     is_finished: bool,
 }
@@ -28,7 +32,13 @@ impl CommandSupervisor {
     pub(crate) fn new(schedule: Schedule, file: Option<JournalFile>, cells: &[CellPlan]) -> Self {
         let progress = Progress::new("writes");
         progress.add_total(cells.iter().map(|cell| cell.edits.len()).sum());
-        CommandSupervisor { schedule, file: Mutex::new(file), progress, is_finished: false }
+        CommandSupervisor {
+            schedule,
+            file: Mutex::new(file),
+            reads: None,
+            progress,
+            is_finished: false,
+        }
     }
 
     /// Returns `conn` with its writes counted as progress. Nodes that a recursive delete lists add to the total.
@@ -74,7 +84,9 @@ impl CommandSupervisor {
         checked.map_err(|why| {
             let place = if cells.is_empty() { String::new() } else { format!(" after {cells}") };
             Error::from(ErrorKind::Cancelled).with_detail(format!("the check{place} {why}"))
-        })
+        })?;
+        let Some((conn, reads)) = &self.reads else { return Ok(()) };
+        check_reads(&**conn, reads).await
     }
 
     async fn run_check(&self, text: &str, cells: &str) -> Result<(), String> {

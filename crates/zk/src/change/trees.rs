@@ -21,6 +21,7 @@ use zkcells::unstable::tree::is_more_open;
 use zkcells::{Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Perms, ZkPath};
 use zkcells_change::rollout::{Edit, plan_create, plan_sync};
 use zkcells_change::{Depth, SyncOptions};
+use zkcells_data::archive::Cut;
 
 use super::stream::GuardArgs;
 use super::{JsonArgs, Planner};
@@ -77,7 +78,9 @@ impl TreeCopy<'_> {
                 self.source.conn().is_some() && **path == self.source.scope().top()
             };
             let targets = targets.iter().filter(|path| targets.len() == 1 || !is_source(path));
-            let reads = targets.map(|path| (path.clone(), self.plan_tree(conn, &cut, path)));
+            let limits_steps = !planner.args.confirm.dry_run;
+            let reads =
+                targets.map(|path| (path.clone(), self.plan_tree(conn, &cut, path, limits_steps)));
             planner.add_all(reads.collect(), Depth::Subtree).await;
             return Ok(());
         };
@@ -104,10 +107,14 @@ impl TreeCopy<'_> {
     async fn plan_tree(
         &self,
         conn: &dyn Conn,
-        source: &dyn Source,
+        source: &Cut<'_>,
         path: &ZkPath,
+        limits_steps: bool,
     ) -> Result<Vec<Edit>, Error> {
         let target = Subtree { conn, scope: Scope::new([path.clone()]) };
+        if limits_steps {
+            self.guards.check_steps(source, &target, self.options).await?;
+        }
         Ok(plan_sync(source, &target, self.options, &|_| true).await?.edits)
     }
 
@@ -196,9 +203,10 @@ async fn record_acl(conn: &dyn Conn, top: &ZkPath, edits: &[Edit]) -> Result<Vec
     if acl.iter().any(Acl::is_hidden) {
         return Ok(vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)]);
     }
-    acl.iter_mut()
-        .filter(|entry| entry.perms != Perms::READ)
-        .for_each(|entry| entry.perms = Perms::ALL);
+    for entry in &mut acl {
+        let may_delete = entry.perms & (Perms::DELETE | Perms::ADMIN) != Perms::NONE;
+        entry.perms = if may_delete { Perms::ALL } else { Perms::READ };
+    }
     Ok(acl)
 }
 

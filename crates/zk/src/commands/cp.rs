@@ -169,7 +169,9 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             Err(err) => context.report(err),
         }
     }
-    if args.recursive && (has_matches || args.plan.needs_plan()) {
+    // Several copies are one change, with one question and one number.
+    let has_several = copies.len() > 1 && to.path().is_some();
+    if args.recursive && (has_matches || has_several || args.plan.needs_plan()) {
         for copy in copies {
             plan_tree(context, &mut planner, &source, copy, &args).await?;
         }
@@ -512,7 +514,7 @@ async fn read_puts(
                         let acl = protection.clone().unwrap_or_default();
                         checks.push(check_protection(
                             &*conn,
-                            Put { path: path.clone(), data: data.clone(), acl },
+                            Put { acl, ..Put::new(path.clone(), data.clone()) },
                         ));
                     }
                 }
@@ -552,7 +554,9 @@ async fn check_protection(conn: &dyn Conn, put: Put) -> Result<Put, Error> {
             "only clients with the admin permission see the whole ACL of the source; use such \
              credentials, or --no-acl"
         }
-        _ => return Ok(put),
+        found => {
+            return Ok(Put { checked: found.map(|(_, stat)| (stat.czxid, stat.aversion)), ..put });
+        }
     };
     Err(Error::new("", put.path, ErrorKind::BadArguments).with_detail(why))
 }

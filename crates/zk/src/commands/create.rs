@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::endpoint::Endpoint;
 use crate::input::new_node::NewNode;
-use crate::term::names::{display_name, with_parent_hint};
+use crate::term::names::{cell_depth, display_name, with_parent_hint};
 use crate::term::output::print_message;
 
 /// The arguments of `zk create`.
@@ -69,6 +69,8 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         if node.sequential {
             // The new node has no name yet, so its parent is read.
             let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {
+                // The first write to a cell creates its root.
+                _ if parent.components().count() <= cell_depth() => Ok(None),
                 (Found::Missing, Parents::Created) => {
                     Ok(Some(Edit::create(parent.clone(), Bytes::new(), CreateOptions::default())))
                 }

@@ -186,7 +186,10 @@ async fn set(
     let conn = context.conn.clone();
     let matches = targets::nodes_of(context, &*conn, path, LastName::MayMatch).await?;
     let rules = PutRules::new(JsonArgs::default());
-    data::put_to_matches(context, Planner::new(conn, plan, path), matches, text.into(), rules).await
+    let mut planner = Planner::new(conn, plan, path);
+    // A wildcard easily matches nodes that are not names.
+    planner.consent.always_asks |= matches.is_pattern;
+    data::put_to_matches(context, planner, matches, text.into(), rules).await
 }
 
 async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Result<(), Stop> {

@@ -242,7 +242,9 @@ impl Draft {
             }
             None => Err(differs(&node.path, &self.path)),
         };
-        let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+        let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+        // The user has seen only one of the nodes, and that before the editor opened.
+        planner.consent.always_asks |= is_pattern;
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         match conflict.into_inner() {

@@ -150,11 +150,12 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
     let is_change = change.is_some() && !targets.is_empty();
     let mut entry = is_change.then(|| Unplanned::begin(context, &nodes.paths.join(" ")));
     for target in targets {
+        // A signal may come before the reply.
+        let before = entry.as_mut().and_then(|entry| entry.ending.replace(Ending::Failed));
         let done = apply(context, &mut trees, &action, &target.path).await;
-        if let Some(entry) = &mut entry
-            && done.as_ref().map_or_else(Error::may_have_applied, |_| true)
-        {
-            entry.ending = Some(Ending::Done);
+        if let Some(entry) = &mut entry {
+            let has_written = done.as_ref().map_or_else(Error::may_have_applied, |_| true);
+            entry.ending = if has_written { Some(Ending::Done) } else { before };
         }
         found.extend(context.check(target.missing, done.map_err(|err| err.at(&target.path))));
     }

@@ -21,7 +21,7 @@ use crate::exit::Stop;
 use crate::input::location::{
     Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of,
 };
-use crate::input::side::Side;
+use crate::input::side::{Side, is_pattern};
 use crate::input::{address, target};
 use crate::options::SideOptions;
 use crate::term::describe::{printable, time};
@@ -121,6 +121,7 @@ pub(crate) struct RestoreArgs {
     /// Write a snapshot into this empty directory, from which new servers start
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
+    #[arg(conflicts_with_all = ["dry_run", "save", "partial", "waves", "first", "pause", "check"])]
     pub(super) data_dir: Option<PathBuf>,
     /// A file written by zk backup, a server's data directory, or - for standard input
     pub(super) file: String,
@@ -176,6 +177,9 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
         let why = "--prune and --allow-empty need a source such as dir:conf";
         return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
     }
+    if !is_pattern(&args.target) {
+        source.exclude_target(&target).await?;
+    }
     if let Some(matches) =
         planned_targets(context, &source, &target, &args.target, &args.flags).await?
     {
@@ -190,7 +194,6 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
         };
         return apply_by_plan(context, copy, (&target, &args.target), matches, &args.flags).await;
     }
-    source.exclude_target(&target).await?;
     let aspects = args.flags.filter.apply(&mut source)?;
     check_top(context, &source, &target, &args.flags).await?;
     if !address::is_address(&args.target) {
@@ -301,6 +304,13 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
         }
     };
     let text = args.target.clone().unwrap_or_else(|| display_name(target.scope().top()));
+    if !args.target.as_deref().is_some_and(|text| address::is_address(text) || is_pattern(text)) {
+        check_overlap(context, &source, &target)?;
+        let lost = cells_with_lost_roots(context, &source, &target).await?;
+        if !lost.is_empty() {
+            target = Location::on_conn(context.connect_new_cells(lost)?, target.scope().clone());
+        }
+    }
     if let Some(matches) = planned_targets(context, &source, &target, &text, &args.flags).await? {
         let options = args.flags.options(aspects);
         let copy = TreeCopy {
@@ -312,13 +322,6 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
             allows_empty: false,
         };
         return apply_by_plan(context, copy, (&target, &text), matches, &args.flags).await;
-    }
-    if !args.target.as_deref().is_some_and(address::is_address) {
-        check_overlap(context, &source, &target)?;
-        let lost = cells_with_lost_roots(context, &source, &target).await?;
-        if !lost.is_empty() {
-            target = Location::on_conn(context.connect_new_cells(lost)?, target.scope().clone());
-        }
     }
     check_top(context, &source, &target, &args.flags).await?;
     apply(context, source, (target, &text), aspects, args.flags).await

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use zkcells::unstable::tree::{Recognition, TreePin};
 use zkcells::{Error, ErrorKind};
@@ -12,15 +11,14 @@ use zkcells_change::journal::{
     self, Change, Ending, Header, Journal, JournalFile, Kind, Listed, Schedule,
 };
 use zkcells_change::rollout::{
-    CellOutcome, CellPlan, Edit, EditState, Evidence, Plan, PlanAge, Rollout, RolloutEvent,
-    Supervisor, Unsupervised,
+    CellOutcome, CellPlan, EditState, Evidence, Plan, PlanAge, Rollout, RolloutEvent, Supervisor,
+    Unsupervised,
 };
 use zkcells_data::inspect::item::Item;
 
 use crate::change::executor::{self, Consent, Proposal, Run};
 use crate::change::report::{self, View};
 use crate::change::supervisor::CommandSupervisor;
-use crate::change::targets::cell_of;
 use crate::change::{ConfirmArgs, PlanArgs, identity};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -30,8 +28,6 @@ use crate::term::prompt;
 
 /// The most nodes that are named above a plan as staying.
 const MAX_LEFT: usize = 10;
-/// How many of the nodes that a saved plan has read are compared at the same time.
-const MAX_CONCURRENT_READS: usize = 64;
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -56,9 +52,12 @@ pub(crate) struct UndoArgs {
     /// Go on even if a cell is down; run the command again when it has recovered
     #[arg(long)]
     partial: bool,
-    /// Accept another tree than the change was made on, as after a restore; nodes are then compared by their data
+    /// Accept another tree or address than the change was made on, as after a restore
     #[arg(long, requires = "change")]
     other_tree: bool,
+    /// Keep this undo out of the journal, as on a full disk; it cannot be undone then
+    #[arg(long, conflicts_with = "list")]
+    no_undo: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// The number of the change; --yes needs it [default: the last one that is still in place]
@@ -137,11 +136,12 @@ fn introduce(name: &str, header: &Header) {
     ));
 }
 
-/// Returns the change `id`, or else the last one that is still in place and is not an undo.
+/// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
 fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
     let ids = journal.ids()?;
     let is_in_place = |it: &Listed| {
-        it.header.undoes.is_none()
+        let undone = |id: &u64| journal.list(*id)?.header.undoes.filter(|earlier| earlier < id);
+        std::iter::successors(it.header.undoes, undone).count() % 2 == 0
             && !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
     };
     let listed = match id {
@@ -158,17 +158,12 @@ fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
     Ok(listed)
 }
 
-/// The trees that an undo writes to.
-#[derive(Default)]
-struct Trees {
-    pins: HashMap<String, TreePin>,
-    /// The cells whose nodes are the expected ones, but at another address. They may be a copy.
-    moved: Vec<String>,
-}
+/// The pin of each cell that an undo writes to.
+type Pins = HashMap<String, TreePin>;
 
-/// Ties the rollback of `change` to the trees that `context` leads to. Fails if one of them is another tree.
-async fn attach(context: &Context, change: &mut Change, args: &UndoArgs) -> Result<Trees, Error> {
-    let mut trees = Trees::default();
+/// Ties the rollback of `change` to the trees that `context` leads to. Fails if one of them may be another tree.
+async fn attach(context: &Context, change: &mut Change, args: &UndoArgs) -> Result<Pins, Error> {
+    let mut pins = Pins::new();
     for (cell, found) in identity::find_trees(context, change).await {
         let current = match found {
             Ok(current) => current,
@@ -178,23 +173,18 @@ async fn attach(context: &Context, change: &mut Change, args: &UndoArgs) -> Resu
             }
         };
         match current.recognition {
-            Recognition::Same if current.has_same_address || args.other_tree => {}
-            Recognition::Same => trees.moved.push(cell.clone()),
-            Recognition::Other if !args.other_tree => return Err(other_tree(change, &cell)),
+            Recognition::Same if !current.may_be_copy || args.other_tree => {}
+            Recognition::Same | Recognition::Other if !args.other_tree => {
+                let advice =
+                    "use the same configuration or --server, or accept this tree with --other-tree";
+                return Err(identity::other_tree(change, &cell, advice));
+            }
             _ => change.rollout.set_evidence(&cell, Evidence::Content),
         }
         change.rollout.set_pin(&cell, current.pin.clone());
-        trees.pins.insert(cell, current.pin);
+        pins.insert(cell, current.pin);
     }
-    Ok(trees)
-}
-
-fn other_tree(change: &Change, cell: &str) -> Error {
-    identity::other_tree(
-        change,
-        cell,
-        "use the same configuration or --server, or accept this tree with --other-tree",
-    )
+    Ok(pins)
 }
 
 /// Records a rollback in the file of its change, and its writes also in the file of the undo.
@@ -222,14 +212,14 @@ async fn begin_undo(
     context: &Context,
     listed: &Listed,
     plan: &Plan,
-    trees: &Trees,
+    pins: &Pins,
 ) -> Result<Option<JournalFile>, Error> {
     if plan.is_empty() {
         return Ok(None);
     }
     let mut header = Header::new(format!("undo {}", listed.id), Kind::of(plan));
     header.undoes = Some(listed.id);
-    let trees = identity::trees_of(context, &*context.conn, "", plan, &trees.pins).await?;
+    let trees = identity::trees_of(context, &*context.conn, "", plan, pins).await?;
     let change = Change { header, trees, reads: Vec::new(), rollout: Rollout::new(plan.clone()) };
     let Some(mut file) = executor::begin(&change)? else { return Ok(None) };
     journal::events_for_all(plan, EditState::InDoubt)
@@ -255,17 +245,9 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return Err(refusal("it has already been rolled back").into());
     }
     let (mut change, file) = journal.load(listed.id)?;
-    let trees = attach(context, &mut change, &args).await?;
+    let pins = attach(context, &mut change, &args).await?;
     let conn = context.conn.clone();
     let reversal = change.rollout.reversal(&*conn).await;
-    // Only a restored node has no receipt that would tell a copy of the tree from the original.
-    let mut restored = reversal.plan.edits().filter(|edit| matches!(edit, Edit::Create(_)));
-    let is_moved = |cell: &&str| trees.moved.iter().any(|moved| moved == cell || moved.is_empty());
-    if let Some(cell) =
-        restored.find_map(|edit| Some(cell_of(edit.path().as_str())).filter(is_moved))
-    {
-        return Err(other_tree(&change, cell).into());
-    }
     let is_shown = !args.confirm.yes || args.confirm.dry_run;
     if !reversal.unreachable.is_empty() && !args.partial {
         reversal.unreachable.into_iter().for_each(|err| context.print(err));
@@ -285,13 +267,19 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     {
         return Ok(());
     }
+    // The rollback would still end a change that can be continued, and write to a cell that has recovered.
+    if is_shown && plan.is_empty() && (listed.ending.is_none() || !reversal.unreachable.is_empty())
+    {
+        prompt::confirm_plan("roll this change back?").await?;
+    }
     let mut rollout = change.rollout;
     if is_shown && !plan.is_empty() && !rollout.reversal(&*conn).await.plan.edits().eq(plan.edits())
     {
         let why = "nodes have changed since the plan was shown, so nothing was written; try again";
         return Err(Error::from(ErrorKind::BadVersion).with_detail(why).into());
     }
-    let undo = Mutex::new(begin_undo(context, &listed, plan, &trees).await?);
+    let undo = if args.no_undo { None } else { begin_undo(context, &listed, plan, &pins).await? };
+    let undo = Mutex::new(undo);
     let original = CommandSupervisor::new(Schedule::default(), Some(file), plan.cells());
     let observed = original.observe(&conn);
     let supervisor = UndoSupervisor { original, undo };
@@ -345,20 +333,15 @@ async fn check_applicable(context: &Context, change: &mut Change) -> Result<(), 
                 "use the same configuration or --server, or plan again",
             ));
         }
+        if current.may_be_copy {
+            let place = if cell.is_empty() { "the tree" } else { &cell };
+            print_message(format!(
+                "{place} has another address than in the plan, so it may be a copy"
+            ));
+        }
         change.rollout.set_pin(&cell, current.pin);
     }
-    let checks: Vec<_> = change.reads.iter().map(|read| read.is_current(conn)).collect();
-    let checks: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_READS).collect().await;
-    for (read, is_current) in change.reads.iter().zip(checks) {
-        if !is_current? {
-            let err = Error::new("", &*read.path, ErrorKind::BadVersion);
-            return Err(
-                err.with_detail("it or a node below it has changed since the plan was made")
-            );
-        }
-    }
-    // They hold only until the first write.
-    change.reads.clear();
+    executor::check_reads(conn, &change.reads).await?;
     change.rollout.compare(conn, &Unsupervised).await
 }
 
@@ -425,7 +408,7 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
         let why = format!("nothing was changed; zk undo {id} rolls back what has been written");
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
-    let rollout = change.rollout;
+    let Change { rollout, reads, .. } = change;
     let pending = rollout.pending();
     let total = rollout.plan().cells().len();
     let checked = total - rollout.remaining().len();
@@ -446,8 +429,15 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     }
     // The comparison has found out which writes had arrived.
     rollout.progress_events().iter().try_for_each(|event| file.add_event(event))?;
-    let run =
-        Run { rollout, schedule, file: Some(file), view, age: PlanAge::Unknown, is_small: false };
+    let run = Run {
+        rollout,
+        schedule,
+        reads,
+        file: Some(file),
+        view,
+        age: PlanAge::Unknown,
+        is_small: false,
+    };
     let conn = context.conn.clone();
     executor::write(context, &conn, run).await.map(drop)
 }

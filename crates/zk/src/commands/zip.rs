@@ -175,7 +175,7 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
             );
             return Err(failed(io::Error::other(why)).into());
         }
-        puts.push(Put { path, data: data.into(), acl: Vec::new() });
+        puts.push(Put::new(path, data.into()));
     }
     let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
     // Like a backup, an archive has data that was on servers.

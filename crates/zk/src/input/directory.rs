@@ -55,6 +55,17 @@ pub(crate) struct Directory {
     max_bytes: usize,
 }
 
+/// Parses an entry of an ACL file. It may have a hidden hash, which keeps its nodes from being copied with their ACLs.
+fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
+    match text.strip_prefix("digest:").and_then(|rest| rest.rsplit_once(":x:")) {
+        Some((user, letters)) => {
+            let perms = format!("world:anyone:{letters}").parse::<Acl>()?.perms;
+            Ok(Acl::new(perms, "digest", format!("{user}:x")))
+        }
+        None => text.parse(),
+    }
+}
+
 impl Directory {
     /// Lists `top`. Its nodes are below `/NAME`, and hold at most `max_bytes` bytes.
     pub(crate) fn open(top: &Path, max_bytes: usize) -> Result<Directory, Error> {
@@ -136,17 +147,12 @@ impl Directory {
             return Err(format!("there is no file or directory {}", below.escape_debug()));
         }
         let acl: Result<Vec<Acl>, Error> =
-            split_entries(entries.trim()).iter().map(|entry| entry.parse()).collect();
+            split_entries(entries.trim()).iter().map(|entry| parse_acl_entry(entry)).collect();
         let acl = acl.map_err(|err| err.detail().unwrap_or_default().to_owned())?;
         if acl.iter().any(|entry| {
             entry.scheme == "auth" || (entry.scheme == "digest" && !entry.id.contains(':'))
         }) {
             return Err("name each user with a hash, as zk acl get prints it".into());
-        }
-        if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
-            return Err(
-                "no entry has the admin permission, so no client could change the ACL again".into(),
-            );
         }
         Ok((path, acl))
     }
@@ -423,7 +429,8 @@ impl DirectoryWriter {
             return Ok(());
         };
         self.stated.push((entry.path.clone(), entry.acl.clone()));
-        if old == Some(&entries) {
+        // An earlier export may have seen the hashes.
+        if old == Some(&entries) || (old.is_some() && entry.acl.iter().any(Acl::is_hidden)) {
             return Ok(());
         }
         if entries.contains(char::is_control) {
