@@ -259,8 +259,8 @@ impl FromStr for Acl {
                     return Ok(Acl::new(entry.perms, "digest", format!("{user}:{hash}")));
                 }
                 "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
-                 not the password; `zk acl set -n digest:USER:PERMISSIONS PATH` asks for it and prints \
-                 the hash"
+                 not the password; `zk acl set -n --show-secrets digest:USER:PERMISSIONS PATH` asks \
+                 for it and prints the hash"
             }
         };
         Err(Error::new("acl", without_password(text), ErrorKind::InvalidAcl).with_detail(why))

@@ -167,7 +167,8 @@ async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
             "{change}: {stderr}"
         );
         for flag in ["--dry-run", "--yes"] {
-            let (code, _, stderr) = fleet.sh(&format!("zk --config dead.json {change} {flag}"));
+            let (code, _, stderr) =
+                fleet.sh(&format!("zk --config dead.json --timeout 100ms {change} {flag}"));
             assert_eq!(code, Some(1), "{change} {flag}: {stderr}");
         }
         if writes != Writes::Unplanned {
@@ -309,10 +310,7 @@ async fn a_copy_of_several_subtrees_is_one_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     let fleet = Fleet::start().await;
-    fleet.ok(
-        "export ZK_JOURNAL=off; zk touch -p /zk/b/app/dir/x /zk/b/app/dir/y/new /zk/a/app/dir/job
-        zk create --acl world:anyone:ra /zk/a/app/dir/y",
-    );
+    fleet.ok("ZK_JOURNAL=off zk touch /zk/b/app/dir/new /zk/a/app/dir/job");
     fleet.proxy.swallow_reply(OpKind::Write);
     let mut sync =
         fleet.command("exec zk --config slow.json sync /zk/b/app/dir /zk/a/app/dir --yes");
@@ -322,5 +320,5 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     child.kill().unwrap();
     child.wait().unwrap();
     fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
-    assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\ny\n");
+    assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
 }

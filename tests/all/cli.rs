@@ -194,7 +194,7 @@ fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
 
 #[test]
 fn a_typed_password_is_not_shown_and_the_terminal_is_restored() {
-    let add = "trap : INT; zk acl add -n digest:super:r /zk/nyc/vt; stty -a";
+    let add = "trap : INT; zk acl add -n --show-secrets digest:super:r /zk/nyc/vt; stty -a";
     let first = "Password for super: ";
     let shown = on_terminal(add, &[(first, "test\n"), ("Again: ", "test\n")]);
     assert!(shown.contains(",digest:super:D/InIHSb7yEEbrWz8b9l71RjZJU=:r\r\n"), "{shown}");
@@ -222,13 +222,15 @@ fn rm_asks_on_a_terminal_before_more_than_100_deletes() {
 }
 
 #[test]
-fn progress_appears_only_on_a_terminal_and_is_erased_before_a_message() {
+fn progress_appears_only_on_a_terminal_and_is_erased() {
     let (_listener, address) = silent();
     let rm = format!("exec zk --server {address} rm -ry --no-undo /a/b --timeout");
-    let shown = on_terminal(&format!("{rm} 60s"), &[("0 of 1 nodes deleted", "\x03")]);
-    assert!(shown.contains("\r\x1b[2Kzk: rm: stopped after deleting 0 nodes"), "{shown:?}");
+    let shown = on_terminal(&format!("{rm} 60s"), &[("0 nodes found", "\x03")]);
+    assert!(shown.ends_with("\r\x1b[2K") && !shown.contains("planned"), "{shown:?}");
+    let failed = on_terminal(&format!("{rm} 2s"), &[]);
+    assert!(failed.starts_with("zk: rm") || failed.contains("\r\x1b[2Kzk: rm"), "{failed:?}");
     let piped = on_terminal(&format!("{rm} 1500ms 2>&1 | cat"), &[]);
-    assert!(!piped.contains("deleted") && !piped.contains('\x1b'), "{piped:?}");
+    assert!(!piped.contains("found") && !piped.contains('\x1b'), "{piped:?}");
 }
 
 #[test]

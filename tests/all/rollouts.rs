@@ -315,7 +315,7 @@ fn undo_restores_data_acls_and_counters_of_each_subcommand_in_reverse_order() {
         echo {} > file; mkdir dir; echo 1 > dir/x");
     let commands = [
         "set /zk/a/app/config {}",
-        "patch /zk/a/app/config pool=3",
+        "patch -c /zk/a/app/config pool=3",
         "patch '/zk/*/app/config' pool=4 --yes",
         "chmod n-w /zk/a/app/jobs/keep",
         "rm -r /zk/a/app/jobs",
@@ -428,13 +428,13 @@ fn plans_and_diffs_mask_the_same_secrets() {
 fn a_directory_deletes_only_what_it_manages() {
     let fleet = Fleet::new();
     fleet.ok(
-        "mkdir -p dir/old dir/gone; touch dir/old/x dir/gone/x; zk sync dir:dir '/zk/*/app' --yes
+        "mkdir -p dir/old dir/gone; touch dir/old/x dir/gone/x dir/stays; zk sync dir:dir '/zk/*/app' --yes
         zk touch /zk/a/app/old/theirs /zk/a/app/.git; rm -r dir/old dir/gone",
     );
     assert_eq!(fleet.sh("zk sync dir:dir '/zk/*/app' -n").0, Some(3));
     let left = fleet.ok("zk sync dir:dir '/zk/*/app' -y >/dev/null; zk sync dir:dir '/zk/*/app' -n; zk ls -R /zk/a/app");
-    assert_eq!(left.replace("/zk/a/app/", ""), ".git\nconfig\nold\nold/theirs\n");
-    assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\n");
+    assert_eq!(left.replace("/zk/a/app/", ""), ".git\nconfig\nold\nold/theirs\nstays\n");
+    assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\nstays\n");
 }
 
 #[test]
@@ -450,7 +450,7 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
     assert_eq!(fleet.ok("zk --auth digest:ann cat '/zk/b/app/my keys/db'"), "secret");
     // Without the hashes, a protected node is not copied, unless its ACL is given up.
     fleet.ok(
-        "zk acl set world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",
+        "zk acl set --no-admin world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",
     );
     fleet.fails("zk cp -r anonymous /zk/b/new", 3, "my keys");
     fleet.ok("zk cp -r --no-acl anonymous /zk/b/open");

@@ -94,7 +94,8 @@ pub(super) async fn plan(
     Ok(reversal)
 }
 
-/// Reads the ACLs of the nodes that exist in the place of deleted ones.
+/// Adds the ACLs of the nodes that exist in the place of deleted ones, and of created ones, so that their deletes can be
+/// undone.
 async fn add_acls_of_new_nodes(
     conn: &dyn Conn,
     edits: &[&Edit],
@@ -102,10 +103,15 @@ async fn add_acls_of_new_nodes(
 ) {
     let mut new = Vec::new();
     for (edit, node) in edits.iter().zip(nodes) {
-        if let (Edit::Delete(before), Ok(Some(node))) = (edit, node)
-            && before.stat.czxid != node.stat.czxid
-        {
-            new.push(node);
+        let Ok(Some(node)) = node else { continue };
+        let is_literal = |acl: &[Acl]| !acl.is_empty() && acl.iter().all(|it| it.scheme != "auth");
+        match edit {
+            Edit::Delete(before) if before.stat.czxid != node.stat.czxid => new.push(node),
+            Edit::Create(planned) if node.stat.aversion == 0 && is_literal(&planned.acl) => {
+                node.acl.clone_from(&planned.acl);
+            }
+            Edit::Create(_) => new.push(node),
+            _ => {}
         }
     }
     let reads: Vec<_> = new.iter().map(|node| read_acl(conn, node.path.clone())).collect();

@@ -71,6 +71,8 @@ pub(crate) struct Current {
     pub(crate) recognition: Recognition,
     /// Whether it has another address than before. A copy of a data directory has the same nodes.
     pub(crate) may_be_copy: bool,
+    /// Its connect string, and where the path of the stored tree is there.
+    pub(crate) address: Option<(String, String)>,
 }
 
 /// Compares each tree of `change` with the one that `context` leads to. An error means that the cell is unavailable.
@@ -87,10 +89,12 @@ async fn find_tree(context: &Context, tree: &Tree) -> Result<Current, Error> {
     let path = ZkPath::new(&tree.path)?;
     // The pin comes first, so that no write reaches a tree that has taken the place of the compared one.
     let pin = TreePin::take(conn, &path).await?;
+    let address = place_of(context, &path)
+        .and_then(|place| Some((place.servers, place.server_path?.to_string())));
     // Members are replaced one by one, so one common server is enough.
-    let has_same_address = place_of(context, &path).is_some_and(|now| {
-        now.server_path.is_some_and(|it| it.as_str() == tree.server_path)
-            && now.servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
+    let has_same_address = address.as_ref().is_some_and(|(servers, server_path)| {
+        *server_path == tree.server_path
+            && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
     });
     let recognition = match tree.identity.recognize(conn, &path).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
@@ -98,7 +102,7 @@ async fn find_tree(context: &Context, tree: &Tree) -> Result<Current, Error> {
         known => known,
     };
     let may_be_copy = !has_same_address && !tree.identity.is_replicated();
-    Ok(Current { pin, recognition, may_be_copy })
+    Ok(Current { pin, recognition, may_be_copy, address })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

@@ -314,7 +314,10 @@ impl<'a> Planner<'a> {
             }
         }
         if !left_out.is_empty() {
-            print_message(format!("left out: {}; repeat the command later", left_out.join(" ")));
+            print_message(format!(
+                "left out: {}; repeat the command for the rest",
+                left_out.join(" ")
+            ));
         }
         Ok(())
     }

@@ -278,9 +278,6 @@ async fn confirm_overwrites(
     target: &Subtree<'_>,
     options: &SyncOptions,
 ) -> Result<(), Error> {
-    if source.nodes() <= MAX_UNCONFIRMED_NODES {
-        return Ok(());
-    }
     let mut plan = options.clone();
     plan.dry_run = true;
     let mut count = 0;
@@ -312,9 +309,11 @@ pub(crate) async fn run(
         return Err(no_versions());
     }
     let cut = guards.cut(source, &options).await?;
+    // 0 if the source does not say.
+    let nodes = source.node_count().max(cut.nodes());
     if !options.dry_run {
         guards.check_steps(&cut, &target, &options).await?;
-        if !request.args.confirm.yes {
+        if !request.args.confirm.yes && !(1..=MAX_UNCONFIRMED_NODES).contains(&nodes) {
             confirm_overwrites(&cut, &target, &options).await?;
         }
     }
@@ -330,7 +329,7 @@ pub(crate) async fn run(
         consistency: cut.consistency(),
     };
     let progress = Progress::new("nodes");
-    progress.add_total(source.node_count().max(cut.nodes()));
+    progress.add_total(nodes);
     let mut printed = Ok(());
     let mut steps = 0;
     let synced = zkcells_change::try_sync(&cut, &target, &options, |step| {

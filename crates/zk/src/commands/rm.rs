@@ -124,6 +124,10 @@ impl Removal<'_> {
                 Err(err) if err.kind() == ErrorKind::NoAuth => return blind(),
                 edits => edits?,
             };
+        if names::is_cell_list(path) {
+            let why = "it is a virtual node whose children are the cells";
+            return Err(Error::new("", path, ErrorKind::ReadOnly).with_detail(why));
+        }
         let deleted_children = self.children.get(path).copied().unwrap_or(0);
         if matches!(&edits[..], [Edit::Delete(node)] if node.stat.num_children > deleted_children) {
             return Err(Error::new("", path, ErrorKind::NotEmpty).with_detail(RECURSIVE_HINT));

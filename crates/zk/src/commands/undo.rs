@@ -339,6 +339,10 @@ async fn check_applicable(context: &Context, change: &mut Change) -> Result<(), 
                 "{place} has another address than in the plan, so it may be a copy"
             ));
         }
+        // The journal must say where the change was made.
+        if let Some((tree, address)) = change.trees.get_mut(&cell).zip(current.address) {
+            (tree.servers, tree.server_path) = address;
+        }
         change.rollout.set_pin(&cell, current.pin);
     }
     executor::check_reads(conn, &change.reads).await?;

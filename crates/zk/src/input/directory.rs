@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::stream;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
 use zkcells::unstable::tree::{depth_first, is_open};
-use zkcells::{Acl, Cells, Error, ErrorKind, Perms, Stat, ZkPath, null};
+use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};

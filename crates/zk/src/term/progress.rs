@@ -32,6 +32,7 @@ impl Progress {
         let counts = Arc::new(ProgressCounts::default());
         if io::stderr().is_terminal() {
             let counts = Arc::downgrade(&counts);
+            screen().counts.push(counts.clone());
             // If the thread cannot start, the work runs without a progress line.
             let _ = thread::Builder::new().spawn(move || draw(&counts, unit));
         }
@@ -64,11 +65,14 @@ impl Drop for ProgressCounts {
 #[derive(Debug)]
 pub(crate) struct Screen {
     has_progress: bool,
+    /// The work in progress, oldest first. Only the oldest is shown.
+    counts: Vec<Weak<ProgressCounts>>,
     /// Whether the line may contain other text, which progress would overwrite.
     pub(crate) is_taken: bool,
 }
 
-static SCREEN: Mutex<Screen> = Mutex::new(Screen { has_progress: false, is_taken: false });
+static SCREEN: Mutex<Screen> =
+    Mutex::new(Screen { has_progress: false, counts: Vec::new(), is_taken: false });
 
 fn screen() -> MutexGuard<'static, Screen> {
     SCREEN.lock()
@@ -102,7 +106,9 @@ fn draw(counts: &Weak<ProgressCounts>, unit: &str) {
         }
         let is_due = start.elapsed() >= SHOW_AFTER && !line.is_hidden();
         let mut screen = screen();
-        if is_due && !screen.is_taken && counts.strong_count() > 0 {
+        screen.counts.retain(|counts| counts.strong_count() > 0);
+        let is_oldest = screen.counts.first().is_some_and(|oldest| oldest.ptr_eq(counts));
+        if is_due && !screen.is_taken && is_oldest {
             line.set_message(text(&estimate, unit));
             screen.has_progress = true;
         }
