@@ -34,7 +34,7 @@ enum Line {
     Tree(String, Tree),
     Read(Fingerprint),
     Edit(Edit),
-    /// A streamed copy begins the deletes that it has listed. Without this line, they were never sent.
+    /// The streamed deletes so far are about to be sent. Those after the last such line were never sent.
     Deleting,
     /// The `czxid` of the node of a streamed create or delete, if it has one after all writes.
     Found(String, Option<i64>),

@@ -156,7 +156,7 @@ pub async fn plan_removal(
 
 fn too_large(path: &ZkPath) -> Error {
     let why = format!(
-        "a plan holds at most {} MiB; a copy to one target with --yes is streamed instead",
+        "a plan holds at most {} MiB; a copy of one source to one target is streamed, with --yes and without --partial",
         MAX_SUBTREE_BYTES >> 20
     );
     Error::new(OPERATION, path, ErrorKind::TooLarge).with_detail(why)

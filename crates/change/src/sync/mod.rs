@@ -66,7 +66,9 @@ pub enum Step {
     Compared,
     /// These nodes differ, and the target has not been written yet. See [`SyncOptions::report_differences`].
     Differs(Box<Pair>),
-    /// The nodes that were reported as extra since the last such step are about to be deleted. It comes with `Differs`.
+    /// The nodes that were reported as extra since the last such step are about to be deleted.
+    ///
+    /// It is reported only with [`SyncOptions::report_differences`], and not in a dry run.
     Deleting,
     /// The node was created.
     Created(ZkPath),

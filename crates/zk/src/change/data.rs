@@ -66,7 +66,7 @@ pub(crate) struct Put {
     pub(crate) data: Bytes,
     /// The ACL if the node is new. Empty for the default ACL.
     pub(crate) acl: Vec<Acl>,
-    /// With `acl`: the `czxid` and `aversion` of the existing node, whose ACL was found to protect the data as well.
+    /// With `acl`: the `czxid` and `aversion` of the existing node, whose ACL is at least as strict.
     pub(crate) checked: Option<(i64, i32)>,
 }
 

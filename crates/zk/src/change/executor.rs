@@ -118,7 +118,7 @@ pub(crate) async fn execute(
     if !is_small && !args.confirm.yes {
         check_reads(&**conn, &change.reads).await?;
     }
-    // The others hold only until the first write. A canary without edits must stay as it is.
+    // Fingerprints hold only until the first write, except in a canary without edits.
     let canaries = plan.cells().iter().filter(|cell| cell.edits.is_empty());
     let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
     change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_of(&read.path)));

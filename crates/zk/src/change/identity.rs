@@ -70,6 +70,7 @@ pub(crate) struct Current {
     /// Never `Unknown`: without nodes to go by, the address decides.
     pub(crate) recognition: Recognition,
     /// Whether it has another address than before. A copy of a data directory has the same nodes.
+    /// Never true for a replicated cell.
     pub(crate) may_be_copy: bool,
     /// Its connect string, and where the path of the stored tree is there.
     pub(crate) address: Option<(String, String)>,

@@ -237,7 +237,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Makes a saved plan fail if one of `paths` changes, and any plan if it is in a canary. Call it before they are read.
+    /// Makes a saved plan fail if one of `paths` changes. Call it before they are read.
+    ///
+    /// With `--check`, the paths in a canary count for unsaved plans, too.
     pub(crate) async fn depend_on(&mut self, paths: &[ZkPath], depth: Depth) {
         let PlanArgs { save, first, check, .. } = self.args;
         let is_canary =

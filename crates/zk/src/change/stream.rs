@@ -169,6 +169,8 @@ struct Recorder {
     file: Option<JournalFile>,
     /// The nodes of the first creates and deletes.
     unsettled: Vec<ZkPath>,
+    /// A path in each cell of the target, and its tree.
+    pins: Vec<(ZkPath, TreePin)>,
     /// How many edits cannot be undone.
     irreversible: usize,
     /// `None` while nothing has been written.
@@ -191,7 +193,13 @@ impl Recorder {
         } else {
             executor::begin_empty(title, Kind::Stream)?
         };
-        let mut recorder = Recorder { file, unsettled: Vec::new(), irreversible: 0, ending: None };
+        let mut recorder = Recorder {
+            file,
+            unsettled: Vec::new(),
+            pins: Vec::new(),
+            irreversible: 0,
+            ending: None,
+        };
         let Some(file) = recorder.file.as_mut().filter(|file| file.kind == Kind::Stream) else {
             return Ok(recorder);
         };
@@ -208,10 +216,11 @@ impl Recorder {
                 context,
                 target.conn,
                 request.subject,
-                (root, Some(&pin)),
+                (root.clone(), Some(&pin)),
                 HashSet::new(),
             );
             file.add_tree(&cell, tree.await?)?;
+            recorder.pins.push((root, pin));
         }
         Ok(recorder)
     }
@@ -242,13 +251,18 @@ impl Recorder {
         let Some(file) = &mut self.file else { return };
         let reads = self.unsettled.drain(..).map(Read::Exists).collect();
         let mut reader = BatchReader::new(conn, reads, Window::BULK);
+        let mut found = Vec::new();
         while let Some(batch) = reader.next().await {
-            let found = batch.into_replies().filter_map(|(path, reply)| match reply {
+            found.extend(batch.into_replies().filter_map(|(path, reply)| match reply {
                 Ok(ReadReply::Exists(stat)) => Some((path, stat.map(|stat| stat.czxid))),
                 _ => None,
-            });
+            }));
+        }
+        // The replies may have come from another tree.
+        let checks: Vec<_> = self.pins.iter().map(|(path, pin)| pin.sync(conn, path)).collect();
+        if try_join_all(checks).await.is_ok() {
             // Without these lines, undo goes by the data and the version.
-            let _ = file.add_found(found.collect());
+            let _ = file.add_found(found);
         }
     }
 }
@@ -391,7 +405,9 @@ pub(crate) async fn run(
         summary.is_plan = true;
         recorder.ending = None;
     }
-    if recorder.ending.is_some() && !synced.as_ref().is_err_and(Error::is_unavailable) {
+    // A write that was lost may still arrive.
+    let is_in_doubt = synced.as_ref().is_err_and(|err| advice_after(err) == RERUN);
+    if recorder.ending.is_some() && !is_in_doubt {
         recorder.settle(target.conn).await;
     }
     if recorder.irreversible > MAX_WARNINGS {

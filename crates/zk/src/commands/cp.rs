@@ -156,7 +156,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         None if args.plan.needs_plan() => {
             return Err(usage_error(
                 &args.destination,
-                "only a copy to nodes has waves, or a plan to save",
+                "only a copy to nodes takes --partial, --save and the options of waves",
             ));
         }
         None => vec![to.clone()],
@@ -170,7 +170,8 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         }
     }
     // Several copies are one change, with one question and one number.
-    let has_several = copies.len() > 1 && to.path().is_some();
+    let must_stream = args.plan.confirm.yes && (args.plan.no_undo || args.open_temporarily);
+    let has_several = copies.len() > 1 && to.path().is_some() && !must_stream;
     if args.recursive && (has_matches || has_several || args.plan.needs_plan()) {
         for copy in copies {
             plan_tree(context, &mut planner, &source, copy, &args).await?;

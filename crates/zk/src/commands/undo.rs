@@ -267,7 +267,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     {
         return Ok(());
     }
-    // The rollback would still end a change that can be continued, and write to a cell that has recovered.
+    // Even an empty plan needs a question if the rollback ends an interrupted change, or may reach a cell that recovers.
     if is_shown && plan.is_empty() && (listed.ending.is_none() || !reversal.unreachable.is_empty())
     {
         prompt::confirm_plan("roll this change back?").await?;
@@ -322,11 +322,17 @@ fn end_undo(mut file: JournalFile, plan: &Plan, ending: Ending) -> u64 {
 }
 
 /// Fails unless the rest of `change` can be applied to the trees that `context` leads to, and ties it to them.
-async fn check_applicable(context: &Context, change: &mut Change) -> Result<(), Error> {
+///
+/// A change that `has_begun` must not end on a copy of its tree.
+async fn check_applicable(
+    context: &Context,
+    change: &mut Change,
+    has_begun: bool,
+) -> Result<(), Error> {
     let conn = &*context.conn;
     for (cell, found) in identity::find_trees(context, change).await {
         let current = found?;
-        if current.recognition == Recognition::Other {
+        if current.recognition == Recognition::Other || (has_begun && current.may_be_copy) {
             return Err(identity::other_tree(
                 change,
                 &cell,
@@ -355,7 +361,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
-    if let Err(err) = check_applicable(context, &mut change).await {
+    if let Err(err) = check_applicable(context, &mut change, false).await {
         if err.kind() == ErrorKind::WrongEnsemble {
             return Err(err.into());
         }
@@ -407,7 +413,7 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     }
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
-    if let Err(err) = check_applicable(context, &mut change).await {
+    if let Err(err) = check_applicable(context, &mut change, true).await {
         context.print(err);
         let why = format!("nothing was changed; zk undo {id} rolls back what has been written");
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());

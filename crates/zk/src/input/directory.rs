@@ -55,7 +55,7 @@ pub(crate) struct Directory {
     max_bytes: usize,
 }
 
-/// Parses an entry of an ACL file. It may have a hidden hash, which keeps its nodes from being copied with their ACLs.
+/// Parses an entry of an ACL file. A hidden hash is accepted; its nodes are then copied only with `--no-acl`.
 fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
     match text.strip_prefix("digest:").and_then(|rest| rest.rsplit_once(":x:")) {
         Some((user, letters)) => {
@@ -64,6 +64,16 @@ fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
         }
         None => text.parse(),
     }
+}
+
+/// Whether the entries in `text` are those of `acl`, whose hashes may be hidden.
+fn states_acl(text: &str, acl: &[Acl]) -> bool {
+    let entries = split_entries(text.trim());
+    entries.len() == acl.len()
+        && entries.iter().zip(acl).all(|(text, entry)| {
+            parse_acl_entry(text)
+                .is_ok_and(|it| it.perms == entry.perms && it.is_same_identity(entry))
+        })
 }
 
 impl Directory {
@@ -429,8 +439,7 @@ impl DirectoryWriter {
             return Ok(());
         };
         self.stated.push((entry.path.clone(), entry.acl.clone()));
-        // An earlier export may have seen the hashes.
-        if old == Some(&entries) || (old.is_some() && entry.acl.iter().any(Acl::is_hidden)) {
+        if old.is_some_and(|old| *old == entries || states_acl(old, &entry.acl)) {
             return Ok(());
         }
         if entries.contains(char::is_control) {
