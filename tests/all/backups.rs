@@ -268,7 +268,7 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
         &["sync", "--yes", source][..],
         &["restore", "--yes", "saved"],
         &["cp", "-r", source],
-        &["unzip", "saved.zip"],
+        &["unzip", "--yes", "saved.zip"],
     ] {
         let target = format!("/{}", fresh_root());
         let args = [subcommand, &[&target]].concat();
@@ -284,9 +284,10 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
         proxy.down();
         signal(child.id(), "-INT");
         let (code, _, errors) = outcome(child.wait_with_output().unwrap());
+        let says_so = errors.contains("zk: stopped: ") || errors.contains("zk: interrupted after ");
         // On a busy machine the subcommand may be faster than this test.
         assert!(
-            code == Some(0) || (code == Some(130) && errors.contains("zk: stopped: ")),
+            code == Some(0) || (code == Some(130) && says_so),
             "{subcommand:?}: {code:?}: {errors}"
         );
         proxy.accept();

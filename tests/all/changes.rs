@@ -303,7 +303,7 @@ async fn a_canary_that_had_the_change_must_keep_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_several_subtrees_is_one_change() {
     let fleet = Fleet::start().await;
-    fleet.ok("zk cp -r '/zk/b/app/*' /zk/a/app/dir/; zk undo 1 --yes");
+    fleet.ok("zk cp -r '/zk/b/app/*' /zk/a/app/new/; zk undo 1 --yes");
     assert!(fleet.is_unchanged());
 }
 
@@ -321,4 +321,13 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     child.wait().unwrap();
     fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
     assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_sync_with_temporary_acls_can_be_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann
+        zk acl set auth::cdrwa /zk/a/app/config; zk backup /zk/a/app -o private.zst
+        zk set /zk/b/app/config []
+        zk sync /zk/b/app /zk/a/app --yes; zk undo 3 --yes; zk diff private.zst /zk/a/app");
 }

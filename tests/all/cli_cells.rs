@@ -225,7 +225,7 @@ fn touch_waits_only_once_for_a_dead_cell() {
     let dead: Vec<String> = (0..20).map(|n| format!("/zk/dead/{n}")).collect();
     let touch = |seconds: u64| {
         let timeout = format!("{seconds}s");
-        let mut args = vec!["--timeout", timeout.as_str(), "touch", "-p"];
+        let mut args = vec!["--timeout", timeout.as_str(), "touch", "-p", "--partial"];
         args.extend(dead.iter().map(String::as_str));
         args.push(&alive);
         let start = Instant::now();
@@ -236,8 +236,8 @@ fn touch_waits_only_once_for_a_dead_cell() {
     let first = touch(2);
     // On a busy machine, nyc may be late, too.
     let (code, _, errors) = if first.2.contains(&alive) { touch(8) } else { first };
-    assert_eq!((code, errors.lines().count()), (Some(3), 20), "{errors}");
-    assert!(errors.lines().last().unwrap().starts_with("zk: touch /zk/dead/19: not sent: "));
+    assert_eq!((code, errors.matches("not sent").count()), (Some(3), 1), "{errors}");
+    assert!(errors.contains("left out: dead"), "{errors}");
     assert_eq!(zk.run(&["rm", &alive]), done(""));
 }
 
@@ -252,7 +252,7 @@ fn touch_waits_only_once_for_a_dead_ensemble() {
     let start = Instant::now();
     let (code, _, errors) = zk.run(&args);
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
-    assert_eq!((code, errors.lines().count()), (Some(1), 20), "{errors}");
+    assert_eq!((code, errors.lines().count()), (Some(1), 1), "{errors}");
 }
 
 #[test]

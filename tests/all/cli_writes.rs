@@ -122,10 +122,12 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
         let by = (round % 4 != 0).then_some("-INT");
         let (code, errors) = stop_after(rm, &address, random.usize(size / 2..2 * size), by);
         assert_eq!(code, Some(if by.is_some() { 130 } else { 1 }), "{errors}");
-        let (start, _) = errors.split_once(" writes or more").expect(&errors);
-        let reported: usize = start.rsplit(' ').next().unwrap().parse().unwrap();
+        // If it stops while it lists the nodes, it has nothing to report.
+        let count = errors.split_once(" or more").and_then(|(start, _)| start.rsplit(' ').nth(1));
+        let reported: usize = count.map_or(0, |count| count.parse().unwrap());
+        let in_flight = if count.is_some() { 300 } else { 0 };
         let deleted = paths.len() - zk.run(&["ls", "-R", "/zk/nyc/a/top"]).1.lines().count();
-        assert!((reported..=reported + 300).contains(&deleted), "{deleted}: {errors}");
+        assert!((reported..=reported + in_flight).contains(&deleted), "{deleted}: {errors}");
         assert_eq!(zk.run(&["rm", "-rfy", "--no-undo", "/zk/nyc/a/top"]), done(""));
         assert_eq!(zk.run(&["ls", "/zk/nyc/a"]), done("top-not\n"));
     }

@@ -177,8 +177,8 @@ async fn zip_leaves_out_the_node_keeper() {
     let dir = Workdir::new("{}");
     keeper.direct().create("/a", "", Mode::Persistent).await.unwrap();
     assert_eq!(zk_on(&keeper, &dir, &["zip", "/", "all.zip"]).await.0, Some(0));
-    let (_, paths, _) = zk_on(&keeper, &dir, &["unzip", "-n", "--no-acl", "all.zip", "/"]).await;
-    assert_eq!(paths, "/a\n");
+    let (_, paths, _) = zk_on(&keeper, &dir, &["unzip", "-n", "--no-acl", "all.zip", "/new"]).await;
+    assert_eq!(paths, "create  /new\ncreate  /new/a\n");
 }
 
 #[tokio::test]

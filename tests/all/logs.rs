@@ -153,7 +153,7 @@ async fn each_v_shows_more_and_a_command_is_quiet_without_it() {
     let (_, _, log) = run(&site, "", &format!("{ls} -v")).await;
     assert!(log.contains("Z DEBUG dialling cell=nyc hosts=127.0.0.1:"), "{log}");
     assert!(log.contains("Z  INFO session opened cell=nyc") && !log.contains("TRACE"), "{log}");
-    let (_, _, log) = run(&site, "", "-vv --log-format json set /zk/nyc/zookeeper/none x").await;
+    let (_, _, log) = run(&site, "", "-vv --log-format json acl get /zk/nyc/zookeeper/none").await;
     let records = records(&log);
     let request = records.iter().find(|it| it["path"] == "/zookeeper/none").expect(&log);
     assert!(request["result"] == "NoNode" && request["took_ms"].is_number(), "{request}");

@@ -114,6 +114,7 @@ fn a_question_depends_on_the_damage() {
         "set '/zk/a/app/many/*' 3",
         "acl set -R world:anyone:ra /zk/a/app/many",
         "acl set ip:10.9.8.7:cdrwa /zk/a/app/config",
+        "acl set --no-admin world:anyone:r /zk/a/app/config",
         "mv --resume /zk/a/app/old /zk/a/app/many",
         "mv /zk/b /zk/a/app/b",
     ] {
@@ -448,6 +449,8 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
         zk set /zk/b/app mark; zk --auth digest:ann sync dir:repo /zk/b/app --yes");
     assert_eq!(fleet.sh("zk cat '/zk/b/app/my keys/db'").0, Some(1));
     assert_eq!(fleet.ok("zk --auth digest:ann cat '/zk/b/app/my keys/db'"), "secret");
+    fleet.ok("zk --auth digest:ann sync 'dir:repo/my keys' /zk/b/part --yes");
+    fleet.fails("zk cat /zk/b/part/db", 1, "permission denied");
     // Without the hashes, a protected node is not copied, unless its ACL is given up.
     fleet.ok(
         "zk acl set --no-admin world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use futures::future::join_all;
 use ipnet::IpNet;
-use zkcells::{Acl, Conn, ConnExt as _, Error, Identity, MultiOp, Perms, ZkPath, null};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, ZkPath, null};
 
 use crate::rollout::{CellPlan, Edit, Plan};
 
@@ -56,11 +56,20 @@ impl Damage {
                 damage.tops.push(edit.path().clone());
             }
             damage.irreversible.extend(edit.irreversibility());
+            if leaves_no_administrator(edit) {
+                let err = Error::new("", edit.path(), ErrorKind::NoAuth);
+                damage.irreversible.push(err.with_detail("only a superuser can change this ACL"));
+            }
         }
         let cells: Vec<_> = plan.cells().iter().map(|cell| lockouts(conn, cell)).collect();
         damage.lockouts = join_all(cells).await.concat();
         damage
     }
+}
+
+/// Whether `edit` sets an ACL that only a superuser can change again.
+pub fn leaves_no_administrator(edit: &Edit) -> bool {
+    matches!(edit, Edit::SetAcl { acl, .. } if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)))
 }
 
 async fn lockouts(conn: &dyn Conn, cell: &CellPlan) -> Vec<ZkPath> {

@@ -493,7 +493,7 @@ impl Content {
             }
             (Edit::Delete(node), Some(czxid)) => *czxid != Some(node.stat.czxid),
             _ => {
-                receipts.extend(Receipt::of_edit(edit));
+                receipts.extend(Receipt::of_streamed(edit));
                 true
             }
         });

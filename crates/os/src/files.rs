@@ -111,6 +111,15 @@ pub fn try_lock(file: &File) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Whether two files belong to one user. On Windows, that is assumed.
+#[cfg_attr(windows, expect(unused_variables))]
+pub fn have_one_owner(one: &Metadata, other: &Metadata) -> bool {
+    #[cfg(unix)]
+    return one.uid() == other.uid();
+    #[cfg(windows)]
+    return true;
+}
+
 /// Whether the mode of a file lets other users write it.
 #[cfg_attr(windows, expect(unused_variables))]
 pub fn others_may_write(metadata: &Metadata) -> bool {

@@ -202,6 +202,7 @@ mod tests {
     use zkcells::{ConnExt as _, MemoryConn, Mode, Version, tree};
 
     use super::*;
+    use crate::exit::Stop;
 
     /// The exit code of a command line; `/zk/nyc/d/b` is deleted after the first listing.
     async fn code(line: &str) -> u8 {
@@ -222,8 +223,10 @@ mod tests {
         let owner = SignalOwner::default();
         let mut context =
             Context::new(Arc::new(spy), cells, Duration::from_secs(10), owner, args.run_mode());
-        args.subcommand.run(&mut context).await.unwrap();
-        context.exit_code()
+        match args.subcommand.run(&mut context).await {
+            Err(Stop::Failed(_)) => FAILED,
+            done => done.map(|()| context.exit_code()).unwrap(),
+        }
     }
 
     #[tokio::test]

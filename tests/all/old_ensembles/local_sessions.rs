@@ -42,12 +42,17 @@ async fn a_late_put_stores_no_second_item() {
 
 #[tokio::test]
 async fn only_a_write_whose_late_copy_would_fail_is_sent_again() {
-    for conn in local_and_upgraded().await {
+    for (conn, is_resumed) in local_and_upgraded().await.into_iter().zip([false, true]) {
         let counter = Counter::new(conn.clone(), "/n");
         counter.add(1).await.unwrap();
         conn.drop_request(OpKind::Multi);
         assert_eq!(counter.add(1).await.unwrap(), 2);
         conn.drop_request(OpKind::Set);
+        if !is_resumed {
+            // The next session might be on another ensemble, so only the caller may repeat the write.
+            let err = conn.set("/n", "3", Version::Exact(2)).await.unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::OutcomeUnknown);
+        }
         conn.set("/n", "3", Version::Exact(2)).await.unwrap();
         conn.drop_request(OpKind::Set);
         let err = conn.set("/n", "4", Version::Any).await.unwrap_err();

@@ -94,17 +94,19 @@ impl Receipt {
         }
     }
 
-    /// Returns the receipt that `edit` is expected to have, for a writer that does not keep replies.
-    pub(crate) fn of_edit(edit: &Edit) -> Option<Self> {
-        let stat = match edit {
-            Edit::Set { before, .. } | Edit::SetAcl { before, .. } => Stat {
-                version: before.stat.version.wrapping_add(1),
-                aversion: before.stat.aversion.wrapping_add(1),
-                ..before.stat
-            },
-            _ => Stat::default(),
-        };
-        Receipt::of_result(edit, &stat)
+    /// Returns the receipts that `edit` may have in a sync, which does not keep replies.
+    pub(crate) fn of_streamed(edit: &Edit) -> Vec<Self> {
+        match edit {
+            Edit::Create(new) => vec![Receipt::of_data(&new.path, 0, 0)],
+            Edit::Set { before: Entry { path, stat, .. }, .. } => {
+                vec![Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1))]
+            }
+            // A temporary ACL may come first.
+            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => (1..=2)
+                .map(|writes| Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(writes)))
+                .collect(),
+            _ => Vec::new(),
+        }
     }
 
     pub(crate) fn path(&self) -> &str {

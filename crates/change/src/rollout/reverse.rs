@@ -151,7 +151,9 @@ impl CellReversal {
                 let is_own = is_unconfirmed_result
                     || (state == EditState::InDoubt && is_half_created(new, &node))
                     || (progress.has_written_data(&node) && node.data == new.data);
-                let has_own_acl = node.stat.aversion == 0 || progress.has_written_acl(&node);
+                let has_own_acl = node.stat.aversion == 0
+                    || progress.has_written_acl(&node)
+                    || (!new.acl.is_empty() && is_stored_acl(&new.acl, &node.acl));
                 if !(is_own && has_own_acl) {
                     self.leave(edit, state, CHANGED);
                 } else if node.stat.num_children

@@ -21,7 +21,7 @@ pub(crate) struct PathArgs {
 /// Accepts `-r` and `-R` in subcommands that are always recursive, since their Unix namesakes take them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AlwaysRecursive {
-    #[arg(short = 'r', short_alias = 'R', long = "recursive", hide = true)]
+    #[arg(id = "recursive", short = 'r', short_alias = 'R', long, hide = true)]
     pub(crate) is_given: bool,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct AlwaysRecursive {
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct SecretArgs {
     /// Print values that look like secrets, instead of ***
-    #[arg(long, hide_short_help = true)]
+    #[arg(long)]
     show_secrets: bool,
 }
 

@@ -55,6 +55,21 @@ pub(crate) struct Directory {
     max_bytes: usize,
 }
 
+/// Returns the ACL file of the tree that `top` is a part of, and the path of `top` in it.
+///
+/// The search ends at the top of a Git repository. It ignores the files of other users, as in a shared directory.
+fn outer_acl_file(top: &Path) -> Option<(PathBuf, Vec<String>)> {
+    let metadata = top.metadata().ok()?;
+    let inner = top.ancestors().take_while(|directory| !directory.join(".git").exists());
+    let outer = inner.filter_map(Path::parent).find(|directory| {
+        let file = directory.join(ACL_FILE).symlink_metadata();
+        file.is_ok_and(|file| zkcells_os::files::have_one_owner(&file, &metadata))
+    })?;
+    let names =
+        top.strip_prefix(outer).ok()?.iter().map(|name| name.to_string_lossy().into_owned());
+    Some((outer.join(ACL_FILE), names.collect()))
+}
+
 /// Parses an entry of an ACL file. A hidden hash is accepted; its nodes are then copied only with `--no-acl`.
 fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
     match text.strip_prefix("digest:").and_then(|rest| rest.rsplit_once(":x:")) {
@@ -82,6 +97,7 @@ impl Directory {
         let real = top.canonicalize().map_err(|err| file_error(top, err))?;
         let name = real.file_name().and_then(|name| ZkPath::root().join(name.to_str()?).ok());
         let root = name.unwrap_or_else(|| ZkPath::root().child("dir"));
+        let outer_acls = outer_acl_file(&real);
         let volume = volume_files(&real);
         let top = volume.as_deref().unwrap_or(top);
         let scope = Scope::new([root.clone()]);
@@ -115,7 +131,9 @@ impl Directory {
         directory.cells = cells.into();
         directory.problems.sort_by(|one, other| depth_first(&one.0, &other.0));
         if top.join(ACL_FILE).symlink_metadata().is_ok() {
-            directory.acls = directory.read_acls(&root, &top.join(ACL_FILE))?;
+            directory.acls = directory.read_acls(&root, &top.join(ACL_FILE), &[])?;
+        } else if let Some((file, prefix)) = outer_acls {
+            directory.acls = directory.read_acls(&root, &file, &prefix)?;
         }
         Ok(directory)
     }
@@ -133,27 +151,39 @@ impl Directory {
         nodes
     }
 
-    fn read_acls(&self, root: &ZkPath, file: &Path) -> Result<Vec<(ZkPath, Vec<Acl>)>, Error> {
+    /// Reads the ACL file `file`, in which the top of this tree has the path `prefix`.
+    fn read_acls(
+        &self,
+        root: &ZkPath,
+        file: &Path,
+        prefix: &[String],
+    ) -> Result<Vec<(ZkPath, Vec<Acl>)>, Error> {
         let text =
             io::read_to_string(self.open_file(file)?).map_err(|err| file_error(file, err))?;
         let mut acls = Vec::new();
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
-            if !line.is_empty() && !line.starts_with('#') {
-                let failed = |why: String| unusable(file, &format!("line {number}: {why}"));
-                acls.push(self.parse_acl_line(root, line).map_err(failed)?);
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let failed = |why: String| unusable(file, &format!("line {number}: {why}"));
+            let (below, entries) =
+                split_acl_line(line).ok_or_else(|| failed("expected PATH ENTRIES".into()))?;
+            let names: Vec<_> = below.split('/').filter(|it| !matches!(*it, "" | ".")).collect();
+            if names.iter().zip(prefix).all(|(name, outer)| name == outer) {
+                let inner = names.iter().skip(prefix.len());
+                let path = inner.fold(root.clone(), |path, name| path.child(name));
+                let acl = self.parse_acl(&path, &below, entries).map_err(failed)?;
+                acls.push((names.len(), (path, acl)));
             }
         }
         // Of two lines for one path, the later one counts.
-        acls.sort_by_key(|(path, _)| path.components().count());
-        acls.reverse();
-        Ok(acls)
+        acls.sort_by_key(|(depth, _)| *depth);
+        Ok(acls.into_iter().rev().map(|(_, stated)| stated).collect())
     }
 
-    fn parse_acl_line(&self, root: &ZkPath, line: &str) -> Result<(ZkPath, Vec<Acl>), String> {
-        let (below, entries) = split_acl_line(line).ok_or("expected PATH ENTRIES")?;
-        let names = below.split('/').filter(|name| !matches!(*name, "" | "."));
-        let path = names.fold(root.clone(), |path, name| path.child(name));
-        if !self.nodes.iter().chain(self.cells.values().flatten()).any(|(node, _)| *node == path) {
+    /// Parses the `entries` for `path`, which the file calls `below`.
+    fn parse_acl(&self, path: &ZkPath, below: &str, entries: &str) -> Result<Vec<Acl>, String> {
+        if !self.nodes.iter().chain(self.cells.values().flatten()).any(|(node, _)| node == path) {
             return Err(format!("there is no file or directory {}", below.escape_debug()));
         }
         let acl: Result<Vec<Acl>, Error> =
@@ -164,7 +194,7 @@ impl Directory {
         }) {
             return Err("name each user with a hash, as zk acl get prints it".into());
         }
-        Ok((path, acl))
+        Ok(acl)
     }
 
     /// Fails if a directory is named for a cell that the configuration lacks.
