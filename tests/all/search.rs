@@ -7,8 +7,8 @@ use zkcells::{Conn as _, ConnExt as _, Mode, Version, ZkConn, tree};
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
-use crate::transcript;
-use crate::transcript::Sandbox;
+use crate::support::command::JOURNAL;
+use crate::transcript::{self, Sandbox};
 
 /// The sessions `$ONE` and `$TWO` of a transcript.
 const ONE: Option<usize> = Some(0);
@@ -44,7 +44,7 @@ fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {
         let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
         transcript::check(&file, Sandbox::new(&format!("search-{name}")).path(), |command| {
             command.env("PATH", format!("{}:{}", zk.display(), std::env::var("PATH").unwrap()));
-            command.env("ZK_SERVER", format!("{server}{root}"));
+            command.env("ZK_SERVER", format!("{server}{root}")).env("ZK_JOURNAL", JOURNAL);
             command.env("ONE", format!("{:#x}", ids[0])).env("TWO", format!("{:#x}", ids[1]));
         });
         for conn in conns {

@@ -55,11 +55,7 @@ impl Damage {
             if deletes_subtree && edit.path().components().count() <= cell_depth + 1 {
                 damage.tops.push(edit.path().clone());
             }
-            damage.irreversible.extend(edit.irreversibility());
-            if leaves_no_administrator(edit) {
-                let err = Error::new("", edit.path(), ErrorKind::NoAuth);
-                damage.irreversible.push(err.with_detail("only a superuser can change this ACL"));
-            }
+            damage.irreversible.extend(irreversibility(edit));
         }
         let cells: Vec<_> = plan.cells().iter().map(|cell| lockouts(conn, cell)).collect();
         damage.lockouts = join_all(cells).await.concat();
@@ -67,9 +63,15 @@ impl Damage {
     }
 }
 
-/// Whether `edit` sets an ACL that only a superuser can change again.
-pub fn leaves_no_administrator(edit: &Edit) -> bool {
-    matches!(edit, Edit::SetAcl { acl, .. } if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)))
+/// Like [`Edit::irreversibility`], but also for an edit that only a superuser can roll back.
+pub fn irreversibility(edit: &Edit) -> Option<Error> {
+    match edit {
+        Edit::SetAcl { acl, .. } if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) => {
+            let err = Error::new("", edit.path(), ErrorKind::NoAuth);
+            Some(err.with_detail("only a superuser can change this ACL"))
+        }
+        _ => edit.irreversibility(),
+    }
 }
 
 async fn lockouts(conn: &dyn Conn, cell: &CellPlan) -> Vec<ZkPath> {

@@ -113,7 +113,7 @@ pub fn try_lock(file: &File) -> io::Result<bool> {
 
 /// Whether two files belong to one user. On Windows, that is assumed.
 #[cfg_attr(windows, expect(unused_variables))]
-pub fn have_one_owner(one: &Metadata, other: &Metadata) -> bool {
+pub fn have_same_owner(one: &Metadata, other: &Metadata) -> bool {
     #[cfg(unix)]
     return one.uid() == other.uid();
     #[cfg(windows)]

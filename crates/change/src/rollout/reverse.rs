@@ -171,10 +171,10 @@ impl CellReversal {
                     self.edits.push(Edit::Delete(node));
                 }
             }
-            Edit::Set { before, .. } if self.with_other_acl.contains(&node.path) => {
-                if node.data != before.data {
-                    self.leave(edit, EditState::Applied, OTHER_ACL);
-                }
+            Edit::Set { before, .. }
+                if node.data == before.data && self.with_other_acl.contains(&node.path) => {}
+            Edit::Set { .. } if self.with_other_acl.contains(&node.path) => {
+                self.leave(edit, EditState::Applied, OTHER_ACL)
             }
             Edit::Set { before, data } => {
                 if is_unconfirmed_result || (progress.has_written_data(&node) && node.data == *data)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _};
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
-use zkcells_change::damage::{Damage, leaves_no_administrator};
+use zkcells_change::damage::{Damage, irreversibility};
 use zkcells_change::journal::{
     Change, Ending, Header, Journal, JournalFile, Kind, Listed, Schedule,
 };
@@ -286,8 +286,7 @@ pub(super) fn undo_hint(file: Option<&JournalFile>) -> String {
 
 /// Whether no part of `edit` can be undone. A node whose counter is too high is still restored.
 fn is_final(edit: &Edit) -> bool {
-    edit.irreversibility().is_some_and(|why| why.kind() != ErrorKind::TooLarge)
-        || leaves_no_administrator(edit)
+    irreversibility(edit).is_some_and(|why| why.kind() != ErrorKind::TooLarge)
 }
 
 /// A rollout that is confirmed, and is in the journal.

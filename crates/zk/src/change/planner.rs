@@ -45,6 +45,10 @@ pub(crate) enum Found {
     Unreadable(Error),
 }
 
+/// Returns the edit for a path, given its position and what is there.
+pub(crate) type EditOf<'a> =
+    dyn FnMut(usize, &ZkPath, Found) -> Result<Option<Edit>, Error> + Send + 'a;
+
 /// What becomes of the missing parents of a new node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parents {
@@ -213,7 +217,7 @@ impl<'a> Planner<'a> {
         &mut self,
         paths: &[ZkPath],
         parents: Parents,
-        edit_of: &mut (dyn FnMut(usize, &ZkPath, Found) -> Result<Option<Edit>, Error> + Send),
+        edit_of: &mut EditOf<'_>,
     ) {
         self.depend_on(paths, Depth::Node).await;
         let conn = self.conn.clone();
@@ -316,10 +320,12 @@ impl<'a> Planner<'a> {
             }
         }
         if !left_out.is_empty() {
-            print_message(format!(
-                "left out: {}; repeat the command for the rest",
-                left_out.join(" ")
-            ));
+            let advice = if self.args.partial {
+                "repeat the command for the rest"
+            } else {
+                "this plan needs --partial"
+            };
+            print_message(format!("left out: {}; {advice}", left_out.join(" ")));
         }
         Ok(())
     }
@@ -455,7 +461,7 @@ where
 async fn read_nodes(
     conn: Arc<dyn Conn>,
     paths: &[ZkPath],
-    edit_of: &mut (dyn FnMut(usize, &ZkPath, Found) -> Result<Option<Edit>, Error> + Send),
+    edit_of: &mut EditOf<'_>,
 ) -> Vec<Result<Option<Edit>, Error>> {
     let progress = Progress::new("paths planned");
     progress.add_total(paths.len());

@@ -10,6 +10,7 @@ use indicatif::DecimalBytes;
 use zkcells::tree::{self, Consistency, ScanOptions, Source as _, Subtree, Versions};
 use zkcells::unstable::tree::{BatchReader, TreePin, Window, compared_scope};
 use zkcells::{Conn, Error, ErrorKind, Read, ReadReply, ZkPath};
+use zkcells_change::damage::irreversibility;
 use zkcells_change::journal::{Ending, JournalFile, Kind};
 use zkcells_change::rollout::{CellOutcome, Edit};
 use zkcells_change::{Step, SyncOptions};
@@ -234,7 +235,7 @@ impl Recorder {
     fn add(&mut self, edits: Vec<Edit>) -> Result<(), Error> {
         let Some(file) = &mut self.file else { return Ok(()) };
         self.ending = Some(Ending::Failed);
-        for why in edits.iter().filter_map(Edit::irreversibility) {
+        for why in edits.iter().filter_map(irreversibility) {
             self.irreversible += 1;
             if self.irreversible <= MAX_WARNINGS {
                 print_message(executor::irreversibility_warning(&why));
@@ -405,9 +406,7 @@ pub(crate) async fn run(
         summary.is_plan = true;
         recorder.ending = None;
     }
-    // A write that was lost may still arrive.
-    let is_in_doubt = synced.as_ref().is_err_and(|err| advice_after(err) == RERUN);
-    if recorder.ending.is_some() && !is_in_doubt {
+    if recorder.ending.is_some() && !synced.as_ref().is_err_and(is_in_doubt) {
         recorder.settle(target.conn).await;
     }
     if recorder.irreversible > MAX_WARNINGS {
@@ -436,7 +435,12 @@ const RERUN: &str = "; run the command again to finish";
 
 /// Returns the end of the summary of a copy that `err` has stopped. Most errors would stop it again.
 fn advice_after(err: &Error) -> &'static str {
-    if err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown { RERUN } else { "" }
+    if is_in_doubt(err) { RERUN } else { "" }
+}
+
+/// Whether writes may still arrive after `err`.
+fn is_in_doubt(err: &Error) -> bool {
+    err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown
 }
 
 /// The number of sync steps of each kind, for the summary line.

@@ -64,7 +64,7 @@ impl TreeCopy<'_> {
         let conn = planner.conn.clone();
         let conn = &*conn;
         if self.options.open_temporarily {
-            let why = "it works only for a copy of one subtree or backup to one target, without waves, --partial or --save";
+            let why = "it works only with --yes, for a copy of nodes or of a backup to one target, without waves or --partial";
             return Err(Stop::Usage(
                 Error::new("", "--open-temporarily", ErrorKind::BadArguments).with_detail(why),
             ));
@@ -203,9 +203,9 @@ async fn record_acl(conn: &dyn Conn, top: &ZkPath, edits: &[Edit]) -> Result<Vec
     if acl.iter().any(Acl::is_hidden) {
         return Ok(vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)]);
     }
-    // Each writer must be able to keep the record. `check_record` refuses it if one of them may not delete nodes.
+    // Each writer must be able to update the record. `check_record` refuses deletes if one of them may not delete nodes.
     acl.iter_mut()
-        .filter(|entry| entry.perms != Perms::READ)
+        .filter(|entry| entry.perms != Perms::READ && entry.perms != Perms::NONE)
         .for_each(|entry| entry.perms = Perms::ALL);
     Ok(acl)
 }

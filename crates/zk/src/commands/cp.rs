@@ -169,7 +169,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             Err(err) => context.report(err),
         }
     }
-    // Several copies are one change, with one question and one number.
+    // Several copies are one change, with one question and one number, unless the options need streaming.
     let must_stream = args.plan.confirm.yes && (args.plan.no_undo || args.open_temporarily);
     let has_several = copies.len() > 1 && to.path().is_some() && !must_stream;
     if args.recursive && (has_matches || has_several || args.plan.needs_plan()) {

@@ -321,18 +321,27 @@ fn end_undo(mut file: JournalFile, plan: &Plan, ending: Ending) -> u64 {
     id
 }
 
+/// Where a plan comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Saved,
+    Journal,
+}
+
 /// Fails unless the rest of `change` can be applied to the trees that `context` leads to, and ties it to them.
 ///
-/// A change that `has_begun` must not end on a copy of its tree.
+/// A saved plan may be applied to a copy of its tree, but an interrupted change must not be continued there.
 async fn check_applicable(
     context: &Context,
     change: &mut Change,
-    has_begun: bool,
+    origin: Origin,
 ) -> Result<(), Error> {
     let conn = &*context.conn;
     for (cell, found) in identity::find_trees(context, change).await {
         let current = found?;
-        if current.recognition == Recognition::Other || (has_begun && current.may_be_copy) {
+        if current.recognition == Recognition::Other
+            || (origin == Origin::Journal && current.may_be_copy)
+        {
             return Err(identity::other_tree(
                 change,
                 &cell,
@@ -361,7 +370,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
-    if let Err(err) = check_applicable(context, &mut change, false).await {
+    if let Err(err) = check_applicable(context, &mut change, Origin::Saved).await {
         if err.kind() == ErrorKind::WrongEnsemble {
             return Err(err.into());
         }
@@ -413,7 +422,10 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     }
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
-    if let Err(err) = check_applicable(context, &mut change, true).await {
+    if let Err(err) = check_applicable(context, &mut change, Origin::Journal).await {
+        if err.kind() == ErrorKind::WrongEnsemble {
+            return Err(err.into());
+        }
         context.print(err);
         let why = format!("nothing was changed; zk undo {id} rolls back what has been written");
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());

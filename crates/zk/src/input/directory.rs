@@ -57,17 +57,25 @@ pub(crate) struct Directory {
 
 /// Returns the ACL file of the tree that `top` is a part of, and the path of `top` in it.
 ///
-/// The search ends at the top of a Git repository. It ignores the files of other users, as in a shared directory.
-fn outer_acl_file(top: &Path) -> Option<(PathBuf, Vec<String>)> {
-    let metadata = top.metadata().ok()?;
+/// The search ends at the top of a Git repository. It fails for the file of another user, as in a shared directory.
+fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
     let inner = top.ancestors().take_while(|directory| !directory.join(".git").exists());
-    let outer = inner.filter_map(Path::parent).find(|directory| {
-        let file = directory.join(ACL_FILE).symlink_metadata();
-        file.is_ok_and(|file| zkcells_os::files::have_one_owner(&file, &metadata))
-    })?;
-    let names =
-        top.strip_prefix(outer).ok()?.iter().map(|name| name.to_string_lossy().into_owned());
-    Some((outer.join(ACL_FILE), names.collect()))
+    for outer in inner.filter_map(Path::parent) {
+        let file = outer.join(ACL_FILE);
+        let Ok(metadata) = file.symlink_metadata() else { continue };
+        if !top.metadata().is_ok_and(|top| zkcells_os::files::have_same_owner(&top, &metadata)) {
+            let why = "it may state ACLs of the source, but has another owner; give both one owner, or move the source";
+            return Err(unusable(&file, why));
+        }
+        let names = top.iter().skip(outer.iter().count());
+        let mut names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
+        // The directory of a cell stands for the top.
+        if names.len() >= 2 && names.first().is_some_and(|name| name == CELLS_DIRECTORY) {
+            names.drain(..2);
+        }
+        return Ok(Some((file, names)));
+    }
+    Ok(None)
 }
 
 /// Parses an entry of an ACL file. A hidden hash is accepted; its nodes are then copied only with `--no-acl`.
@@ -81,14 +89,25 @@ fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
     }
 }
 
-/// Whether the entries in `text` are those of `acl`, whose hashes may be hidden.
+fn parse_acl(entries: &str) -> Result<Vec<Acl>, String> {
+    let acl: Result<Vec<Acl>, Error> =
+        split_entries(entries.trim()).iter().map(|entry| parse_acl_entry(entry)).collect();
+    let acl = acl.map_err(|err| err.detail().unwrap_or_default().to_owned())?;
+    if acl.iter().any(|entry| {
+        entry.scheme == "auth" || (entry.scheme == "digest" && !entry.id.contains(':'))
+    }) {
+        return Err("name each user with a hash, as zk acl get prints it".into());
+    }
+    Ok(acl)
+}
+
+/// Whether the entries in `text` are those of `acl`. Only `acl` may lack hashes.
 fn states_acl(text: &str, acl: &[Acl]) -> bool {
-    let entries = split_entries(text.trim());
-    entries.len() == acl.len()
-        && entries.iter().zip(acl).all(|(text, entry)| {
-            parse_acl_entry(text)
-                .is_ok_and(|it| it.perms == entry.perms && it.is_same_identity(entry))
-        })
+    let is_same = |(stated, entry): (&Acl, &Acl)| {
+        stated == entry
+            || (entry.is_hidden() && stated.perms == entry.perms && stated.is_same_identity(entry))
+    };
+    parse_acl(text).is_ok_and(|it| it.len() == acl.len() && it.iter().zip(acl).all(is_same))
 }
 
 impl Directory {
@@ -131,9 +150,9 @@ impl Directory {
         directory.cells = cells.into();
         directory.problems.sort_by(|one, other| depth_first(&one.0, &other.0));
         if top.join(ACL_FILE).symlink_metadata().is_ok() {
-            directory.acls = directory.read_acls(&root, &top.join(ACL_FILE), &[])?;
-        } else if let Some((file, prefix)) = outer_acls {
-            directory.acls = directory.read_acls(&root, &file, &prefix)?;
+            directory.acls = directory.read_acls(&root, &top.join(ACL_FILE), None)?;
+        } else if let Some((file, prefix)) = outer_acls? {
+            directory.acls = directory.read_acls(&root, &file, Some(&prefix))?;
         }
         Ok(directory)
     }
@@ -151,12 +170,12 @@ impl Directory {
         nodes
     }
 
-    /// Reads the ACL file `file`, in which the top of this tree has the path `prefix`.
+    /// Reads the ACL file `file`. If it belongs to a larger tree, the top of this one has the path `prefix` there.
     fn read_acls(
         &self,
         root: &ZkPath,
         file: &Path,
-        prefix: &[String],
+        prefix: Option<&[String]>,
     ) -> Result<Vec<(ZkPath, Vec<Acl>)>, Error> {
         let text =
             io::read_to_string(self.open_file(file)?).map_err(|err| file_error(file, err))?;
@@ -169,32 +188,24 @@ impl Directory {
             let (below, entries) =
                 split_acl_line(line).ok_or_else(|| failed("expected PATH ENTRIES".into()))?;
             let names: Vec<_> = below.split('/').filter(|it| !matches!(*it, "" | ".")).collect();
-            if names.iter().zip(prefix).all(|(name, outer)| name == outer) {
-                let inner = names.iter().skip(prefix.len());
-                let path = inner.fold(root.clone(), |path, name| path.child(name));
-                let acl = self.parse_acl(&path, &below, entries).map_err(failed)?;
-                acls.push((names.len(), (path, acl)));
+            let outer = prefix.unwrap_or_default();
+            let inner = names.iter().skip(outer.len());
+            let path = inner.fold(root.clone(), |path, name| path.child(name));
+            let mut nodes = self.nodes.iter().chain(self.cells.values().flatten());
+            if names.iter().zip(outer).all(|(name, outer)| name == outer)
+                && nodes.any(|(node, _)| *node == path)
+            {
+                acls.push((names.len(), (path, parse_acl(entries).map_err(failed)?)));
+            } else if prefix.is_none() {
+                return Err(failed(format!(
+                    "there is no file or directory {}",
+                    below.escape_debug()
+                )));
             }
         }
         // Of two lines for one path, the later one counts.
         acls.sort_by_key(|(depth, _)| *depth);
         Ok(acls.into_iter().rev().map(|(_, stated)| stated).collect())
-    }
-
-    /// Parses the `entries` for `path`, which the file calls `below`.
-    fn parse_acl(&self, path: &ZkPath, below: &str, entries: &str) -> Result<Vec<Acl>, String> {
-        if !self.nodes.iter().chain(self.cells.values().flatten()).any(|(node, _)| node == path) {
-            return Err(format!("there is no file or directory {}", below.escape_debug()));
-        }
-        let acl: Result<Vec<Acl>, Error> =
-            split_entries(entries.trim()).iter().map(|entry| parse_acl_entry(entry)).collect();
-        let acl = acl.map_err(|err| err.detail().unwrap_or_default().to_owned())?;
-        if acl.iter().any(|entry| {
-            entry.scheme == "auth" || (entry.scheme == "digest" && !entry.id.contains(':'))
-        }) {
-            return Err("name each user with a hash, as zk acl get prints it".into());
-        }
-        Ok(acl)
     }
 
     /// Fails if a directory is named for a cell that the configuration lacks.
