@@ -64,7 +64,7 @@ impl TreeCopy<'_> {
         let conn = planner.conn.clone();
         let conn = &*conn;
         if self.options.open_temporarily {
-            let why = "it works only with --yes, for a copy of nodes or of a backup to one target, without waves or --partial";
+            let why = "it works only for a copy of nodes or of a backup to one target, without waves, --partial or --save; several sources need --yes";
             return Err(Stop::Usage(
                 Error::new("", "--open-temporarily", ErrorKind::BadArguments).with_detail(why),
             ));

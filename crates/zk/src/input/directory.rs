@@ -64,7 +64,7 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
         let file = outer.join(ACL_FILE);
         let Ok(metadata) = file.symlink_metadata() else { continue };
         if !top.metadata().is_ok_and(|top| zkcells_os::files::have_same_owner(&top, &metadata)) {
-            let why = "it may state ACLs of the source, but has another owner; give both one owner, or move the source";
+            let why = "it may state ACLs of the source, but has another owner; give both the same owner, or add a zknode.acls to the source";
             return Err(unusable(&file, why));
         }
         let names = top.iter().skip(outer.iter().count());
@@ -76,6 +76,14 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
         return Ok(Some((file, names)));
     }
     Ok(None)
+}
+
+/// Whether the tree of the ACL file `file` has the path `names`, in common or in one cell.
+fn is_beside(file: &Path, names: &[&str]) -> bool {
+    let top = file.with_file_name("");
+    let cells = fs::read_dir(top.join(CELLS_DIRECTORY)).into_iter().flatten().flatten();
+    let mut tops = cells.map(|cell| cell.path()).chain([top]);
+    tops.any(|top| top.join(PathBuf::from_iter(names)).exists())
 }
 
 /// Parses an entry of an ACL file. A hidden hash is accepted; its nodes are then copied only with `--no-acl`.
@@ -101,7 +109,7 @@ fn parse_acl(entries: &str) -> Result<Vec<Acl>, String> {
     Ok(acl)
 }
 
-/// Whether the entries in `text` are those of `acl`. Only `acl` may lack hashes.
+/// Whether the entries in `text` are those of `acl`. A hidden hash in `acl` matches any hash of its user.
 fn states_acl(text: &str, acl: &[Acl]) -> bool {
     let is_same = |(stated, entry): (&Acl, &Acl)| {
         stated == entry
@@ -192,11 +200,12 @@ impl Directory {
             let inner = names.iter().skip(outer.len());
             let path = inner.fold(root.clone(), |path, name| path.child(name));
             let mut nodes = self.nodes.iter().chain(self.cells.values().flatten());
-            if names.iter().zip(outer).all(|(name, outer)| name == outer)
-                && nodes.any(|(node, _)| *node == path)
-            {
+            if names.iter().zip(outer).any(|(name, outer)| name != outer) {
+                continue;
+            }
+            if nodes.any(|(node, _)| *node == path) {
                 acls.push((names.len(), (path, parse_acl(entries).map_err(failed)?)));
-            } else if prefix.is_none() {
+            } else if prefix.is_none() || !is_beside(file, &names) {
                 return Err(failed(format!(
                     "there is no file or directory {}",
                     below.escape_debug()
