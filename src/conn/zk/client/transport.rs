@@ -37,6 +37,11 @@ pub(crate) struct Transport {
     states: zk::StateWatcher,
     /// Lets the task continue after the connection breaks.
     allow_reconnect: oneshot::Sender<()>,
+    /// A copy of the client that the task shares, until the session is closed.
+    ///
+    /// The client crate closes the session when its last client is dropped. Its task runs on another thread, and could
+    /// do that before it is cancelled.
+    keep_open: Arc<Mutex<Option<zk::Client>>>,
     /// The task of the client crate, cancelled on drop.
     _task: Task<()>,
     _tunnel: Option<Tunnel>,
@@ -140,12 +145,19 @@ impl Transport {
         let (allow_reconnect, allowed) = oneshot::channel();
         let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
         let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());
+        let keep_open = Arc::new(Mutex::new(Some(client.clone())));
+        let shared = keep_open.clone();
+        let task = async move {
+            task.await;
+            drop(shared);
+        };
         let task = sessions::spawn(task).map_err(local_error)?;
         Ok(Transport {
             traffic,
             states: client.state_watcher(),
             client: ClientHandle { client: Arc::new(client), has_null_data: options.null_data },
             allow_reconnect,
+            keep_open,
             _task: task,
             _tunnel: tunnel,
         })
@@ -203,7 +215,12 @@ impl Transport {
     /// server one by one.
     pub(crate) fn close(self) -> impl Future<Output = bool> {
         let Transport {
-            client: ClientHandle { client, .. }, allow_reconnect, _task, _tunnel, ..
+            client: ClientHandle { client, .. },
+            allow_reconnect,
+            keep_open,
+            _task,
+            _tunnel,
+            ..
         } = self;
         // Fails if the task has ended.
         let _ = allow_reconnect.send(());
@@ -211,7 +228,7 @@ impl Transport {
         // After a whole session timeout, the client crate would report the end of the session without
         // asking a server.
         let wait = client.session_timeout() * 3 / 4;
-        drop(client);
+        drop((client, keep_open.lock().take()));
         async move {
             let _connection = (_task, _tunnel);
             let mut give_up_at = None;
