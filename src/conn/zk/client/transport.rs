@@ -144,6 +144,8 @@ impl Transport {
         };
         let (allow_reconnect, allowed) = oneshot::channel();
         let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
+        // A watcher sees only later changes, so it must exist before the task runs.
+        let states = client.state_watcher();
         let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());
         let keep_open = Arc::new(Mutex::new(Some(client.clone())));
         let shared = keep_open.clone();
@@ -154,7 +156,7 @@ impl Transport {
         let task = sessions::spawn(task).map_err(local_error)?;
         Ok(Transport {
             traffic,
-            states: client.state_watcher(),
+            states,
             client: ClientHandle { client: Arc::new(client), has_null_data: options.null_data },
             allow_reconnect,
             keep_open,
@@ -222,9 +224,9 @@ impl Transport {
             _tunnel,
             ..
         } = self;
+        let mut states = client.state_watcher();
         // Fails if the task has ended.
         let _ = allow_reconnect.send(());
-        let mut states = client.state_watcher();
         // After a whole session timeout, the client crate would report the end of the session without
         // asking a server.
         let wait = client.session_timeout() * 3 / 4;
