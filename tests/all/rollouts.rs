@@ -454,6 +454,7 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
     let renamed =
         "cd 'repo/my keys'; mv db moved; cd ../..; zk sync 'dir:repo/my keys' /zk/b/moved --yes";
     fleet.fails(renamed, 1, "there is no file or directory");
+    fleet.ok("cd 'repo/my keys'; mv moved db");
     // Without the hashes, a protected node is not copied, unless its ACL is given up.
     fleet.ok(
         "zk acl set --no-admin world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",
