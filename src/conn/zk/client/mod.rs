@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | reconnects by itself: with unbounded backoff, late execution of old requests, no recursive watches, and at most 128 KiB of watched paths | each client serves one connection; its task is caught when it is spawned, and aborted when the connection breaks | `transport` |
 //! | does not fail a request that it has not sent when the connection breaks | the commit after a dial races with the break | `transport` |
+//! | closes the session when its last client is dropped, even if its task is about to be cancelled | the task holds a client until `close` | `transport` |
 //! | may report a session as closed without asking a server | `close` gives up before that can happen | `transport` |
 //! | does not set `TCP_NODELAY`, so two concurrent requests take two round trips | its socket is found by descriptor number | `zkcells_os::net` |
 //! | reports complete replies only, so a slow connection looks like a silent one | the wake-ups of its task are counted | `traffic` |

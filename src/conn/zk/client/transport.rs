@@ -225,29 +225,32 @@ impl Transport {
             ..
         } = self;
         let mut states = client.state_watcher();
+        // The connection may have broken already, and a watcher reports only changes.
+        let mut state = states.state();
         // Fails if the task has ended.
         let _ = allow_reconnect.send(());
         // After a whole session timeout, the client crate would report the end of the session without
         // asking a server.
         let wait = client.session_timeout() * 3 / 4;
-        drop((client, keep_open.lock().take()));
+        drop(client);
+        keep_open.lock().take();
         async move {
             let _connection = (_task, _tunnel);
             let mut give_up_at = None;
             loop {
-                let state = match give_up_at {
-                    None => states.changed().await,
-                    Some(by) => match timeout_at(by, states.changed()).await {
-                        Ok(state) => state,
-                        Err(_) => return false,
-                    },
-                };
                 if state.is_terminated() {
                     return true;
                 }
                 if state == zk::SessionState::Disconnected {
                     give_up_at.get_or_insert_with(|| Instant::now() + wait);
                 }
+                state = match give_up_at {
+                    None => states.changed().await,
+                    Some(by) => match timeout_at(by, states.changed()).await {
+                        Ok(state) => state,
+                        Err(_) => return false,
+                    },
+                };
             }
         }
     }
@@ -281,11 +284,41 @@ mod tests {
         let proxy =
             FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
         let peer = proxy.addr().parse().unwrap();
-        let options = SessionOptions::default();
-        let timeout = Duration::from_secs(60);
-        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
-        let _transport = Transport::connect(peer, None, &options, handshake).await.unwrap();
+        let _transport = connect(&proxy.addr(), None).await.unwrap();
         assert!((0..4096).find_map(|number| socket_to(peer, number)).unwrap().nodelay().unwrap());
+    }
+
+    async fn connect(
+        address: &str,
+        resume: Option<&ResumeToken>,
+    ) -> Result<Transport, ConnectError> {
+        let timeout = Duration::from_secs(60);
+        let handshake = Handshake { timeout, resume, sasl: None, allow_read_only: false };
+        Transport::connect(address.parse().unwrap(), None, &SessionOptions::default(), handshake)
+            .await
+    }
+
+    /// The task of the client crate runs on another thread, so it races with the drop.
+    #[tokio::test]
+    async fn dropping_a_connection_never_closes_its_session() {
+        let proxy =
+            FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let token = connect(&proxy.addr(), None).await.unwrap().client.resume_token();
+        for _ in 0..100 {
+            let mut transport = connect(&proxy.addr(), Some(&token)).await.unwrap();
+            transport.commit().await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_a_connection_whose_task_has_ended_does_not_wait() {
+        let proxy =
+            FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let mut transport = connect(&proxy.addr(), None).await.unwrap();
+        // Servers close the connection after an unknown scheme, and the client crate gives up.
+        assert!(transport.client.client.auth("unknown", b"").await.is_err());
+        transport.broken().await;
+        assert!(transport.close().now_or_never().is_some());
     }
 
     /// On a busy machine, the driver may run long after a break.
@@ -293,11 +326,7 @@ mod tests {
     async fn the_client_crate_does_not_reconnect() {
         let proxy =
             FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
-        let options = SessionOptions::default();
-        let timeout = Duration::from_secs(60);
-        let address = proxy.addr().parse().unwrap();
-        let handshake = Handshake { timeout, resume: None, sasl: None, allow_read_only: false };
-        let mut transport = Transport::connect(address, None, &options, handshake).await.unwrap();
+        let mut transport = connect(&proxy.addr(), None).await.unwrap();
         assert_eq!(transport.broken().now_or_never(), None);
 
         let mut states = transport.client.client.state_watcher();
