@@ -96,7 +96,7 @@ impl ServerSession {
     /// |---|---|
     /// | `Unsupported` | Reconfiguration is off, or the server is standalone. |
     /// | `BadVersion`, `Contended` | Another reconfiguration was faster, or is in progress. |
-    /// | `NotSent` | The new configuration would have no quorum. |
+    /// | `NotSent` | The new configuration would have no quorum, or the connection had already broken. |
     /// | `NoAuth`, `BadArguments` | The server has refused the client, or the change. |
     /// | `ConnectionLoss` | The outcome is unknown. |
     pub async fn reconfigure(
@@ -115,7 +115,12 @@ impl ServerSession {
 
     fn client(&self) -> Result<ClientHandle> {
         let transport = self.transport.lock();
-        Ok(transport.as_ref().ok_or(ErrorKind::Closed)?.client.clone())
+        let client = &transport.as_ref().ok_or(ErrorKind::Closed)?.client;
+        // `close` connects again, and would send what was queued meanwhile.
+        if !client.is_connected() {
+            return Err(Error::from(ErrorKind::NotSent).with_detail("the connection has broken"));
+        }
+        Ok(client.clone())
     }
 }
 
@@ -166,5 +171,31 @@ impl fmt::Display for ServerSession {
 impl fmt::Debug for ServerSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zkcells_testkit::cells::{LocalCells, fresh_root};
+    use zkcells_testkit::proxy::FaultProxy;
+
+    use super::*;
+    use crate::conn::ConnExt as _;
+    use crate::conn::zk::dial::servers::Servers;
+    use crate::model::{Hosts, Mode, Moment};
+
+    /// `close` reconnects, and would send all that is queued.
+    #[tokio::test]
+    async fn nothing_is_queued_after_the_connection_has_broken() {
+        let proxy =
+            FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
+        let servers = Servers::new(&Hosts::parse(&proxy.addr()).unwrap(), None);
+        let ensemble = servers.survey(Moment::now(), Duration::from_secs(60)).await;
+        let server = &ensemble.servers[0];
+        let session = ServerSession::open(server, &SessionOptions::default()).await.unwrap();
+        proxy.cut();
+        session.broken.clone().await;
+        let created = session.create(format!("/{}", fresh_root()), "", Mode::Persistent).await;
+        assert_eq!(created.unwrap_err().kind(), ErrorKind::NotSent);
     }
 }
