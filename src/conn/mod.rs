@@ -60,8 +60,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// - **Order.** `call` queues the request before it returns, and never blocks. Requests to one cell
 ///   are sent in the order of the calls, also across a reconnect. A throttled write that a later write has
-///   overtaken fails with `NotSent`. A read is not repeated once a later write to its node, or a create or delete
-///   of a child, was sent. It fails with `ConnectionLoss`, unless one of the two is reorderable.
+///   overtaken fails with `NotSent`. A read or a watch is not repeated once a later write that it could show was
+///   sent, such as a write to its node or a create of a child. It fails with `ConnectionLoss`, unless one of the two is reorderable.
 /// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes of its
 ///   cell that are queued behind it are not sent or resent. They fail with `NotSent`, or with `OutcomeUnknown` if
 ///   they may have been applied. So do new writes of their tasks, until a task has awaited one of these errors, or has

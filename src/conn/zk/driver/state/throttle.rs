@@ -93,6 +93,9 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
         return true;
     }
     let read = earlier.paths();
+    if matches!(earlier.op, Op::WatchTree) {
+        return write.paths().iter().any(|path| path.is_in(&earlier.path));
+    }
     // A create or a delete also changes the children and the stat of the parent.
     let shows_entry = |path: &ZkPath| {
         read.contains(&path)
@@ -101,7 +104,11 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     };
     // The path of a sequential create is only the start of its node's path.
     let shows_new = |path: &ZkPath, options: &CreateOptions| {
-        let may_be_named = |read: &&ZkPath| read.as_str().starts_with(path.as_str());
+        let may_be_named = |read: &&ZkPath| {
+            read.as_str()
+                .strip_prefix(path.as_str())
+                .is_some_and(|rest| rest.parse::<i32>().is_ok())
+        };
         shows_entry(path) || (options.mode.is_sequential() && read.iter().any(may_be_named))
     };
     match &write.op {
@@ -132,6 +139,9 @@ mod tests {
         assert!(must_precede(&numbered, &create(Mode::PersistentSequential)));
         assert!(!must_precede(&numbered, &create(Mode::Persistent)));
         assert!(must_precede(&request(Op::Ephemerals, "/"), &create(Mode::Ephemeral)));
+        let unrelated = request(Op::Exists(LeaveWatch::No), "/a/b/keys/x");
+        assert!(!must_precede(&unrelated, &create(Mode::PersistentSequential)));
+        assert!(must_precede(&request(Op::WatchTree, "/a"), &create(Mode::Persistent)));
     }
 
     #[test]
