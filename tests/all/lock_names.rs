@@ -256,25 +256,42 @@ async fn an_unreadable_unknown_contender_is_shown_as_the_holder_of_all_permits()
     assert_eq!(state.held(), 2);
 }
 
+#[tokio::test]
+async fn an_unreadable_unknown_contender_is_not_shown_before_an_older_one() {
+    let conn = Arc::new(MemoryConn::new());
+    Semaphore::new(conn.clone(), "/permits", 2).acquire().await.unwrap().release().await;
+    let (older, _) = conn.create("/permits/b-", "", Mode::EphemeralSequential).await.unwrap();
+    conn.create("/permits/a-", "", unreadable()).await.unwrap();
+    let state =
+        SemaphoreState::find(&conn, &ZkPath::new("/permits").unwrap()).await.unwrap().unwrap();
+    assert_eq!(state.contenders[0].path, older);
+}
+
 fn unreadable() -> CreateOptions {
     CreateOptions::from(Mode::EphemeralSequential).with_acl(vec![Acl::world(Perms::WRITE)])
 }
 
 mod real_time {
     use zkcells::{SessionOptions, ZkConn};
+    use zkcells_testkit::proxy::FaultProxy;
 
     use super::*;
 
     /// Debian's ZooKeeper 3.8.0 accepts the watch, but sends no event. Only the recheck after 30 s would notice.
     #[tokio::test]
     async fn a_lock_is_handed_over_soon_after_an_unreadable_contender_has_left() {
-        let conn = Arc::new(ZkConn::new(&nyc(), SessionOptions::default()).unwrap());
+        let proxy = FaultProxy::start(&nyc()).await.unwrap();
+        let conn = Arc::new(ZkConn::new(&proxy.addr(), SessionOptions::default()).unwrap());
         let dir = format!("/{}", fresh_root());
         let (holder, _) =
             tree::create_all(&conn, format!("{dir}/x-"), "", unreadable()).await.unwrap();
         let lock = Lock::new(conn.clone(), &dir);
         let waiter = tokio::spawn(async move { lock.acquire().await });
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        // The waiter finds the contender, and then asks for it again and again.
+        let reads =
+            || proxy.log().iter().filter(|it| it.paths.contains(&holder.to_string())).count();
+        proxy.clear_log();
+        crate::support::until("the wait", || async { reads() >= 3 }).await;
         assert!(!waiter.is_finished());
         conn.delete(holder, Version::Any).await.unwrap();
         let acquired = tokio::time::timeout(Duration::from_secs(15), waiter).await;

@@ -141,8 +141,11 @@ impl SemaphoreState {
 
     /// The position of the first contender that is younger than `unknown`.
     fn position_after(&self, unknown: &UnknownContender) -> usize {
-        let is_younger =
-            |one: &PermitContender| unknown.is_before(one.path.name(), Some(one.node.stat.czxid));
+        let is_younger = |one: &PermitContender| {
+            // An unreadable contender may have no stat.
+            let czxid = Some(one.node.stat.czxid).filter(|czxid| *czxid != 0);
+            unknown.is_before(one.path.name(), czxid)
+        };
         self.contenders.iter().position(is_younger).unwrap_or(self.contenders.len())
     }
 
