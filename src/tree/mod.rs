@@ -9,7 +9,7 @@
 //! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) says whether anything can be.
 //!
 //! [`ensure_path`] and [`remove_all`] continue after a lost request or reply, up to five times in
-//! a row. Reads are resent by the connection. An outage that outlasts the deadline of a request ends any operation.
+//! a row. Reads are resent by the connection. An outage that outlasts the deadline of a request fails any operation.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

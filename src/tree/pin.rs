@@ -25,7 +25,7 @@ struct Anchor {
     czxid: i64,
     /// `None` if only the `czxid` is known.
     ctime: Option<i64>,
-    /// An older copy of the tree has a lower one.
+    /// An older copy of the tree has a lower `pzxid`.
     pzxid: i64,
 }
 
@@ -61,7 +61,7 @@ pub enum Recognition {
     Promoted,
     /// It is another tree, or the nodes that identified it are gone.
     Other,
-    /// The identity has no node to go by.
+    /// The identity is empty.
     Unknown,
 }
 
@@ -80,7 +80,7 @@ impl TreeIdentity {
     ///
     /// # Errors
     ///
-    /// Only those of an unavailable cell.
+    /// It fails only if the cell is unavailable.
     pub async fn recognize(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Recognition> {
         if let Some((id, epoch)) = &self.replicated {
             let session = unless_unavailable(conn.session(path).await)?;
@@ -105,7 +105,7 @@ impl TreeIdentity {
     ///
     /// # Errors
     ///
-    /// Only those of an unavailable cell.
+    /// It fails only if the cell is unavailable.
     pub async fn without(
         mut self,
         conn: &dyn Conn,
@@ -153,7 +153,7 @@ impl TreePin {
     ///
     /// # Errors
     ///
-    /// Only those of an unavailable cell. The operation itself reports all others.
+    /// It fails only if the cell is unavailable. The operation itself reports all other errors.
     pub async fn take(conn: &dyn Conn, path: &ZkPath) -> Result<TreePin> {
         // The session comes first. If it ends before the reads, no write is sent in it.
         let session = conn.session(path);

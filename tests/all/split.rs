@@ -377,7 +377,7 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     assert!(refused.1.contains(&named), "{refused:?}");
     assert_refused(refused, "without a gateway, by 1 session");
     direct.close().await.unwrap();
-    assert_refused(split.run(&["--gateways", "2"]).await, "1 gateway has answered");
+    assert_refused(split.run(&["--gateways", "2"]).await, "1 gateway has responded");
     assert_refused(split.run(&["--max-pause", "1ms"]).await, "the limit is 1ms");
     assert!(!split.files().exists());
 

@@ -358,7 +358,7 @@ def a_gateway_without_may_move_to_stops_the_move_until_it_is_reloaded():
     move.start_gateways()
     move.cell["may_move_to"] = move.new.address
     move.write_config()
-    assert "0 gateways have answered" in move.split(code=1)
+    assert "0 gateways have responded" in move.split(code=1)
     writer = Writer(move.cell_ports)
     assert "without a gateway" in move.split("--gateways", "0", code=1)
     for gateway in move.gateways:
@@ -372,7 +372,7 @@ def a_gateway_without_may_move_to_stops_the_move_until_it_is_reloaded():
 def a_gateway_that_has_exited_since_the_plan_does_not_count():
     move = started(old=1, new=1)
     kill = f"kill -KILL {move.gateways[0].process.pid}"
-    assert "1 gateway has answered" in move.split(before_start=kill, code=1)
+    assert "1 gateway has responded" in move.split(before_start=kill, code=1)
 
 
 @test

@@ -14,7 +14,7 @@ use crate::recipes::common::{Grant, Guard, acquire_with_retries, grant_methods};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
-/// A task that ends sooner has probably failed, and may fail again.
+/// A task that returns sooner has probably failed, and may fail again.
 const SHORT_TASK: Duration = Duration::from_secs(1);
 /// The pauses after short tasks in a row.
 const SHORT_TASK_BACKOFF: Backoff =

@@ -77,7 +77,7 @@ impl Deletion {
     ///
     /// # Errors
     ///
-    /// Those of [`History::open`].
+    /// The errors of [`History::open`].
     pub fn paths(
         &self,
         directory: &Path,

@@ -79,7 +79,7 @@ pub struct SplitOptions {
     pub commands: ServerCommands,
     /// The longest pause. Default: a quarter of the shortest session timeout.
     pub max_pause: Option<Duration>,
-    /// How many gateways serve the cell. All of them must answer.
+    /// How many gateways serve the cell. All of them must respond.
     ///
     /// Too low a number can lose writes. A gateway without `may_move_to` is invisible until its clients write. The pause
     /// sends the clients of other gateways there, and it confirms their writes on the old copy even after the commit.
@@ -338,7 +338,7 @@ impl Copier {
         claim: &Claim,
         gateways: usize,
     ) -> Result<BTreeMap<i64, SessionUse>, Error> {
-        // Only new answers count, because a gateway that has restarted has another name. Its sessions stay known.
+        // Only new responses count, because a gateway that has restarted has another name. Its sessions stay known.
         claim.collect_answers(&mut self.gateways).await?;
         self.gateways.names.clear();
         let deadline = Moment::after(ANSWER_WAIT.1);
@@ -363,13 +363,13 @@ impl Copier {
         if !bypassers.is_empty() {
             return Err(SplitError::Refused(describe_bypassers(bypassers)));
         }
-        let answered = self.gateways.names.len();
-        if answered < *gateways {
+        let responded = self.gateways.names.len();
+        if responded < *gateways {
             return Err(SplitError::Refused(format!(
-                "{} {} answered, and --gateways is {gateways}; a gateway without the cell's may_move_to would keep \
+                "{} {} responded, and --gateways is {gateways}; a gateway without the cell's may_move_to would keep \
                  confirming writes on the old copy, so give it \"may_move_to\": \"{to}\", and reload it",
-                counted(answered as u64, "gateway"),
-                if answered == 1 { "has" } else { "have" }
+                counted(responded as u64, "gateway"),
+                if responded == 1 { "has" } else { "have" }
             )));
         }
         if self.gateways.refusing.is_empty() {

@@ -131,7 +131,7 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell cannot be split, or has no `may_move_to`. `Refused` if it is closed, or has another mover.
+    /// `Invalid` if the cell cannot be split, or has no `may_move_to`. `Refused` if it is closed, or another `zk split` is running.
     /// `Failed` for the errors of requests.
     pub async fn take(
         conn: Arc<dyn Conn>,

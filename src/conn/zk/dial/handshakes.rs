@@ -36,7 +36,7 @@ pub(super) type PendingProbe = Shared<BoxFuture<'static, Option<(ProbeResult, Du
 pub(super) struct Handshakes {
     /// By address and host, because the host decides which certificates are valid.
     addresses: Mutex<HashMap<(SocketAddr, String), Arc<Contact>>>,
-    /// The shortest limit for a session at a server that has answered a probe. It applies to all servers, so that one
+    /// The shortest limit for a session at a server that has responded to a probe. It applies to all servers, so that one
     /// stalled server is left quickly while the others work.
     session_wait: Mutex<Duration>,
 }

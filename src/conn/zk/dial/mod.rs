@@ -232,7 +232,7 @@ enum Failure {
 }
 
 impl Dial<'_> {
-    /// Tries the servers that answer probes.
+    /// Tries the servers that respond to probes.
     async fn in_rounds(&mut self, first_wait: Duration) -> Result<Dialled, DialError> {
         let resolver = self.resolver;
         let handshakes = &resolver.handshakes;
@@ -300,7 +300,7 @@ impl Dial<'_> {
         self.resolver.handshakes.with(address, &host).rejections() < REJECTIONS_OF_ONLY_ADDRESS
     }
 
-    /// Probes a server that has granted a session without having answered its probe, because it may just have started.
+    /// Probes a server that has granted a session without having responded to its probe, because it may just have started.
     /// Its kind decides which writes are sent again.
     async fn with_kind(&self, mut dialled: Dialled) -> Dialled {
         if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {

@@ -313,7 +313,7 @@ async fn probe_until_up(
 }
 
 /// Probes one address, on one connection after another while it is silent. Never returns if it stays silent; the
-/// caller has a deadline. Also returns how long the probe took that was answered.
+/// caller has a deadline. Also returns the duration of the successful probe.
 ///
 /// Callers share the probe that is pending.
 pub(super) async fn probe_address(

@@ -9,7 +9,7 @@ use crate::conn::engine::late_copy::ServerKind;
 pub(super) enum ProbeResult {
     /// Serves clients. With its version, if known.
     Serves(Option<String>, ServerKind),
-    /// Accepts connections but does not answer the probe. It may be a proxy.
+    /// Accepts connections but does not respond to the probe. It may be a proxy.
     Listens,
     /// Closes connections without sending anything.
     HungUp,
