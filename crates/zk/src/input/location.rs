@@ -347,6 +347,11 @@ pub(crate) fn place_of(context: &Context, path: &ZkPath) -> Option<Place> {
     Some(Place::new(path.clone(), servers, Some(server_path)))
 }
 
+/// Returns the connect string of `path`. Cells with the same one may share a session.
+pub(crate) fn servers_of(context: &Context, path: &ZkPath) -> Option<String> {
+    place_of(context, path).map(|place| place.servers)
+}
+
 /// Returns the saved subtrees of `conn` that are descendants of `path`.
 fn saved_below<'a>(conn: &'a OfflineConn, path: &'a ZkPath) -> impl Iterator<Item = &'a ZkPath> {
     conn.scope().roots.iter().filter(move |saved| saved.is_in(path) && *saved != path)

@@ -2,8 +2,12 @@
 //!
 //! `SubtreeSearch` scans the subtrees named on the command line and yields one `Visit` per node.
 
-use futures::future::join_all;
-use futures::stream::StreamExt as _;
+use std::collections::{HashSet, VecDeque};
+use std::pin::pin;
+use std::task::{self, Poll};
+
+use futures::future::{join_all, poll_fn};
+use futures::stream::{Fuse, StreamExt as _};
 use futures::{FutureExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use zkcells::tree::{Entries, Entry, ScanOptions, scan};
@@ -11,6 +15,7 @@ use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::offline::OfflineConn;
 
 use super::args::PathArgs;
+use super::location::servers_of;
 use super::target;
 use super::target::NodeTarget;
 use crate::context::Context;
@@ -18,7 +23,47 @@ use crate::exit::Stop;
 use crate::term::progress::Progress;
 
 /// How many subtrees are started together.
-const MAX_CONCURRENT_SCANS: usize = 16;
+const MAX_CONCURRENT_SCANS: usize = 32;
+/// How many bytes a scan may read before its turn.
+const MAX_READ_AHEAD_BYTES: usize = 4 << 20;
+
+/// A running scan, with the nodes that it has read before its turn.
+struct StartedScan<'a> {
+    top: NodeTarget,
+    entries: Fuse<Entries<'a>>,
+    buffer: VecDeque<Result<Entry, Error>>,
+    /// How many more bytes `buffer` may take.
+    room: usize,
+}
+
+impl StartedScan<'_> {
+    async fn next(&mut self) -> Option<Result<Entry, Error>> {
+        match self.buffer.pop_front() {
+            None => self.entries.next().await,
+            buffered => buffered,
+        }
+    }
+
+    /// Like `next`, but the `later` scans read ahead while it waits.
+    async fn next_beside(&mut self, later: &mut [Self]) -> Option<Result<Entry, Error>> {
+        let mut next = pin!(self.next());
+        poll_fn(|cx| {
+            later.iter_mut().for_each(|scan| scan.read_ahead(cx));
+            next.poll_unpin(cx)
+        })
+        .await
+    }
+
+    fn read_ahead(&mut self, cx: &mut task::Context<'_>) {
+        while self.room > 0
+            && let Poll::Ready(Some(read)) = self.entries.poll_next_unpin(cx)
+        {
+            let bytes = read.as_ref().map_or(0, |it| it.path.as_str().len() + it.data.len());
+            self.room = self.room.saturating_sub(size_of::<Entry>() + bytes);
+            self.buffer.push_back(read);
+        }
+    }
+}
 
 /// One node that a search has reached.
 pub(crate) struct Visit {
@@ -29,7 +74,7 @@ pub(crate) struct Visit {
     pub(crate) entry: Option<Entry>,
 }
 
-/// Reads the subtrees of the command line, one after the other.
+/// Returns the subtrees of the command line in order. Subtrees on different servers are read concurrently.
 pub(crate) struct SubtreeSearch<'a> {
     conn: &'a dyn Conn,
     /// The tree of `--offline`, which needs no requests.
@@ -37,7 +82,7 @@ pub(crate) struct SubtreeSearch<'a> {
     options: ScanOptions,
     waiting: std::vec::IntoIter<NodeTarget>,
     /// The running scans, in reverse order: the current one is last.
-    started: Vec<(NodeTarget, Entries<'a>)>,
+    started: Vec<StartedScan<'a>>,
     pub(crate) progress: Progress,
 }
 
@@ -65,16 +110,17 @@ impl<'a> SubtreeSearch<'a> {
         loop {
             if self.started.is_empty() {
                 context.out.flush()?;
-                self.start_subtrees().await;
+                self.start_subtrees(context).await;
             }
-            let Some((top, entries)) = self.started.last_mut() else { return Ok(None) };
-            let next = match entries.next().now_or_never() {
+            let Some((current, later)) = self.started.split_last_mut() else { return Ok(None) };
+            let next = match current.next().now_or_never() {
                 Some(next) => next,
                 None => {
                     context.out.flush()?;
-                    entries.next().await
+                    current.next_beside(later).await
                 }
             };
+            let top = &current.top;
             let (path, entry) = match next {
                 None => {
                     self.started.pop();
@@ -104,8 +150,9 @@ impl<'a> SubtreeSearch<'a> {
         }
     }
 
-    async fn start_subtrees(&mut self) {
+    async fn start_subtrees(&mut self, context: &mut Context) {
         let mut starts = Vec::new();
+        let mut addresses = HashSet::new();
         for top in self.waiting.by_ref().take(MAX_CONCURRENT_SCANS) {
             let root = top.path.clone();
             let options = self.options.clone();
@@ -113,8 +160,12 @@ impl<'a> SubtreeSearch<'a> {
                 Some(offline) => Entries::new(stream::iter(offline.into_subtree(root, options))),
                 None => scan(self.conn, root, options),
             };
-            starts.push(async {
-                (top, Entries::new(stream::iter(entries.next().await).chain(entries)))
+            // A second scan in one session would only queue behind the first, and could time out there.
+            let is_first = addresses.insert(servers_of(context, &top.path));
+            let room = if is_first { MAX_READ_AHEAD_BYTES } else { 0 };
+            starts.push(async move {
+                let buffer = entries.next().await.into_iter().collect();
+                StartedScan { top, entries: entries.fuse(), buffer, room }
             });
         }
         self.started = join_all(starts).await;

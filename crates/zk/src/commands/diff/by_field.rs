@@ -1,6 +1,6 @@
 //! `zk diff PATTERN`: compares the fields of the same nodes in several cells.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
@@ -16,7 +16,7 @@ use crate::change::targets::{cell_of, has_cell_wildcard};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::location::Location;
+use crate::input::location::{Location, servers_of};
 use crate::input::read_ahead::ReadAhead;
 use crate::input::target::{self, NodeTarget};
 use crate::term::describe::counted;
@@ -30,6 +30,8 @@ const MAX_NAMED_CELLS: usize = 6;
 const MAX_VALUES: usize = 3;
 /// How many subtrees are read at the same time.
 const MAX_CONCURRENT_TREES: usize = 256;
+/// How many of them may share a session, in which their requests wait for each other.
+const MAX_TREES_OF_SESSION: usize = 8;
 /// The most bytes of paths and distinct data that are compared.
 const MAX_BYTES: usize = 1 << 30;
 
@@ -104,7 +106,8 @@ impl Fleet {
         excluded: &[String],
     ) -> Result<(), Stop> {
         let conn = context.conn.clone();
-        let mut scans = Vec::new();
+        let mut scans_by_address = HashMap::new();
+        let mut rounds: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for target in targets {
             let mut location = Location::nodes(context, vec![target.path.clone()]);
             location.exclude(excluded)?;
@@ -117,12 +120,14 @@ impl Fleet {
                 _ => err.at(&top),
             };
             let entries = tree::scan(&*conn, &target.path, options);
-            scans.push(entries.map(move |read| read.map_err(&name_subtree)).boxed());
+            let earlier = scans_by_address.entry(servers_of(context, &target.path)).or_insert(0);
+            let scan = entries.map(move |read| read.map_err(&name_subtree)).boxed();
+            rounds.entry(*earlier / MAX_TREES_OF_SESSION).or_default().push(scan);
+            *earlier += 1;
         }
         let progress = Progress::new("nodes read");
-        let mut scans = scans.into_iter();
-        while scans.len() > 0 {
-            let mut entries = stream::select_all(scans.by_ref().take(MAX_CONCURRENT_TREES));
+        for scans in rounds.into_values() {
+            let mut entries = stream::iter(scans).flatten_unordered(MAX_CONCURRENT_TREES);
             while let Some(read) = entries.next().await {
                 progress.add(1);
                 if !read.as_ref().is_ok_and(|node| node.stat.is_ephemeral()) {
