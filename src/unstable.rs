@@ -8,6 +8,7 @@ pub use crate::cells::missing_root::TopLevel;
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::global::relayed::{Primary, RelayedWrites};
 pub use crate::conn::global::status::Report as ReplicationReport;
+pub use crate::conn::rebase::call as call_rebased;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
 pub use crate::recipes::common::mixed_names_warning;
@@ -74,9 +75,7 @@ pub mod tree {
         check_root_identity, common_scope, compared_scope, no_acls, pairs, root_identity,
     };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
-    pub use crate::tree::lost_write::{
-        MAX_INTERRUPTIONS, has_stable_czxids, is_interrupted, is_lost, repeat,
-    };
+    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat};
     pub use crate::tree::openness::{
         hidden_acl, is_more_open, is_open, is_same_acl_version, may_replace, reveals,
     };

@@ -6,7 +6,7 @@ use super::Pending;
 use crate::model::{Error, ErrorKind, MultiReply, Rebase, Reply, Request, ZkPath};
 
 /// Sends `request` to `inner` with its paths mapped by `rebase`, and maps the paths of the reply back.
-pub(crate) fn call(
+pub fn call(
     rebase: &Rebase,
     request: Request,
     inner: impl FnOnce(Request) -> Pending<Reply>,

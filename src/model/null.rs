@@ -34,7 +34,6 @@ pub fn is_null(data: &[u8]) -> bool {
 }
 
 /// Copies `from`, and keeps null.
-#[cfg_attr(feature = "unstable", visibility::make(pub))]
 pub(crate) fn copy(from: &[u8]) -> Bytes {
     if is_null(from) { data() } else { Bytes::copy_from_slice(from) }
 }

@@ -7,12 +7,12 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 pub const MAX_INTERRUPTIONS: u32 = 5;
 
 /// Whether `err` is about a write whose request or reply was lost.
-pub fn is_lost(err: &Error) -> bool {
+pub(super) fn is_lost(err: &Error) -> bool {
     err.kind() == ErrorKind::OutcomeUnknown
 }
 
 /// Whether `err` is about a write that was lost, or whose [`TreePin`](super::pin::TreePin) needs a new session.
-pub fn is_interrupted(err: &Error) -> bool {
+pub(super) fn is_interrupted(err: &Error) -> bool {
     is_lost(err) || err.kind() == ErrorKind::SessionExpired
 }
 
@@ -31,6 +31,6 @@ where
 }
 
 /// Whether another `czxid` at `path` proves another node. On a replicated cell, a promotion changes all `czxid`s.
-pub async fn has_stable_czxids(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
+pub(super) async fn has_stable_czxids(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
     Ok(conn.session(path).await?.epoch() == 0)
 }

@@ -11,12 +11,14 @@ use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     Pending, Perms, SessionOptions, Version, ZkConn, null,
 };
-use zkcells_change::{Step, SyncOptions};
+use zkcells_change::rollout::{Edit, Rollout};
+use zkcells_change::{SyncOptions, plan_sync};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
 use zkcells_testkit::servers::Ensemble;
 
+use crate::support::changes;
 use crate::support::command::{Workdir, outcome, signal};
 use crate::support::random::{random, rounds};
 use crate::support::servers::addrs;
@@ -39,10 +41,9 @@ fn at<'a>(conn: &'a dyn Conn, path: &str) -> Subtree<'a> {
 }
 
 async fn sync(source: &dyn Source, target: &Subtree<'_>) -> Result<(), Error> {
-    zkcells_change::sync(source, target, &SyncOptions::default(), |step| {
-        assert!(!matches!(step, Step::Skipped(_)), "{step:?}")
-    })
-    .await
+    let synced = changes::sync(source, target, &SyncOptions::default()).await?;
+    assert!(synced.skipped.is_empty() && synced.inexact.is_empty(), "{synced:?}");
+    Ok(())
 }
 
 /// Creates a random tree at `top`. Some of its nodes then allow no new children.
@@ -144,16 +145,18 @@ async fn a_sync_that_fails_at_any_request_is_finished_by_the_next() {
     let mut random = random("failing syncs");
     plant(&source, "/top", &mut random).await;
     let original = dump(&source, "/top").await;
-    for mut left in 0.. {
+    // An outage also stops the rollback.
+    for (mut left, is_outage) in (0..).flat_map(|left| [(left, false), (left, true)]) {
         let target = Intercept::new(Arc::new(memory())).on(move |request| {
             left -= 1;
-            (left == -1).then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+            (left == -1 || (left < 0 && is_outage))
+                .then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
         });
         let first = sync(&at(&source, "/top"), &at(&target, "/top")).await;
         let target = target.inner();
         sync(&at(&source, "/top"), &at(&target, "/top")).await.unwrap();
         assert!(dump(&target, "/top").await == original, "{first:?}");
-        if first.is_ok() {
+        if first.is_ok() && is_outage {
             break;
         }
     }
@@ -175,14 +178,15 @@ async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
         let to = at(&target, top);
         let options = SyncOptions::default();
         let mut compared = 0;
-        let synced = zkcells_change::sync(&from, &to, &options, |_| {
+        let mut visit = |_: &tree::Pair| {
             compared += 1;
             if compared == 10 {
                 source.replace(Arc::new(memory()));
             }
-        });
-        assert_eq!(synced.await.unwrap_err().kind(), ErrorKind::Contended);
-        assert_eq!(tree::walk(&target, "/top").await.unwrap().len(), 1010);
+            Ok(())
+        };
+        let planned = plan_sync(&from, &to, &options, &mut visit).await;
+        assert_eq!(planned.unwrap_err().kind(), ErrorKind::Contended);
     }
 }
 
@@ -192,9 +196,7 @@ async fn ephemeral_nodes_of_the_target_and_their_parents_stay() {
     tree::ensure_path(&conn, "/a").await.unwrap();
     tree::ensure_path(&conn, "/b/old").await.unwrap();
     tree::create_all(&conn, "/b/lock/holder", "", Mode::Ephemeral).await.unwrap();
-    zkcells_change::sync(&at(&conn, "/a"), &at(&conn, "/b"), &SyncOptions::default(), drop)
-        .await
-        .unwrap();
+    changes::sync(&at(&conn, "/a"), &at(&conn, "/b"), &SyncOptions::default()).await.unwrap();
     assert_eq!(tree::walk(&conn, "/b").await.unwrap(), ["/b/lock", "/b/lock/holder"]);
 }
 
@@ -213,9 +215,7 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     std::fs::write(&file, lines.join("\n")).unwrap();
     let mut options = SyncOptions::default();
     options.containers.push(tree::PathFilter::new(|path| path.name().starts_with("lo")));
-    zkcells_change::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options, drop)
-        .await
-        .unwrap();
+    changes::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options).await.unwrap();
     assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
     conn.ensemble().advance(std::time::Duration::from_secs(200));
     assert_eq!(conn.children("/a").await.unwrap().names, ["plain"]);
@@ -284,7 +284,7 @@ async fn an_interrupted_subcommand_says_so_and_is_finished_by_the_next() {
         proxy.down();
         signal(child.id(), "-INT");
         let (code, _, errors) = outcome(child.wait_with_output().unwrap());
-        let says_so = errors.contains("zk: stopped: ") || errors.contains("zk: interrupted after ");
+        let says_so = errors.contains("zk: interrupted after ");
         // On a busy machine the subcommand may be faster than this test.
         assert!(
             code == Some(0) || (code == Some(130) && says_so),
@@ -364,10 +364,7 @@ mod real_time {
             let to = at(&faulty, "/b");
             let options = SyncOptions::default();
             let mut left = random.i32(1..600);
-            let synced = zkcells_change::sync(&from, &to, &options, |step| {
-                if let Step::Deleted(path) = step {
-                    assert!(path.name().parse::<usize>().unwrap() >= 600, "{path}");
-                }
+            let mut visit = |_: &tree::Pair| {
                 left -= 1;
                 match (left, round % 4) {
                     (0, 0) => proxy.cut(),
@@ -379,7 +376,17 @@ mod real_time {
                     }
                     _ => {}
                 }
-            });
+                Ok(())
+            };
+            let synced = async {
+                let plan = plan_sync(&from, &to, &options, &mut visit).await?.edits;
+                for edit in plan.edits() {
+                    if let Edit::Delete(node) = edit? {
+                        assert!(node.path.name().parse::<usize>().unwrap() >= 600, "{}", node.path);
+                    }
+                }
+                changes::apply(&faulty, &mut Rollout::new(plan)).await
+            };
             println!("round {round}: {:?}", synced.await.map_err(|err| err.to_string()));
             server.until_serving(1).await;
             assert!(tree::walk(&direct, "/b").await.unwrap().len() >= 610);

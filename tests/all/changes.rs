@@ -17,12 +17,10 @@ enum Writes {
     Plan,
     /// Its dry run compares trees, so it exits with 3.
     Comparison,
-    /// It has its own protocol, so it cannot be undone, and has its own JSON.
-    Unplanned,
 }
 
 /// One change to the cell `a` for each subcommand that has `--dry-run`.
-const CHANGES: [(&str, Writes); 21] = [
+const CHANGES: [(&str, Writes); 25] = [
     ("create /zk/a/app/new data", Writes::Plan),
     ("create -s /zk/a/app/job-", Writes::Plan),
     ("touch /zk/a/app/new", Writes::Plan),
@@ -36,19 +34,22 @@ const CHANGES: [(&str, Writes); 21] = [
     ("cp -r /zk/b/app/dir /zk/a/app/new", Writes::Plan),
     ("unzip dir.zip /zk/a/app", Writes::Plan),
     ("acl set world:anyone:ra /zk/a/app/config", Writes::Plan),
+    ("acl add ip:10.0.0.1:r /zk/a/app/config", Writes::Plan),
+    ("acl remove ip:10.0.0.2 /zk/a/app/name", Writes::Plan),
     ("chmod n-w /zk/a/app/config", Writes::Plan),
     ("dns set /zk/a/app/name 10.0.0.2", Writes::Plan),
     ("dns rm /zk/a/app/name", Writes::Plan),
     ("sync /zk/b/app/dir /zk/a/app/new", Writes::Comparison),
     ("sync dir:files /zk/a/app/dir", Writes::Comparison),
     ("restore dir.zst /zk/a/app/new", Writes::Comparison),
-    ("mv /zk/a/app/dir /zk/a/app/new", Writes::Unplanned),
-    ("quota set --nodes 50 /zk/a/app", Writes::Unplanned),
+    ("mv /zk/a/app/dir /zk/a/app/new", Writes::Plan),
+    ("mv /zk/a/app/dir /zk/b/app/moved", Writes::Plan),
+    ("quota set --nodes 50 /zk/a/app", Writes::Plan),
+    ("quota remove /zk/a/limited", Writes::Plan),
 ];
 
-/// The other subcommands with `--dry-run`. They change ensembles, or are the inverse or a variant of a change above.
-const OTHERS: [&str; 7] =
-    ["member", "split", "global", "undo", "acl add", "acl remove", "quota remove"];
+/// The other subcommands with `--dry-run`. They change ensembles, or are the inverse of a change above.
+const OTHERS: [&str; 4] = ["member", "split", "global", "undo"];
 
 /// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
 struct Fleet {
@@ -74,6 +75,8 @@ impl Fleet {
         std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
         let fleet = Fleet { workdir, proxy, _servers: servers };
         fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
+            zk acl add ip:10.0.0.2:r /zk/a/app/name
+            zk touch /zk/a/limited; zk quota set --nodes 5 /zk/a/limited; zk quota get /zk/a > quotas
             printf 'set /zk/a/app/config []\\nrm /zk/a/app/dir/leaf' > ops; zk set /zk/a/app/config [] --save plan
             zk zip /zk/b/app/dir dir.zip; zk backup /zk/b/app/dir -o dir.zst; zk backup /zk/a/app -o before.zst");
         fleet
@@ -101,10 +104,9 @@ impl Fleet {
         stdout
     }
 
-    /// Whether the cell `a` has its first nodes, data and ACLs.
+    /// Whether the cell `a` has its first nodes, data, ACLs and quotas.
     fn is_unchanged(&self) -> bool {
-        self.sh(r#"zk diff before.zst /zk/a/app && test -z "$(zk quota get /zk/a/app)""#).0
-            == Some(0)
+        self.sh("zk diff before.zst /zk/a/app && ! zk stat /zk/b/app/moved && zk quota get /zk/a | diff quotas -").0 == Some(0)
     }
 }
 
@@ -171,11 +173,9 @@ async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
                 fleet.sh(&format!("zk --config dead.json --timeout 100ms {change} {flag}"));
             assert_eq!(code, Some(1), "{change} {flag}: {stderr}");
         }
-        if writes != Writes::Unplanned {
-            assert_shape(&stdout, &["path", "action", "cell"], &["details", "by"]);
-            let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
-            assert!(code == Some(1) && stderr.contains("--no-undo"), "{change}: {stderr}");
-        }
+        assert_shape(&stdout, &["path", "action", "cell"], &["details"]);
+        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
+        assert!(code == Some(1) && stderr.contains("--no-undo"), "{change}: {stderr}");
         assert!(fleet.is_unchanged(), "{change}");
     }
     assert_eq!(fleet.ok("zk undo --list"), "");
@@ -183,17 +183,12 @@ async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_change_prints_its_number_and_can_be_undone_and_redone() {
-    for (change, writes) in CHANGES {
+    for (change, _) in CHANGES {
         let fleet = Fleet::start().await;
         let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --yes --json"));
         assert!(code == Some(0) && !fleet.is_unchanged(), "{change}: {stderr}");
-        if writes == Writes::Unplanned {
-            assert!(stderr.contains("change 1 cannot be undone"), "{change}: {stderr}");
-            assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(1));
-            continue;
-        }
         assert!(stderr.contains("zk undo 1 reverts it"), "{change}: {stderr}");
-        assert_shape(&stdout, &["path", "action", "cell", "outcome", "change"], &["by"]);
+        assert_shape(&stdout, &["path", "action", "cell", "outcome", "change"], &[]);
         let undone = fleet.ok("zk backup /zk/a/app -o after.zst; zk undo 1 --yes --json");
         assert_shape(&undone, &["path", "action", "cell", "outcome", "change"], &[]);
         assert!(fleet.is_unchanged(), "{change}");
@@ -204,10 +199,7 @@ async fn each_change_prints_its_number_and_can_be_undone_and_redone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
     // Only the reply has the name of a sequential node.
-    let can_be_undone = |(change, writes): &(&str, Writes)| {
-        *writes != Writes::Unplanned && !change.contains(" -s ")
-    };
-    for (change, _) in CHANGES.into_iter().filter(can_be_undone) {
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
         let fleet = Fleet::start().await;
         fleet.proxy.swallow_reply(OpKind::Write);
         let mut command =
@@ -233,15 +225,13 @@ async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
 async fn copies_refuse_trees_that_overlap() {
     let fleet = Fleet::start().await;
     for subcommand in ["cp -r", "sync", "mv"] {
-        for flags in ["--dry-run", "--yes", "--yes --waves 1"] {
-            if subcommand != "mv" || !flags.contains("waves") {
-                let (code, _, stderr) =
-                    fleet.sh(&format!("zk {subcommand} /zk/a/app /zk/local/app/dir/new {flags}"));
-                assert!(
-                    code == Some(1) && stderr.contains("overlaps"),
-                    "{subcommand} {flags}: {stderr}"
-                );
-            }
+        for flags in ["--dry-run", "--yes", "--yes --check true", "--save new.plan"] {
+            let (code, _, stderr) =
+                fleet.sh(&format!("zk {subcommand} /zk/a/app /zk/local/app/dir/new {flags}"));
+            assert!(
+                code == Some(1) && stderr.contains("overlaps"),
+                "{subcommand} {flags}: {stderr}"
+            );
         }
     }
     assert!(fleet.is_unchanged());
@@ -310,7 +300,10 @@ async fn a_copy_of_several_subtrees_is_one_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     let fleet = Fleet::start().await;
-    fleet.ok("ZK_JOURNAL=off zk touch /zk/b/app/dir/new /zk/a/app/dir/job");
+    // The new node is too large to share a transaction with the delete.
+    fleet.ok(
+        "export ZK_JOURNAL=off; seq 20000 | zk cp - /zk/b/app/dir/new; zk touch /zk/a/app/dir/job",
+    );
     fleet.proxy.swallow_reply(OpKind::Write);
     let mut sync =
         fleet.command("exec zk --config slow.json sync /zk/b/app/dir /zk/a/app/dir --yes");
@@ -324,10 +317,104 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_streamed_sync_with_temporary_acls_can_be_undone() {
+async fn a_sync_that_replaces_acls_can_be_undone() {
     let fleet = Fleet::start().await;
     fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann
         zk acl set auth::cdrwa /zk/a/app/config; zk backup /zk/a/app -o private.zst
         zk set /zk/b/app/config []
         zk sync /zk/b/app /zk/a/app --yes; zk undo 3 --yes; zk diff private.zst /zk/a/app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_with_temporary_acls_can_be_undone_and_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk set /zk/b/app/config []
+        zk touch -p /zk/b/app/new/leaf /zk/b/app/dir/new
+        zk acl set auth::ra /zk/b/app/config /zk/b/app/new /zk/b/app/dir
+        zk sync /zk/b/app /zk/a/app --yes; zk diff /zk/b/app /zk/a/app; zk undo 4 --yes");
+    assert!(fleet.is_unchanged());
+    fleet.ok("export ZK_AUTH=digest:ann; zk undo 5 --yes; zk diff /zk/b/app /zk/a/app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_can_be_saved_and_applied() {
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.starts_with("apply")) {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("zk {change} --save new.plan"));
+        assert!(fleet.is_unchanged(), "{change}");
+        fleet.ok("zk apply new.plan --yes");
+        assert!(!fleet.is_unchanged(), "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_can_be_undone_after_its_cell_was_renamed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"zk rm -r /zk/a/app/dir; sed 's/"a"/"c"/' cells.json > renamed.json
+        zk --config renamed.json undo 1 --yes"#);
+    assert!(fleet.is_unchanged());
+    fleet.ok("zk --config renamed.json undo 2 --yes; ! zk stat /zk/a/app/dir");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_without_the_parent_names_the_node_and_can_be_repeated() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) =
+        fleet.sh("zk rm /zk/a/app/dir/leaf; zk rm /zk/a/app/dir; zk undo 1 --yes");
+    assert!(code == Some(3) && stderr.contains("dir/leaf: no such node: its parent"), "{stderr}");
+    assert!(!stderr.contains("reverts this undo"), "{stderr}");
+    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_check_of_a_transaction_gets_its_cell() {
+    Fleet::start().await.ok(r#"zk multi ops --yes --check 'test "$ZK_CELLS" = a'"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_skips_a_refused_write_and_does_it_in_the_next_attempt() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk rm /zk/a/app/config /zk/a/app/dir/leaf
+        ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir; zk undo 1 --yes");
+    assert!(code == Some(3) && stderr.contains("dir/leaf: permission denied"), "{stderr}");
+    fleet.ok(
+        "zk stat /zk/a/app/config; zk acl set world:anyone:cdrwa /zk/a/app/dir; zk undo 1 --yes",
+    );
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_cell_among_the_sources_stops_a_move_and_a_copy() {
+    let fleet = Fleet::start().await;
+    for subcommand in ["mv", "cp", "cp -r"] {
+        let (code, _, stderr) = fleet.sh(&format!(
+            "ZK_TIMEOUT=3s zk --config dead.json {subcommand} '/zk/*/app/con*' /zk/b/app/moved/ --yes"
+        ));
+        assert!(
+            code == Some(1) && stderr.contains("nothing was changed"),
+            "{subcommand}: {stderr}"
+        );
+        assert!(fleet.is_unchanged(), "{subcommand}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_is_tied_to_the_tree_of_each_name_of_its_cell() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/local/app/dir /zk/a/app/new");
+    let (code, _, stderr) = fleet.sh("ZK_CLIENT_LOCAL_CELL=b zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("another tree"), "{stderr}");
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_between_credentials_keeps_its_copy_if_the_delete_fails() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet
+        .sh("echo ann:word > ann; zk acl set world:anyone:ra /zk/a/app/dir
+        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes");
+    assert!(code == Some(1) && stderr.contains("the copy stays"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf; zk cat /zk/b/app/moved/leaf"), "datadata");
 }

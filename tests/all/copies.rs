@@ -8,23 +8,18 @@ use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn,
 };
-use zkcells_change::{Step, SyncOptions};
+use zkcells_change::rollout::{Rollout, Unsupervised};
+use zkcells_change::{SyncOptions, plan_sync};
 use zkcells_testkit::cells::fresh_root;
 
+use crate::support::changes;
 use crate::support::servers::addrs;
 
 /// Syncs, and returns the errors of the skipped subtrees.
 async fn sync(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Vec<Error>, Error> {
     let source = Subtree::at(from.0, from.1)?;
     let target = Subtree::at(to.0, to.1)?;
-    let mut skipped = Vec::new();
-    let report = |step| {
-        if let Step::Skipped(err) = step {
-            skipped.push(err);
-        }
-    };
-    zkcells_change::sync(&source, &target, &SyncOptions::default(), report).await?;
-    Ok(skipped)
+    Ok(changes::sync(&source, &target, &SyncOptions::default()).await?.skipped)
 }
 
 /// Returns a connection on which another client adds a child to `/app` before each request.
@@ -158,7 +153,7 @@ async fn a_sync_shows_no_secret_at_any_moment_even_if_it_fails() {
     create_vault(&source).await;
     for user in [None, Some("ann"), Some("operator")] {
         for tree in ["{}", r#"{"/copy": "open"}"#] {
-            for requests in 0..30 {
+            for requests in 0..60 {
                 let ensemble = MemoryEnsemble::from_json(tree).unwrap();
                 let failing = spied(&ensemble, user, requests);
                 let first = sync((&source, "/vault"), (&failing, "/copy")).await;
@@ -191,7 +186,7 @@ async fn a_copy_of_protected_nodes_is_protected() {
         let ensemble = MemoryEnsemble::from_json(tree).unwrap();
         let ann = spied(&ensemble, Some("ann"), i32::MAX);
         create_vault(&ann.inner()).await;
-        zkcells_change::copy(&ann, "/vault", "/copy", Mode::Persistent).await.unwrap();
+        changes::copy(&ann, "/vault", "/copy").await.unwrap();
         for path in ["/copy", "/copy/key"] {
             assert_eq!(ann.acl(path).await.unwrap().0, only_ann());
         }
@@ -245,7 +240,7 @@ async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
         for (path, acl) in [("/from", &source), ("/to", &target)] {
             ann.create(path, path, CreateOptions::default().with_acl(acl.clone())).await.unwrap();
         }
-        let copied = zkcells_change::copy(&ann, "/from", "/to", Mode::Persistent).await;
+        let copied = changes::copy(&ann, "/from", "/to").await;
         assert_eq!(ann.acl("/to").await.unwrap().0, target, "{source:?}");
         assert_eq!(copied.is_ok(), is_copied, "{source:?}");
         assert_eq!(ann.get("/to").await.unwrap().data == "/from", is_copied);
@@ -276,5 +271,122 @@ async fn the_largest_nodes_that_servers_accept_are_synced() {
     assert_eq!(target.children(&longer).await.unwrap().names, ["a", "c"]);
     for conn in [source, target] {
         tree::remove_all(&conn, &top).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_copy_keeps_the_other_children_and_the_wider_acls_of_existing_nodes() {
+    let tree = r#"{"/from/a": "1", "/to/a": "old", "/to/a/other": ""}"#;
+    let conn = MemoryEnsemble::from_json(tree).unwrap().connect();
+    let acl = vec![Acl::world(Perms::ALL), Acl::digest(Perms::READ, "a", "b")];
+    conn.set_acl("/to/a", acl.clone(), Version::Any).await.unwrap();
+    assert_eq!(changes::copy(&conn, "/from", "/to").await.unwrap().edits.len(), 1);
+    assert_eq!(conn.get("/to/a").await.unwrap().data, "1");
+    assert_eq!(conn.acl("/to/a").await.unwrap().0, acl);
+    assert!(conn.exists("/to/a/other").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_large_copy_takes_few_requests_and_can_be_rolled_back() {
+    let conn = MemoryConn::new();
+    let nodes = (0..20_000).map(|n| (format!("/from/{}/{n}", n % 5), format!("{n}")));
+    tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+    let spy = zkcells::unstable::Spy::new(conn.ensemble().connect());
+    let source = Subtree::at(&conn, "/from").unwrap();
+    let target = Subtree::at(&spy, "/to").unwrap();
+    let options = SyncOptions::default();
+    let planned = plan_sync(&source, &target, &options, &mut |_| Ok(())).await;
+    let plan = planned.unwrap().edits;
+    assert!(plan.cells()[0].edits.is_paged());
+    spy.take();
+    let mut rollout = Rollout::new(plan);
+    changes::apply(&spy, &mut rollout).await.unwrap();
+    assert!(spy.take().len() < 100);
+    assert_eq!(tree::walk(&conn, "/to").await.unwrap().len(), 20_005);
+    rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(conn.exists("/to").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn cells_that_one_transaction_has_created_do_not_overlap() {
+    let servers = addrs("nyc");
+    let top = format!("/{}", fresh_root());
+    let connect = |chroot: &str| {
+        ZkConn::new(&format!("{servers}{chroot}"), SessionOptions::default()).unwrap()
+    };
+    let paths = ["a/x", "b/y"].map(|path| (format!("{top}/{path}"), ""));
+    tree::create_many(&connect(""), paths, Mode::Persistent).await.unwrap();
+    let [a, b] = ["a", "b"].map(|name| connect(&format!("{top}/{name}")));
+    let source = Subtree::at(&a, "/").unwrap();
+    let target = Subtree::at(&b, "/y").unwrap();
+    let mut options = SyncOptions::default();
+    for dry_run in [true, false] {
+        options.dry_run = dry_run;
+        plan_sync(&source, &target, &options, &mut |_| Ok(())).await.unwrap();
+    }
+}
+
+/// Ann's secret is replaced by public data or by Bob's secret, and that is rolled back.
+#[tokio::test]
+async fn neither_the_old_nor_the_new_data_is_shown_under_the_other_acl() {
+    for new_acl in [Acl::open(), vec![Acl::digest(Perms::ALL, "bob", "password")]] {
+        let source = connect_as(&MemoryEnsemble::new(), Some("bob"));
+        let options = CreateOptions::default().with_acl(new_acl.clone());
+        source.create("/n", "new", options).await.unwrap();
+        let ensemble = MemoryEnsemble::new();
+        let admin = Acl::digest(Perms::ALL, "operator", "password");
+        let old_acl = [only_ann(), vec![admin]].concat();
+        let bob = connect_as(&ensemble, Some("bob"));
+        bob.create("/n", "old", CreateOptions::default().with_acl(old_acl.clone())).await.unwrap();
+        let ann = connect_as(&ensemble, Some("ann"));
+        let is_public = new_acl == Acl::open();
+        let operator = Arc::new(connect_as(&ensemble, Some("operator")));
+        let target = Intercept::new(operator).on(move |_| {
+            let sees = |conn: &MemoryConn, data| {
+                conn.get("/n").now_or_never().unwrap().is_ok_and(|node| node.data == data)
+            };
+            assert!(!sees(&bob, "old") && (is_public || !sees(&ann, "new")));
+            None
+        });
+        let from = Subtree::at(&source, "/n").unwrap();
+        let to = Subtree::at(&target, "/n").unwrap();
+        let planned = plan_sync(&from, &to, &SyncOptions::default(), &mut |_| Ok(())).await;
+        let mut rollout = Rollout::new(planned.unwrap().edits);
+        changes::apply(&target, &mut rollout).await.unwrap();
+        assert_eq!(connect_as(&ensemble, Some("bob")).acl("/n").await.unwrap().0, new_acl);
+        rollout.roll_back(&target, &Unsupervised).await;
+        if is_public {
+            assert_eq!(target.get("/n").await.unwrap().data, "old");
+            assert_eq!(target.acl("/n").await.unwrap().0, old_acl);
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_temporary_acl_stays_after_a_rollback_that_was_interrupted() {
+    let sealed = vec![Acl::digest(Perms::READ | Perms::ADMIN, "ann", "password")];
+    for mut requests in 0..40 {
+        let tree = r#"{"/a/new/leaf": "", "/a/old": "1", "/b/old": "2"}"#;
+        let ensemble = MemoryEnsemble::from_json(tree).unwrap();
+        let ann = connect_as(&ensemble, Some("ann"));
+        for path in ["/a/new", "/a/old"] {
+            ann.set_acl(path, sealed.clone(), Version::Any).await.unwrap();
+        }
+        let [from, to] = ["/a", "/b"].map(|path| Subtree::at(&ann, path).unwrap());
+        let planned = plan_sync(&from, &to, &SyncOptions::default(), &mut |_| Ok(())).await;
+        let mut rollout = Rollout::new(planned.unwrap().edits);
+        changes::apply(&ann, &mut rollout).await.unwrap();
+        // Its parent stays, too.
+        ann.set("/b/new/leaf", "another client's", Version::Any).await.unwrap();
+        let failing =
+            Intercept::new(Arc::new(connect_as(&ensemble, Some("ann")))).on(move |request| {
+                requests -= 1;
+                (requests < 0).then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+            });
+        rollout.roll_back(&failing, &Unsupervised).await;
+        rollout.roll_back(&ann, &Unsupervised).await;
+        assert_eq!(ann.acl("/b/new").await.unwrap().0, sealed, "{requests}");
+        assert_eq!(ann.acl("/b/old").await.unwrap().0, Acl::open(), "{requests}");
+        assert_eq!(ann.get("/b/old").await.unwrap().data, "2");
     }
 }

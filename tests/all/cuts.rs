@@ -20,6 +20,7 @@ use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
+use crate::support::changes;
 use crate::support::command::{Workdir, outcome};
 use crate::support::random::{random, rounds};
 use crate::support::servers::addrs;
@@ -284,10 +285,8 @@ async fn a_ttl_node_becomes_persistent_and_is_reported_if_the_target_has_no_ttls
         has_ttl.then(|| Pending::ready(Err(request.error(ErrorKind::Unsupported))))
     });
     let saved = Archive::open(file.path()).unwrap();
-    let mut reports = 0;
-    let count = |step| reports += usize::from(matches!(step, zkcells_change::Step::Skipped(_)));
-    zkcells_change::sync(&saved, &at(&*conn, "/a"), &SyncOptions::default(), count).await.unwrap();
-    assert!(reports == 1 && conn.exists("/a/b").await.unwrap().is_some());
+    let synced = changes::sync(&saved, &at(&*conn, "/a"), &SyncOptions::default()).await.unwrap();
+    assert!(synced.inexact.len() == 1 && conn.exists("/a/b").await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -535,7 +534,7 @@ async fn kafka_gives_no_broker_id_twice_after_a_restore() {
         let mut options = SyncOptions::default();
         options.aspects.versions = versions;
         let target = at(&conn, &new);
-        zkcells_change::sync(&saved, &target, &options, |_| {}).await.unwrap();
+        changes::sync(&saved, &target, &options).await.unwrap();
         let found: Vec<_> =
             tree::diff(&saved, &target, Aspects::default()).try_collect().await.unwrap();
         assert_eq!((found.is_empty(), next_id(&new).await), (id == 1004, id));
@@ -558,14 +557,14 @@ async fn versions_of_read_only_and_large_nodes_are_raised_exactly() {
     let source = at(&conn, "/old");
     let target = at(&conn, "/new");
     let mut options = SyncOptions::default();
-    zkcells_change::sync(&source, &target, &options, |_| {}).await.unwrap();
+    changes::sync(&source, &target, &options).await.unwrap();
     let versions =
         async |tree| nodes(tree).await.iter().map(|it| it.stat.version).collect::<Vec<_>>();
     assert_eq!(versions(&target).await, [0, 0, 1300]);
 
     options.aspects.versions = Versions::All;
     let target = at(&conn, "/all");
-    zkcells_change::sync(&source, &target, &options, |_| {}).await.unwrap();
+    changes::sync(&source, &target, &options).await.unwrap();
     let found: Vec<_> = tree::diff(&source, &target, options.aspects).try_collect().await.unwrap();
     assert!(found.is_empty());
     assert_eq!(conn.get("/all/large").await.unwrap().stat.version, 3);

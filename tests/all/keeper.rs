@@ -15,6 +15,7 @@ use zkcells::{
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, BackupOptions, Format};
 
+use crate::support::changes;
 use crate::support::command::{Outcome, Workdir};
 use crate::support::keeper::{Flag, Keeper};
 use crate::support::{soon, until};
@@ -112,8 +113,8 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     let here = Subtree::at(&conn, "/a").unwrap();
     let there = Subtree::at(&other, "/a").unwrap();
     let mut options = SyncOptions::default();
-    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
-    zkcells_change::sync(&here, &there, &options, |_| {}).await.unwrap();
+    changes::sync(&there, &here, &options).await.unwrap();
+    changes::sync(&here, &there, &options).await.unwrap();
     for _ in 0..10 {
         conn.set("/a/b", "", Version::Any).await.unwrap();
     }
@@ -122,9 +123,9 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     // Keeper's counter is now behind, but looks ahead.
     other.create("/a/c", "", Mode::Persistent).await.unwrap();
     other.delete("/a/c", Version::Any).await.unwrap();
-    assert_names(zkcells_change::sync(&there, &here, &options, |_| {}).await, "sequence counters");
+    assert_names(changes::sync(&there, &here, &options).await, "sequence counters");
     options.aspects.counters = false;
-    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
+    changes::sync(&there, &here, &options).await.unwrap();
 }
 
 #[tokio::test]
@@ -136,9 +137,9 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
     let there = Subtree::at(&other, "/").unwrap();
     let mut options = SyncOptions::default();
     options.aspects.counters = false;
-    zkcells_change::sync(&there, &here, &options, |_| {}).await.unwrap();
+    changes::sync(&there, &here, &options).await.unwrap();
     assert_eq!(conn.children("/").await.unwrap().names, ["a", "keeper", "zookeeper"]);
-    zkcells_change::sync(&here, &there, &options, |_| {}).await.unwrap();
+    changes::sync(&here, &there, &options).await.unwrap();
     assert_eq!(other.exists("/keeper").await.unwrap(), None);
 
     other.create("/keeper", "", Mode::Persistent).await.unwrap();

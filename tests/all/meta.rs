@@ -15,6 +15,7 @@ use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
+use crate::support::changes;
 use crate::support::soon;
 
 /// Connects to in-memory ensembles, one for each cell, and logs all requests.
@@ -432,8 +433,8 @@ async fn the_size_limit_of_each_cell_applies() {
     assert!(conn.get("/zk/big/a/1").await.unwrap().data == large);
 
     // To memory and back, in batches.
-    zkcells_change::copy(&conn, "/zk/big/a", "/zk/memory/a", Mode::Persistent).await.unwrap();
-    zkcells_change::copy(&conn, "/zk/memory/a", "/zk/big/b", Mode::Persistent).await.unwrap();
+    changes::copy(&conn, "/zk/big/a", "/zk/memory/a").await.unwrap();
+    changes::copy(&conn, "/zk/memory/a", "/zk/big/b").await.unwrap();
     let paths = ["/zk/big/b/1", "/zk/big/b/2", "/zk/big/b", "/zk/big/a/1", "/zk/big/a/2"];
     let found = conn.read_many(paths.map(|at| Read::Get(path(at)))).await.unwrap();
     for (found, expected) in found.into_iter().zip([&large, &half, &half, &large, &half]) {

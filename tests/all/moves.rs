@@ -11,23 +11,31 @@ use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null,
 };
-use zkcells_change::{RenameOptions, Renamed};
+use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
+use zkcells_change::{SyncOptions, as_transaction, plan_rename};
 use zkcells_testkit::cells::fresh_root;
 
+use crate::support::changes::apply;
 use crate::support::servers::addrs;
 
-async fn rename(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Renamed, Error> {
+/// Returns the plan of a move on one connection.
+async fn plan_move(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Plan, Error> {
     let source = Subtree::at(from.0, from.1)?;
     let target = Subtree::at(to.0, to.1)?;
-    zkcells_change::rename(&source, &target, &RenameOptions::default(), |_| {}).await
+    let mut planned =
+        plan_rename(&source, &target, &SyncOptions::default(), &mut |_| Ok(())).await?;
+    let mut plan = Plan::default();
+    planned.copy.add_to(&mut plan);
+    plan.append(planned.deletes);
+    plan.is_move = true;
+    Ok(plan)
 }
 
-async fn resume(from: &dyn Conn, to: &dyn Conn) {
-    let source = Subtree::at(from, "/old").unwrap();
-    let target = Subtree::at(to, "/new").unwrap();
-    let mut options = RenameOptions::default();
-    options.resume = true;
-    zkcells_change::rename(&source, &target, &options, |_| {}).await.unwrap();
+/// Moves a subtree, and returns whether that was one transaction.
+async fn rename(conn: &dyn Conn, from: &str, to: &str) -> Result<bool, Error> {
+    let plan = plan_move((conn, from), (conn, to)).await?;
+    let mut rollout = Rollout::new(as_transaction(&plan).unwrap_or(plan));
+    apply(conn, &mut rollout).await.map(|()| rollout.plan().is_atomic())
 }
 
 fn ann() -> SessionOptions {
@@ -69,8 +77,7 @@ async fn small_and_large_trees_arrive_exactly() {
             let new = format!("{top}/a/new");
             plant(conn, &old, extra).await;
             let before = dump(conn, &old).await;
-            let moved = rename((conn, &old), (conn, &new)).await.unwrap();
-            assert_eq!((moved.nodes, moved.is_atomic), (before.len(), is_atomic));
+            assert_eq!(rename(conn, &old, &new).await.unwrap(), is_atomic);
             assert_eq!(dump(conn, &new).await, before);
             assert_eq!(conn.exists(&old).await.unwrap(), None);
             tree::remove_all(conn, &top).await.unwrap();
@@ -85,7 +92,7 @@ async fn a_parent_that_forbids_new_children_is_moved_by_copying() {
     let acl = vec![Acl::world(Perms::READ | Perms::DELETE | Perms::ADMIN)];
     conn.set_acl("/old", acl, Version::Any).await.unwrap();
     let before = dump(&conn, "/old").await;
-    assert!(!rename((&conn, "/old"), (&conn, "/new")).await.unwrap().is_atomic);
+    assert!(!rename(&conn, "/old", "/new").await.unwrap());
     assert_eq!(dump(&conn, "/new").await, before);
 }
 
@@ -102,13 +109,13 @@ async fn a_missing_delete_permission_is_found_before_copying() {
             let acl = |perms| vec![Acl::digest(perms, "ann", "password")];
             conn.set_acl(&parent, acl(Perms::READ | Perms::ADMIN), Version::Any).await.unwrap();
             let before = dump(conn, &old).await;
-            let err = rename((conn, &old), (&target, "/new")).await.unwrap_err();
+            let err = plan_move((conn, &old), (&target, "/new")).await.unwrap_err();
             assert_eq!(err.kind(), ErrorKind::NoAuth);
             assert_eq!(target.exists("/new").await.unwrap(), None);
             assert_eq!(dump(conn, &old).await, before);
             conn.set_acl(&parent, acl(Perms::ALL), Version::Any).await.unwrap();
         }
-        rename((conn, &old), (&target, "/new")).await.unwrap();
+        plan_move((conn, &old), (&target, "/new")).await.unwrap();
         tree::remove_all(conn, &top).await.unwrap();
     }
 }
@@ -134,11 +141,19 @@ fn replace(conn: &MemoryConn) -> Option<&'static str> {
     conn.create("/old/null", "late", Mode::Persistent).now_or_never()?.ok().map(|_| "null")
 }
 
+/// The new path of a move in one transaction, and of a move to another cell.
+const MOVES: [(&str, bool); 2] = [("/new", true), ("/zk/b/new", false)];
+
+async fn rollout_to(conn: &dyn Conn, new: &str, is_atomic: bool) -> Result<Rollout, Error> {
+    let plan = plan_move((conn, "/old"), (conn, new)).await?;
+    Ok(Rollout::new(as_transaction(&plan).filter(|_| is_atomic).unwrap_or(plan)))
+}
+
 #[tokio::test]
 async fn a_write_before_any_request_of_a_move_is_kept() {
     let writes = [(set as Write, true), (create, true), (replace, false)];
     for (write, is_checked_by_delete) in writes {
-        for is_one_conn in [true, false] {
+        for (new, is_atomic) in MOVES {
             for moment in 0.. {
                 let ensemble = MemoryEnsemble::new();
                 let other = ensemble.connect_with(ann());
@@ -151,58 +166,113 @@ async fn a_write_before_any_request_of_a_move_is_kept() {
                         count += 1;
                         if count == moment + 1
                             && (is_checked_by_delete || !deletes_original(request))
+                            && let Some(name) = write(&other)
                         {
-                            written.send(write(&other).unwrap()).unwrap();
+                            written.send(name).unwrap();
                         }
                         None
                     });
-                let target: &dyn Conn = if is_one_conn { &conn } else { &direct };
-                let moved = rename((&conn, "/old"), (target, "/new")).await;
+                let mut rollout = rollout_to(&conn, new, is_atomic).await.unwrap();
+                let moved = apply(&conn, &mut rollout).await;
                 let Ok(name) = was_written.try_recv() else {
                     assert!(moved.is_ok() && moment > 5, "{moment}: {moved:?}");
                     break;
                 };
-                if let Err(err) = moved {
-                    assert_eq!((err.kind(), is_one_conn), (ErrorKind::Contended, false), "{err}");
-                    resume(&direct, &ensemble.connect_with(ann())).await;
-                }
-                assert_eq!(direct.get(format!("/new/{name}")).await.unwrap().data, "late");
-                assert_eq!(direct.exists("/old").await.unwrap(), None);
+                let (kept, gone) = if moved.is_ok() { (new, "/old") } else { ("/old", new) };
+                assert_eq!(direct.get(format!("{kept}/{name}")).await.unwrap().data, "late");
+                // A replaced original is gone, so its copy stays.
+                let is_left = direct.exists(gone).await.unwrap().is_some();
+                assert!(
+                    !is_left || (moved.is_err() && !is_checked_by_delete),
+                    "{moment}: {moved:?}"
+                );
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_resumed() {
-    for allowed in 0.. {
-        let ensemble = MemoryEnsemble::new();
-        let direct = ensemble.connect_with(ann());
-        // The deletes need two requests.
-        plant(&direct, "/old", 300).await;
-        let before = dump(&direct, "/old").await;
-        let left = Arc::new(std::sync::Mutex::new(allowed));
-        let [source, target] = [(); 2].map(|()| {
-            let left = left.clone();
+async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_rolled_back() {
+    for new in ["/new", "/zk/b/new"] {
+        for allowed in 0.. {
+            let ensemble = MemoryEnsemble::new();
+            let direct = ensemble.connect_with(ann());
+            // The deletes need two requests.
+            plant(&direct, "/old", 300).await;
+            let before = dump(&direct, "/old").await;
+            let mut rollout = rollout_to(&direct, new, false).await.unwrap();
             let stranger = ensemble.connect();
-            Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
-                assert!(stranger.get("/new/vault/key").now_or_never().unwrap().is_err());
-                let mut left = left.lock().unwrap();
-                *left -= i32::from(!matches!(request.op, Op::Acl));
-                (*left < 0).then(|| Pending::ready(Err(request.error(ErrorKind::Timeout))))
-            })
-        });
-        let moved = rename((&source, "/old"), (&target, "/new")).await;
-        if moved.is_err() {
-            resume(&direct, &direct).await;
-        }
-        assert_eq!(dump(&direct, "/new").await, before, "{allowed}");
-        assert_eq!(direct.exists("/old").await.unwrap(), None);
-        if moved.is_ok() {
-            assert!(allowed > 10);
-            break;
+            let mut left = allowed;
+            let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
+                assert!(stranger.get(format!("{new}/vault/key")).now_or_never().unwrap().is_err());
+                left -= 1;
+                (left < 0).then(|| Pending::ready(Err(request.error(ErrorKind::Timeout))))
+            });
+            let moved = apply(&conn, &mut rollout).await;
+            rollout.roll_back(&direct, &Unsupervised).await;
+            let mut after = dump(&direct, "/old").await;
+            // Restored children raise the counter of their parent.
+            after.get_mut("/many").unwrap().3 = before["/many"].3;
+            assert!(after == before, "{allowed}");
+            assert_eq!(direct.exists(new).await.unwrap(), None, "{allowed}");
+            if moved.is_ok() {
+                assert!(allowed > 5);
+                break;
+            }
         }
     }
+}
+
+#[tokio::test]
+async fn copies_stay_if_an_original_cannot_be_restored() {
+    for (new, is_atomic) in MOVES {
+        let conn = MemoryEnsemble::new().connect_with(ann());
+        plant(&conn, "/old", 0).await;
+        let before = dump(&conn, "/old").await;
+        let mut rollout = rollout_to(&conn, new, is_atomic).await.unwrap();
+        apply(&conn, &mut rollout).await.unwrap();
+        tree::create_all(&conn, "/old/null", "other", Mode::Persistent).await.unwrap();
+        let undo = rollout.reversal(&conn).await.plan;
+        assert!(undo.edits().all(|edit| edit.unwrap().name() != "delete"));
+        rollout.roll_back(&conn, &Unsupervised).await;
+        assert_eq!(dump(&conn, new).await, before);
+    }
+}
+
+#[tokio::test]
+async fn copies_stay_if_another_client_deletes_an_original() {
+    for new in ["/new", "/zk/b/new"] {
+        let ensemble = MemoryEnsemble::new();
+        let direct = ensemble.connect_with(ann());
+        plant(&direct, "/old", 0).await;
+        let before = dump(&direct, "/old").await;
+        let mut rollout = rollout_to(&direct, new, false).await.unwrap();
+        let other = ensemble.connect_with(ann());
+        let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
+            assert!(!deletes_original(request));
+            if request.op.is_write() {
+                drop(other.delete("/old/null", Version::Any));
+            }
+            None
+        });
+        assert_eq!(apply(&conn, &mut rollout).await.unwrap_err().kind(), ErrorKind::NoNode);
+        assert_eq!(dump(&direct, new).await, before);
+    }
+}
+
+#[tokio::test]
+async fn no_original_is_deleted_if_a_copy_is_gone() {
+    let ensemble = MemoryEnsemble::new();
+    let direct = ensemble.connect_with(ann());
+    plant(&direct, "/old", 300).await;
+    let mut rollout = rollout_to(&direct, "/new", false).await.unwrap();
+    let other = ensemble.connect_with(ann());
+    let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
+        assert!(!deletes_original(request));
+        drop(other.delete("/new/null", Version::Any));
+        None
+    });
+    assert_eq!(apply(&conn, &mut rollout).await.unwrap_err().path(), "/new/null");
 }
 
 #[tokio::test]
@@ -220,18 +290,14 @@ async fn a_refused_move_changes_nothing() {
         ("/none", "/x/y", ErrorKind::NoNode),
     ] {
         for target in [&conn, &alias] {
-            assert_eq!(rename((&conn, from), (target, to)).await.unwrap_err().kind(), kind, "{to}");
+            assert_eq!(
+                plan_move((&conn, from), (target, to)).await.unwrap_err().kind(),
+                kind,
+                "{to}"
+            );
             assert_eq!(tree::walk(&conn, "/").await.unwrap(), before);
         }
     }
-    let source = Subtree::at(&conn, "/old");
-    let target = Subtree::at(&alias, "/old");
-    let mut options = RenameOptions::default();
-    options.resume = true;
-    let onto_itself =
-        zkcells_change::rename(&source.unwrap(), &target.unwrap(), &options, |_| {}).await;
-    assert_eq!(onto_itself.unwrap_err().kind(), ErrorKind::BadArguments);
-    assert_eq!(tree::walk(&conn, "/").await.unwrap(), before);
 }
 
 #[tokio::test]
@@ -242,7 +308,9 @@ async fn an_ensemble_moves_into_a_chroot_of_itself() {
         let conn = ensemble.connect();
         let alias = ensemble.connect();
         let target = if is_one_conn { &conn } else { &alias };
-        assert_eq!(rename((&conn, "/"), (target, chroot)).await.unwrap().is_atomic, is_one_conn);
+        let plan = plan_move((&conn, "/"), (target, chroot)).await.unwrap();
+        let plan = if is_one_conn { as_transaction(&plan).unwrap() } else { plan };
+        apply(&conn, &mut Rollout::new(plan)).await.unwrap();
         let moved = ["brokers", "brokers/ids"].map(|name| format!("{chroot}/{name}"));
         assert_eq!(tree::walk(&conn, chroot).await.unwrap(), moved.each_ref().map(String::as_str));
         assert_eq!(conn.exists("/brokers").await.unwrap(), None);

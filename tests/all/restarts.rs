@@ -10,11 +10,12 @@ use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
     MemoryConn, MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
 };
-use zkcells_change::{Step, SyncOptions};
+use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, OpKind};
 
+use crate::support::changes;
 use crate::support::command::{Workdir, outcome};
 use crate::support::servers::nyc;
 
@@ -65,11 +66,6 @@ fn nth_write(lost: usize) -> (impl FnMut(&Request) -> bool + Send, Arc<AtomicUsi
     (move |_: &Request| counted.fetch_add(1, Ordering::Relaxed) == lost, writes)
 }
 
-fn first_multi() -> impl FnMut(&Request) -> bool + Send {
-    let mut is_first = true;
-    move |request| matches!(request.op, Op::Multi(_)) && std::mem::take(&mut is_first)
-}
-
 async fn fill(conn: &dyn Conn, top: &str, count: usize, data: &str) {
     let nodes = (0..count).map(|n| (format!("{top}/{}/{n}", n % 3), data));
     tree::create_many(conn, nodes, Mode::Persistent).await.unwrap();
@@ -82,11 +78,10 @@ async fn dump(conn: &dyn Conn, top: &str) -> Vec<(String, Vec<u8>, Vec<Acl>)> {
     entries.map_ok(row).try_collect().await.unwrap()
 }
 
-async fn sync(conn: &dyn Conn, report: impl FnMut(Step) + Send) -> zkcells::Result<()> {
+async fn sync(conn: &dyn Conn) -> zkcells::Result<()> {
     let mut options = SyncOptions::default();
     options.aspects.versions = Versions::All;
-    zkcells_change::sync(&Subtree::at(conn, "/a")?, &Subtree::at(conn, "/b/c")?, &options, report)
-        .await
+    changes::sync(&Subtree::at(conn, "/a")?, &Subtree::at(conn, "/b/c")?, &options).await.map(drop)
 }
 
 fn as_ann(ensemble: &MemoryEnsemble) -> MemoryConn {
@@ -111,20 +106,14 @@ async fn different_trees() -> MemoryEnsemble {
 }
 
 #[tokio::test]
-async fn a_sync_has_the_same_result_and_steps_whichever_write_is_lost() {
-    let mut expected = Vec::new();
+async fn a_sync_has_the_same_result_whichever_write_is_lost() {
     let (is_lost, writes) = nth_write(usize::MAX);
     let conn = lossy(as_ann(&different_trees().await), Fate::Dropped, is_lost, |_| {});
-    sync(&conn, |step| expected.push(format!("{step:?}"))).await.unwrap();
-    expected.sort();
+    sync(&conn).await.unwrap();
     for lost in 0..writes.load(Ordering::Relaxed) {
         for fate in FATES {
             let conn = lossy(as_ann(&different_trees().await), fate, nth_write(lost).0, |_| {});
-            let mut steps = Vec::new();
-            let synced = sync(&conn, |step| steps.push(format!("{step:?}"))).await;
-            synced.unwrap_or_else(|err| panic!("write {lost}, {fate:?}: {err}"));
-            steps.sort();
-            assert!(steps == expected, "write {lost}, {fate:?}");
+            sync(&conn).await.unwrap_or_else(|err| panic!("write {lost}, {fate:?}: {err}"));
             assert!(dump(&conn, "/a").await == dump(&conn, "/b/c").await, "write {lost}, {fate:?}");
             let counter = conn.exists("/b/c/jobs").await.unwrap().unwrap().next_sequence();
             assert!(counter == 1500 || (fate == Fate::Late && counter > 1500), "{counter}");
@@ -148,16 +137,15 @@ async fn a_sync_leaves_what_another_client_writes_after_the_lost_write() {
             [(Fate::Applied, replace), (Fate::Dropped, replace), (Fate::Applied, overwrite)]
         {
             let conn = MemoryEnsemble::from_json(trees).unwrap().connect();
-            let conn = lossy(conn, fate, first_multi(), meddle);
-            let synced = sync(&conn, drop).await;
+            let conn = lossy(conn, fate, nth_write(0).0, meddle);
+            let synced = sync(&conn).await;
             if let Ok(node) = conn.get("/b/c/n").await {
                 assert_eq!(node.data, "theirs", "{trees}, {fate:?}");
+                let kind = synced.unwrap_err().kind();
+                assert!(matches!(kind, ErrorKind::BadVersion | ErrorKind::NodeExists), "{kind}");
             } else {
-                assert!(trees.contains("extra") && fate == Fate::Applied);
+                assert!(trees.contains("extra") && fate == Fate::Applied && synced.is_ok());
             }
-            // The node that was to be deleted is gone in any case.
-            let expected = (!trees.contains("extra")).then_some(ErrorKind::OutcomeUnknown);
-            assert_eq!(synced.err().map(|err| err.kind()), expected, "{trees}, {fate:?}");
         }
     }
 }
@@ -178,9 +166,9 @@ async fn a_node_of_another_client_does_not_pass_for_a_lost_create() {
     ] {
         let conn = as_ann(&MemoryEnsemble::from_json(r#"{"/a/n": "same", "/b/c": ""}"#).unwrap());
         conn.set_acl("/a/n", acl, Version::Any).await.unwrap();
-        let conn = lossy(conn, Fate::Dropped, first_multi(), meddle);
-        let err = sync(&conn, drop).await.expect_err(case);
-        assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{case}: {err}");
+        let conn = lossy(conn, Fate::Dropped, nth_write(0).0, meddle);
+        assert_eq!(sync(&conn).await.expect_err(case).path(), "/b/c/n");
+        assert!(conn.children("/b/c").await.unwrap().names == ["n"], "{case}");
     }
 }
 
@@ -195,7 +183,7 @@ async fn a_secret_is_not_copied_to_a_node_that_stays_readable_after_a_lost_acl()
         let acl = vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)];
         drop(other.set_acl("/b/c/n", acl, Version::Any));
     });
-    assert_eq!(sync(&conn, drop).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(sync(&conn).await.unwrap_err().kind(), ErrorKind::BadVersion);
     assert_eq!(conn.get("/b/c/n").await.unwrap().data, "old");
 }
 
@@ -226,9 +214,11 @@ async fn a_promotion_does_not_pass_for_a_lost_delete() {
         });
         let done = match operation {
             "remove_all" => tree::remove_all(&conn, "/b/c/extra").await.map(drop),
-            _ => sync(&conn, drop).await,
+            _ => sync(&conn).await,
         };
-        assert_eq!(done.expect_err(operation).kind(), ErrorKind::OutcomeUnknown, "{operation}");
+        let kind =
+            if operation == "sync" { ErrorKind::BadVersion } else { ErrorKind::OutcomeUnknown };
+        assert_eq!(done.expect_err(operation).kind(), kind);
         assert!(conn.exists("/b/c/extra").await.unwrap().is_some());
     }
 }
@@ -287,7 +277,7 @@ async fn an_operation_gives_up_if_each_write_is_lost() {
         let done = match operation {
             "ensure_path" => tree::ensure_path(&conn, "/new").await,
             "remove_all" => tree::remove_all(&conn, "/a").await.map(drop),
-            _ => sync(&conn, drop).await,
+            _ => sync(&conn).await,
         };
         assert_eq!(done.unwrap_err().kind(), ErrorKind::OutcomeUnknown, "{operation}");
     }
@@ -300,7 +290,7 @@ async fn a_copy_of_a_cut_deletes_although_the_session_ends() {
     let conn = lossy(conn, Fate::Applied, is_create, MemoryConn::expire);
     let [source, target] = ["/a", "/b"].map(|path| Subtree::at(&conn, path).unwrap());
     let cut = Cut::take(&source, CutOptions::default(), || {}).await.unwrap();
-    zkcells_change::sync(&cut, &target, &SyncOptions::default(), drop).await.unwrap();
+    changes::sync(&cut, &target, &SyncOptions::default()).await.unwrap();
     assert_eq!(conn.children("/b").await.unwrap().names, ["n"]);
 }
 
@@ -322,7 +312,8 @@ fn switching(
 
 #[tokio::test]
 async fn an_operation_does_not_continue_in_another_ensemble() {
-    let trees = r#"{"/a/new": "", "/b/c/extra": ""}"#;
+    // The new node is too large to share a transaction with the delete.
+    let trees = &format!(r#"{{"/a/new": "{}", "/b/c/extra": ""}}"#, "x".repeat(70_000));
     for (operation, lost) in [("remove_all", 0), ("remove_all", 1), ("sync", 0), ("sync", 1)] {
         let first = MemoryEnsemble::from_json(trees).unwrap().connect();
         let second = Arc::new(MemoryConn::new());
@@ -340,7 +331,7 @@ async fn an_operation_does_not_continue_in_another_ensemble() {
             _ => {
                 let source = Subtree::at(&source, "/a").unwrap();
                 let target = Subtree::at(&conn, "/b/c").unwrap();
-                zkcells_change::sync(&source, &target, &SyncOptions::default(), drop).await
+                changes::sync(&source, &target, &SyncOptions::default()).await.map(drop)
             }
         };
         assert_eq!(
@@ -357,16 +348,10 @@ async fn a_sync_into_a_new_top_node_outlasts_its_session() {
     let source = MemoryConn::new();
     let nodes = (0..2000).map(|n| (format!("/a/{n:04}"), vec![0; 1000]));
     tree::create_many(&source, nodes, Mode::Persistent).await.unwrap();
-    let target = MemoryConn::new();
-    let mut created = 0;
-    let expire_once = |_| {
-        created += 1;
-        if created == 1000 {
-            target.expire();
-        }
-    };
-    let (from, to) = (Subtree::at(&source, "/a").unwrap(), Subtree::at(&target, "/new").unwrap());
-    zkcells_change::sync(&from, &to, &SyncOptions::default(), expire_once).await.unwrap();
+    let target = lossy(MemoryConn::new(), Fate::Applied, nth_write(10).0, MemoryConn::expire);
+    let from = Subtree::at(&source, "/a").unwrap();
+    let to = Subtree::at(&target, "/new").unwrap();
+    changes::sync(&from, &to, &SyncOptions::default()).await.unwrap();
     assert_eq!(target.children("/new").await.unwrap().names.len(), 2000);
 }
 
@@ -390,7 +375,7 @@ async fn a_sync_fails_if_a_restore_has_undone_its_confirmed_writes() {
         }
         None
     });
-    let err = sync(&conn, drop).await.unwrap_err();
+    let err = sync(&conn).await.unwrap_err();
     assert!(err.to_string().contains("a confirmed write to it is gone"), "{err}");
 }
 
@@ -494,7 +479,7 @@ mod real_time {
             while !is_over.load(Ordering::Relaxed) {
                 if copy == "library" {
                     tree::ensure_path(&conn, format!("{to}/0")).await.unwrap();
-                    zkcells_change::copy(&conn, "/app/a", to, Mode::Persistent).await.unwrap();
+                    changes::copy(&conn, "/app/a", to).await.unwrap();
                     assert!(dump(&conn, to).await == original);
                     assert_eq!(tree::remove_all(&conn, to).await.unwrap(), original.len());
                 } else {

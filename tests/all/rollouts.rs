@@ -115,7 +115,7 @@ fn a_question_depends_on_the_damage() {
         "acl set -R world:anyone:ra /zk/a/app/many",
         "acl set ip:10.9.8.7:cdrwa /zk/a/app/config",
         "acl set --no-admin world:anyone:r /zk/a/app/config",
-        "mv --resume /zk/a/app/old /zk/a/app/many",
+        "mv /zk/a/app/many /zk/a/app/new",
         "mv /zk/b /zk/a/app/b",
     ] {
         fleet.fails(&format!("zk {command}"), 1, "add --yes");
@@ -135,7 +135,7 @@ fn a_slip_does_not_make_undo_revert_an_older_change() {
     let (_, _, stderr) = fleet.sh("zk patch /zk/a/app/config pool=2");
     assert_eq!(stderr, "zk: done: 1 set; zk undo 1 reverts it\n");
     fleet.fails("zk undo --yes", 2, "needs the number");
-    fleet.ok("zk touch /zk/a/app/x; zk mv /zk/a/app/x /zk/a/app/y");
+    fleet.ok("zk touch /zk/a/app/x; zk mv --no-undo /zk/a/app/x /zk/a/app/y");
     fleet.fails("zk undo", 1, "cannot be undone");
     // Another change that has written the same value keeps it.
     fleet.ok(r#"zk patch /zk/a/app/config pool=3; zk patch /zk/a/app/config pool=2"#);
@@ -248,7 +248,16 @@ fn a_plan_hides_no_edit_and_names_no_cell_twice() {
     );
     fleet.ok("zk patch '/zk/{local,a}/app/config' pool=2 --yes");
     assert_eq!(fleet.pools(), "211");
-    fleet.fails("zk sync /zk/a/app '/zk/*/app' --open-temporarily -n", 2, "--open-temporarily");
+}
+
+#[test]
+fn a_plan_for_many_cells_opens_protected_nodes_only_on_request() {
+    let fleet = Fleet::new();
+    fleet.ok(
+        "zk touch -p /zk/a/app/dir/leaf; zk acl set --no-admin world:anyone:r /zk/a/app/dir --yes",
+    );
+    fleet.fails("zk sync /zk/a/app '/zk/*/app' --yes", 1, "--open-temporarily");
+    fleet.ok("zk sync /zk/a/app '/zk/*/app' --yes --open-temporarily; zk diff /zk/a/app /zk/c/app");
 }
 
 #[test]
@@ -297,7 +306,7 @@ fn a_killed_rollout_goes_on_with_its_check_or_goes_back() {
     let killed = format!("rm -rf killed checked; {PATCH} --yes --check '{check}' || true");
     fleet.ok(&killed);
     assert_eq!(fleet.pools(), "221");
-    assert_eq!(fleet.outcomes("zk undo 1").1, ["rolled back", "rolled back", "unchanged"]);
+    assert_eq!(fleet.outcomes("zk undo 1").1, ["changed"; 2]);
     assert_eq!(fleet.pools(), "111");
     fleet.ok(&killed);
     assert_eq!(
@@ -459,7 +468,8 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
     fleet.ok(
         "zk acl set --no-admin world:anyone:r /zk/a/app/config --yes; zk cp -r /zk/a/app anonymous || true",
     );
-    fleet.fails("zk cp -r anonymous /zk/b/new", 3, "my keys");
+    fleet.fails("zk cp -r anonymous /zk/b/new", 1, "my keys");
+    fleet.fails("zk cp -r anonymous /zk/b/new --partial", 3, "my keys");
     fleet.ok("zk cp -r --no-acl anonymous /zk/b/open");
     assert_eq!(fleet.ok("zk acl get '/zk/b/app/my keys/open'"), "world:anyone:rwdca\n");
     assert_eq!(fleet.ok("zk --auth digest:ann cp -r repo /zk/b/app; zk cat /zk/b/app"), "mark");

@@ -9,6 +9,8 @@ use zkcells::{
 };
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
 
+use crate::support::changes;
+
 /// Connects to the cells with new sessions. The cell `down` has no server.
 fn connect() -> MetaConn {
     let local = LocalCells::up().unwrap();
@@ -32,10 +34,11 @@ async fn a_subtree_can_be_created_listed_copied_and_removed() {
 
     let from = format!("/zk/local/{root}");
     let to = format!("/zk/sjc/{root}/new/place");
-    let done = zkcells_change::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
-    assert_eq!((done.created, done.overwritten, done.ephemerals), (5011, 0, 1));
-    let done = zkcells_change::copy(&conn, &from, &to, Mode::Persistent).await.unwrap();
-    assert_eq!((done.created, done.overwritten, done.ephemerals), (0, 0, 1));
+    let done = changes::copy(&conn, &from, &to).await.unwrap();
+    // Also two ancestors, and the counter that the ephemeral node has raised.
+    assert_eq!((done.edits.len(), done.ephemerals), (5011 + 3, 1));
+    let done = changes::copy(&conn, &from, &to).await.unwrap();
+    assert_eq!((done.edits.len(), done.ephemerals), (0, 1));
 
     let names = |paths: Vec<ZkPath>, top: &str| -> HashSet<String> {
         paths.iter().map(|path| path.as_str()[top.len()..].to_string()).collect()

@@ -2,11 +2,43 @@
 
 use std::net::IpAddr;
 
-use futures::future::join_all;
+use futures::future::try_join_all;
 use ipnet::IpNet;
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, ZkPath, null};
+use zkcells::{
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath, null,
+};
 
 use crate::rollout::{CellPlan, Edit, Plan};
+
+/// How many cases of one kind are kept.
+const MAX_EXAMPLES: usize = 5;
+
+/// The first few cases of one kind of damage, and the number of all.
+#[derive(Clone, Debug)]
+pub struct Cases<T> {
+    /// Up to five.
+    pub first: Vec<T>,
+    /// Includes `first`.
+    pub count: usize,
+}
+
+impl<T> Default for Cases<T> {
+    fn default() -> Self {
+        Cases { first: Vec::new(), count: 0 }
+    }
+}
+
+impl<T> Cases<T> {
+    fn add(&mut self, case: T) {
+        self.merge(Cases { first: vec![case], count: 1 });
+    }
+
+    fn merge(&mut self, other: Cases<T>) {
+        self.first.extend(other.first);
+        self.first.truncate(MAX_EXAMPLES);
+        self.count += other.count;
+    }
+}
 
 /// What a plan would destroy.
 #[derive(Clone, Debug, Default)]
@@ -15,11 +47,13 @@ pub struct Damage {
     /// How many nodes are deleted, or get other data or another ACL.
     pub nodes: usize,
     /// The cells, and the nodes directly below them, that are deleted with descendants.
-    pub tops: Vec<ZkPath>,
+    pub tops: Cases<ZkPath>,
     /// The nodes whose new ACL may not let this client change it again.
-    pub lockouts: Vec<ZkPath>,
-    /// Why edits cannot be rolled back.
-    pub irreversible: Vec<Error>,
+    pub lockouts: Cases<ZkPath>,
+    /// Why edits cannot be rolled back completely.
+    pub irreversible: Cases<Error>,
+    /// How many of these cannot be rolled back at all. A node whose counter is too high is still restored.
+    pub final_edits: usize,
 }
 
 impl Damage {
@@ -30,41 +64,78 @@ impl Damage {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_change::damage::Damage;
-    /// use zkcells_change::rollout::{Plan, plan_removal};
     /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
-    /// let edits = plan_removal(&conn, &"/app".parse()?, Default::default()).await?;
-    /// let damage = Damage::of(&conn, &Plan::from_iter(edits), 0).await;
+    /// let plan = zkcells_change::rollout::plan_removal(&conn, &"/app".parse()?).await?;
+    /// let damage = Damage::of(&conn, &plan, 0).await?;
     /// assert_eq!(damage.nodes, 2);
-    /// assert_eq!(damage.tops, ["/app"]);
+    /// assert_eq!(damage.tops.first, ["/app"]);
     /// # Ok(()) }
     /// ```
-    pub async fn of(conn: &dyn Conn, plan: &Plan, cell_depth: usize) -> Damage {
+    ///
+    /// # Errors
+    ///
+    /// See [`Edits`](crate::rollout::Edits).
+    pub async fn of(conn: &dyn Conn, plan: &Plan, cell_depth: usize) -> Result<Damage> {
+        let cells: Vec<_> =
+            plan.cells().iter().map(|cell| Damage::of_cell(conn, cell, cell_depth)).collect();
+        let mut all = Damage::default();
+        for cell in try_join_all(cells).await? {
+            all.nodes += cell.nodes;
+            all.tops.merge(cell.tops);
+            all.lockouts.merge(cell.lockouts);
+            all.irreversible.merge(cell.irreversible);
+            all.final_edits += cell.final_edits;
+        }
+        Ok(all)
+    }
+
+    async fn of_cell(conn: &dyn Conn, cell: &CellPlan, cell_depth: usize) -> Result<Damage> {
         let mut damage = Damage::default();
-        for edit in plan.edits() {
-            damage.nodes += match edit {
-                Edit::Set { before, data } => usize::from(!null::is_same(&before.data, data)),
-                Edit::SetAcl { .. } | Edit::Delete(_) => 1,
-                Edit::Blind(MultiOp::Set { .. } | MultiOp::Delete { .. }) => 1,
-                Edit::DeleteAll { nodes, .. } => nodes.unwrap_or(1),
-                _ => 0,
-            };
-            let deletes_subtree = match edit {
+        let mut identities = None;
+        for edit in cell.edits.without_creates() {
+            let edit = edit?;
+            let path = edit.path();
+            damage.nodes += overwritten_nodes(&edit);
+            let deletes_subtree = match &edit {
                 Edit::Delete(node) => node.stat.num_children > 0,
                 edit => matches!(edit, Edit::DeleteAll { .. }),
             };
-            if deletes_subtree && edit.path().components().count() <= cell_depth + 1 {
-                damage.tops.push(edit.path().clone());
+            if deletes_subtree && path.components().count() <= cell_depth + 1 {
+                damage.tops.add(path.clone());
             }
-            damage.irreversible.extend(irreversibility(edit));
+            if let Some(why) = irreversibility(&edit) {
+                damage.final_edits += usize::from(why.kind() != ErrorKind::TooLarge);
+                damage.irreversible.add(why);
+            }
+            let Edit::SetAcl { before, acl } = &edit else { continue };
+            let is_new = edit.is_later_acl() && before.stat.aversion == 0;
+            if is_new || may_administer(acl, &[]) {
+                continue;
+            }
+            if identities.is_none() {
+                // Servers before 3.7 do not say, so each of these ACLs may lock this client out.
+                identities = Some(conn.who_am_i(path).await.unwrap_or_default());
+            }
+            if !may_administer(acl, identities.as_deref().unwrap_or_default()) {
+                damage.lockouts.add(path.clone());
+            }
         }
-        let cells: Vec<_> = plan.cells().iter().map(|cell| lockouts(conn, cell)).collect();
-        damage.lockouts = join_all(cells).await.concat();
-        damage
+        Ok(damage)
+    }
+}
+
+fn overwritten_nodes(edit: &Edit) -> usize {
+    match edit {
+        Edit::Set { before, data } => usize::from(!null::is_same(&before.data, data)),
+        Edit::SetAcl { .. } => usize::from(!edit.is_later_acl()),
+        Edit::Delete(_) | Edit::Blind(MultiOp::Set { .. } | MultiOp::Delete { .. }) => 1,
+        Edit::DeleteAll { nodes, .. } => nodes.unwrap_or(1),
+        _ => 0,
     }
 }
 
 /// Like [`Edit::irreversibility`], but also for an edit that only a superuser can roll back.
-pub fn irreversibility(edit: &Edit) -> Option<Error> {
+fn irreversibility(edit: &Edit) -> Option<Error> {
     match edit {
         Edit::SetAcl { acl, .. } if !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) => {
             let err = Error::new("", edit.path(), ErrorKind::NoAuth);
@@ -72,22 +143,6 @@ pub fn irreversibility(edit: &Edit) -> Option<Error> {
         }
         _ => edit.irreversibility(),
     }
-}
-
-async fn lockouts(conn: &dyn Conn, cell: &CellPlan) -> Vec<ZkPath> {
-    let mut suspects = Vec::new();
-    for edit in &cell.edits {
-        if let Edit::SetAcl { before, acl } = edit
-            && !may_administer(acl, &[])
-        {
-            suspects.push((&before.path, acl));
-        }
-    }
-    let Some((first, _)) = suspects.first() else { return Vec::new() };
-    // Servers before 3.7 do not say, so each of these ACLs may lock this client out.
-    let identities = conn.who_am_i(*first).await.unwrap_or_default();
-    suspects.retain(|(_, acl)| !may_administer(acl, &identities));
-    suspects.into_iter().map(|(path, _)| path.clone()).collect()
 }
 
 /// Whether `acl` lets a session with `identities` change the ACL. A wrong password in a `digest` entry is not noticed.

@@ -1,11 +1,15 @@
 //! `Fingerprint`: detects that nodes which a saved plan has read, but does not write, have changed.
 
+use futures::stream::{self, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 use zkcells::tree::{self, ScanOptions};
-use zkcells::{Conn, ErrorKind, Result, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, Result, ZkPath};
 
 use crate::plans::Secrets;
+
+/// How many fingerprints are compared at the same time.
+const MAX_CONCURRENT_READS: usize = 64;
 
 /// How much a plan has read at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,12 +57,22 @@ impl Fingerprint {
         Ok(Fingerprint { path: path.to_string(), depth, hash: hash.finalize().into() })
     }
 
-    /// Whether the nodes are still as they were.
+    /// Checks that the nodes of `all` are still as they were.
     ///
     /// # Errors
     ///
-    /// Those of [`take`](Self::take).
-    pub async fn is_current(&self, conn: &dyn Conn) -> Result<bool> {
-        Ok(Fingerprint::take(conn, &ZkPath::new(&self.path)?, self.depth).await? == *self)
+    /// `BadVersion` if they are not, and the errors of [`take`](Self::take).
+    pub async fn check_all(conn: &dyn Conn, all: &[Fingerprint]) -> Result<()> {
+        let checks: Vec<_> = all.iter().map(|one| one.check(conn)).collect();
+        let checks: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_READS).collect().await;
+        checks.into_iter().collect()
+    }
+
+    async fn check(&self, conn: &dyn Conn) -> Result<()> {
+        if Fingerprint::take(conn, &ZkPath::new(&self.path)?, self.depth).await? == *self {
+            return Ok(());
+        }
+        let why = "it or a node below it has changed since the plan was made";
+        Err(Error::new("", &*self.path, ErrorKind::BadVersion).with_detail(why))
     }
 }

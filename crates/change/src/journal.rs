@@ -14,15 +14,18 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use zkcells::unstable::tree::TreeIdentity;
-use zkcells::{Error, ErrorKind, Result, ZkPath};
+use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{CellReport, Edit, EditState, Plan, Receipt, Rollout, RolloutEvent};
+use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, key_of};
 
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const MAX_FILES: usize = 1000;
 const MAX_BYTES: u64 = 512 << 20;
+/// Changes of the last day may take more, so that a large one can be undone after the next write.
+const MAX_RECENT_BYTES: u64 = 8 << 30;
+const RECENT: Duration = Duration::from_secs(24 * 3600);
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The longest line that is read. An edit has the old and the new data of a node.
 const MAX_LINE_BYTES: u64 = 1 << 30;
@@ -34,10 +37,6 @@ enum Line {
     Tree(String, Tree),
     Read(Fingerprint),
     Edit(Edit),
-    /// The streamed deletes so far are about to be sent. Those after the last such line were never sent.
-    Deleting,
-    /// The `czxid` of the node of a streamed create or delete, if it has one after all writes.
-    Found(String, Option<i64>),
     Event(RolloutEvent),
     End(Ending),
 }
@@ -56,6 +55,8 @@ pub struct Header {
     pub schedule: Schedule,
     /// The number of the change that this one undoes.
     pub undoes: Option<u64>,
+    /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
+    pub is_for_quotas: bool,
 }
 
 impl Header {
@@ -63,7 +64,15 @@ impl Header {
     pub fn new(title: String, kind: Kind) -> Header {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let time = time.try_into().unwrap_or(i64::MAX);
-        Header { format: FORMAT, time, title, kind, schedule: Schedule::default(), undoes: None }
+        Header {
+            format: FORMAT,
+            time,
+            title,
+            kind,
+            schedule: Schedule::default(),
+            undoes: None,
+            is_for_quotas: false,
+        }
     }
 }
 
@@ -77,9 +86,11 @@ pub enum Kind {
         edits: usize,
         /// Whether they are one transaction.
         is_atomic: bool,
+        /// See [`Plan::is_move`].
+        is_move: bool,
+        /// Whether the children of `/zk` are not cells.
+        is_one_tree: bool,
     },
-    /// The edits of a streamed copy. Each was stored before it was written.
-    Stream,
     /// No edits, so the change cannot be undone.
     Irreversible,
 }
@@ -87,7 +98,12 @@ pub enum Kind {
 impl Kind {
     /// Returns the kind of a file with `plan`.
     pub fn of(plan: &Plan) -> Kind {
-        Kind::Plan { edits: plan.edits().count(), is_atomic: plan.is_atomic() }
+        Kind::Plan {
+            edits: plan.len(),
+            is_atomic: plan.is_atomic(),
+            is_move: plan.is_move,
+            is_one_tree: plan.is_one_tree(),
+        }
     }
 }
 
@@ -127,19 +143,19 @@ pub struct Tree {
 pub enum Ending {
     /// All was written.
     Done,
-    /// It stopped midway, and was not rolled back.
+    /// An undo has stopped midway. It is not rolled back.
     Failed,
     /// All was rolled back.
     RolledBack,
     /// Some nodes were left, because other clients have written them.
     PartlyRolledBack,
-    /// It was to be rolled back, but a cell did not respond, or refused a write.
+    /// It was to be rolled back, but a cell did not respond, or refused a write. Or a write is in doubt.
     Unfinished,
 }
 
 impl Ending {
-    /// Returns the ending after a rollback with the results `cells`.
-    pub fn after_rolling_back(cells: &[CellReport]) -> Ending {
+    /// Returns the ending after a rollback with these `problems`.
+    pub fn after_rolling_back<'a>(problems: impl IntoIterator<Item = &'a Error>) -> Ending {
         use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty, TooLarge, Unsupported};
         // Other clients' writes and what cannot be restored are permanent. An outage or missing credentials are not.
         let is_permanent = |err: &Error| {
@@ -148,13 +164,10 @@ impl Ending {
                 BadVersion | NoNode | NodeExists | NotEmpty | TooLarge | Unsupported
             )
         };
-        let is_open = |cell: &CellReport| !cell.problems.iter().all(is_permanent);
-        if cells.iter().any(is_open) {
-            Ending::Unfinished
-        } else if cells.iter().any(|cell| !cell.problems.is_empty()) {
-            Ending::PartlyRolledBack
-        } else {
-            Ending::RolledBack
+        match problems.into_iter().map(is_permanent).min() {
+            None => Ending::RolledBack,
+            Some(true) => Ending::PartlyRolledBack,
+            Some(false) => Ending::Unfinished,
         }
     }
 }
@@ -173,11 +186,17 @@ pub struct Change {
 }
 
 impl Change {
+    /// Returns the change that applies `plan` now, in all cells at once and in any tree.
+    pub fn new(title: String, plan: Plan) -> Change {
+        let header = Header::new(title, Kind::of(&plan));
+        Change { header, trees: BTreeMap::new(), reads: Vec::new(), rollout: Rollout::new(plan) }
+    }
+
     /// Writes the change without its progress.
     ///
     /// # Errors
     ///
-    /// Those of `writer`.
+    /// The errors of `writer`, and of the temporary file of a large plan.
     pub fn write_to(&self, writer: &mut impl Write) -> io::Result<()> {
         write_line(writer, &Line::Header(self.header.clone()))?;
         for (cell, tree) in &self.trees {
@@ -186,8 +205,8 @@ impl Change {
         for read in &self.reads {
             write_line(writer, &Line::Read(read.clone()))?;
         }
-        for edit in self.rollout.plan().edits() {
-            write_line(writer, &Line::Edit(edit.clone()))?;
+        for cell in self.rollout.plan().cells() {
+            cell.edits.write_to(writer)?;
         }
         writer.flush()
     }
@@ -199,11 +218,11 @@ impl Change {
     /// `Io`, and `BadData` unless the file is a whole plan that has not begun.
     pub fn open(path: &Path) -> Result<Change> {
         let file = File::open(path).map_err(|err| file_error(path, err))?;
-        let (content, _) = Content::read(&file, path)?;
-        if !content.is_whole_plan() || !content.events.is_empty() {
-            return Err(damaged(path));
-        }
-        content.into_change().ok_or_else(|| damaged(path))
+        let mut content = Content::default();
+        let mut has_begun = false;
+        read_lines(&file, path, |line| has_begun |= content.add(line).is_some())?;
+        let is_usable = content.is_whole_plan() && !has_begun;
+        content.into_change().filter(|_| is_usable).ok_or_else(|| damaged(path))
     }
 }
 
@@ -324,12 +343,13 @@ impl Journal {
         for (position, id) in ids.iter().enumerate() {
             let path = self.path(*id);
             let Ok(metadata) = fs::metadata(&path) else { continue };
-            let is_old =
-                metadata.modified().is_ok_and(|time| time.elapsed().is_ok_and(|age| age > MAX_AGE));
+            let age =
+                metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
             let is_unused =
                 || File::open(&path).and_then(|file| files::try_lock(&file)).unwrap_or(false);
-            let is_too_large = bytes + metadata.len() > MAX_BYTES;
-            if (is_old || position + 1 >= MAX_FILES || is_too_large) && is_unused() {
+            let is_too_large =
+                bytes + metadata.len() > if age < RECENT { MAX_RECENT_BYTES } else { MAX_BYTES };
+            if (age > MAX_AGE || position + 1 >= MAX_FILES || is_too_large) && is_unused() {
                 // The next change tries again.
                 let _ = fs::remove_file(&path);
             } else {
@@ -384,164 +404,137 @@ impl Journal {
             let why = format!("change {id} is still running; wait for it, or interrupt it");
             return Err(Error::from(ErrorKind::Contended).with_detail(why));
         }
-        let (content, length) = Content::read(&file, &path)?;
+        let mut content = Content::default();
+        let mut change = None;
+        let length = read_lines(&file, &path, |line| {
+            // The events follow the edits. They are replayed at once, because they are as many.
+            let Some(event) = content.add(line) else { return };
+            change = change.take().or_else(|| std::mem::take(&mut content).into_change());
+            if let Some(change) = &mut change {
+                change.rollout.replay(&event);
+            }
+        })?;
         // A kill may have cut the last line. Nothing was sent after it.
         file.set_len(length).map_err(failed)?;
-        let is_rolling_back = content.events.contains(&RolloutEvent::RollingBack);
-        let mut change = content.into_change().ok_or_else(|| damaged(&path))?;
+        let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
         for later in self.ids()?.into_iter().rev().filter(|later| *later > id) {
             self.adopt_rollback(later, &mut change);
         }
-        let mut file = JournalFile::new(id, path, file, change.header.kind);
-        file.is_rolling_back = is_rolling_back;
+        let file = JournalFile::new(id, path, file, change.header.kind);
         Ok((change, file))
     }
 
-    /// Lets the `earlier` change accept the nodes that a rollback of the change `id` has written or created again.
+    /// Lets the `earlier` change accept the nodes that the change `id` has restored, as an undo or in its own rollback.
     fn adopt_rollback(&self, id: u64, earlier: &mut Change) {
+        let Some(listed) = self.list(id) else { return };
+        let mut is_restoring = listed.header.undoes.is_some();
         let path = self.path(id);
-        let is_rolled_back = self
-            .list(id)
-            .is_some_and(|it| !matches!(it.ending, Some(Ending::Done | Ending::Failed)));
-        let Some(file) = File::open(&path).ok().filter(|_| is_rolled_back) else { return };
+        let may_restore = is_restoring || listed.ending != Some(Ending::Done);
+        let Some(file) = File::open(&path).ok().filter(|_| may_restore) else { return };
+        let mut old_czxids = HashMap::new();
         // Without these receipts, the nodes are only left as they are.
-        let Ok((content, _)) = Content::read(&file, &path) else { return };
-        let mut deleted = HashMap::new();
-        for edit in &content.edits {
-            if let Edit::Delete(node) = edit {
-                deleted.insert(node.path.as_str(), node.stat.czxid);
+        let _ = read_lines(&file, &path, |line| match line {
+            Line::Edit(Edit::Delete(node) | Edit::Create(node)) => {
+                old_czxids.insert(key_of(node.path.as_str()), node.stat.czxid);
             }
-        }
-        for event in content.events.iter().skip_while(|event| **event != RolloutEvent::RollingBack)
-        {
-            let RolloutEvent::Wrote(receipts) = event else { continue };
-            earlier.rollout.accept(receipts);
-            for receipt in receipts {
-                let Some(old_czxid) = deleted.get(receipt.path()) else { continue };
-                for tree in earlier.trees.values_mut() {
-                    tree.identity.add_successor(receipt.path(), *old_czxid, receipt.czxid());
+            Line::Event(RolloutEvent::RollingBack) => is_restoring = true,
+            Line::Event(RolloutEvent::Wrote(receipts)) if is_restoring => {
+                earlier.rollout.accept(&receipts);
+                for receipt in receipts {
+                    let Some(old) = old_czxids.get(&key_of(receipt.path())) else { continue };
+                    for tree in earlier.trees.values_mut() {
+                        tree.identity.add_successor(receipt.path(), *old, receipt.czxid());
+                    }
                 }
             }
-        }
+            _ => {}
+        });
     }
 }
 
-/// The lines of a file.
+/// Passes the whole lines of `file`, whose name is `path`, to `add`. Returns their length.
+fn read_lines(file: &File, path: &Path, mut add: impl FnMut(Line)) -> Result<u64> {
+    let mut reader = BufReader::new(file);
+    let mut line = Vec::new();
+    let mut length = 0;
+    loop {
+        line.clear();
+        let read = (&mut reader).take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
+        read.map_err(|err| file_error(path, err))?;
+        if !line.ends_with(b"\n") {
+            return Ok(length);
+        }
+        length += line.len() as u64;
+        add(serde_json::from_slice(&line).map_err(|_| damaged(path))?);
+    }
+}
+
+/// The lines of a file before its events.
 #[derive(Default)]
 struct Content {
     header: Option<Header>,
     trees: BTreeMap<String, Tree>,
     reads: Vec<Fingerprint>,
-    edits: Vec<Edit>,
-    /// How many of `edits` came before the last [`Line::Deleting`].
-    before_deleting: usize,
-    found: HashMap<String, Option<i64>>,
-    events: Vec<RolloutEvent>,
+    plan: Plan,
+    /// The edits if they are one transaction.
+    transaction: Vec<Edit>,
 }
 
 impl Content {
-    /// Reads the whole lines of `file`, whose name is `path`. Also returns their length.
-    fn read(file: &File, path: &Path) -> Result<(Content, u64)> {
-        let mut content = Content::default();
-        let mut reader = BufReader::new(file);
-        let mut line = Vec::new();
-        let mut length = 0;
-        loop {
-            line.clear();
-            let read = (&mut reader).take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
-            read.map_err(|err| file_error(path, err))?;
-            if !line.ends_with(b"\n") {
-                return Ok((content, length));
-            }
-            length += line.len() as u64;
-            content.add(serde_json::from_slice(&line).map_err(|_| damaged(path))?);
-        }
-    }
-
-    fn add(&mut self, line: Line) {
+    /// Adds `line`, or returns its event.
+    fn add(&mut self, line: Line) -> Option<RolloutEvent> {
+        let is_atomic = matches!(self.kind(), Some(Kind::Plan { is_atomic: true, .. }));
         match line {
-            Line::Header(header) => self.header = Some(header).filter(|it| it.format == FORMAT),
+            Line::Header(header) => {
+                if matches!(header.kind, Kind::Plan { is_one_tree: true, .. }) {
+                    self.plan.merge_cells();
+                }
+                self.header = Some(header).filter(|it| it.format == FORMAT);
+            }
             Line::Tree(cell, tree) => {
                 self.trees.insert(cell, tree);
             }
             Line::Read(read) => self.reads.push(read),
-            Line::Edit(edit) => self.edits.push(edit),
-            Line::Deleting => self.before_deleting = self.edits.len(),
-            Line::Found(path, czxid) => {
-                self.found.insert(path, czxid);
-            }
-            Line::Event(event) => self.events.push(event),
+            Line::Edit(edit) if is_atomic => self.transaction.push(edit),
+            Line::Edit(edit) => self.plan.push(edit),
+            Line::Event(event) => return Some(event),
             Line::End(_) => {}
         }
+        None
+    }
+
+    fn kind(&self) -> Option<Kind> {
+        self.header.as_ref().map(|header| header.kind)
     }
 
     fn is_whole_plan(&self) -> bool {
-        let kind = self.header.as_ref().map(|header| header.kind);
-        matches!(kind, Some(Kind::Plan { edits, .. }) if edits == self.edits.len())
+        let count = self.plan.len() + self.transaction.len();
+        matches!(self.kind(), Some(Kind::Plan { edits, .. }) if edits == count)
     }
 
-    /// Returns the rollout of a streamed copy, without the creates and deletes that are known not to be applied.
-    fn streamed(&mut self) -> Rollout {
-        let mut edits = std::mem::take(&mut self.edits);
-        let last = edits.split_off(self.before_deleting);
-        edits.extend(last.into_iter().filter(|edit| !matches!(edit, Edit::Delete(_))));
-        let mut receipts = Vec::new();
-        edits.retain(|edit| match (edit, self.found.get(edit.path().as_str())) {
-            (Edit::Create(node), Some(czxid)) => {
-                receipts.extend(czxid.map(|czxid| Receipt::of_data(&node.path, czxid, 0)));
-                czxid.is_some()
-            }
-            (Edit::Delete(node), Some(czxid)) => *czxid != Some(node.stat.czxid),
-            _ => {
-                receipts.extend(Receipt::of_streamed(edit));
-                true
-            }
-        });
-        // A sync reports the nodes that it will delete parents first.
-        let depth = |edit: &Edit| edit.path().components().count();
-        edits.sort_by_key(|edit| matches!(edit, Edit::Delete(_)).then(|| usize::MAX - depth(edit)));
-        let mut rollout = applied(edits.into_iter().collect());
-        rollout.accept(&receipts);
-        rollout
-    }
-
-    fn into_change(mut self) -> Option<Change> {
-        let header = self.header.clone()?;
-        let mut rollout = if header.kind == Kind::Stream {
-            self.streamed()
-        } else {
-            let mut plan = match header.kind {
-                // The process was killed while it stored the plan.
-                _ if !self.is_whole_plan() => Plan::default(),
-                Kind::Plan { is_atomic: true, .. } => Plan::transaction(self.edits),
-                _ => self.edits.into_iter().collect(),
-            };
-            plan.put_first(&header.schedule.first);
-            Rollout::new(plan)
+    fn into_change(self) -> Option<Change> {
+        let is_whole = self.is_whole_plan();
+        let header = self.header?;
+        let mut plan = match header.kind {
+            // The process was killed while it stored the plan.
+            _ if !is_whole => Plan::default(),
+            Kind::Plan { is_atomic: true, .. } => Plan::transaction(self.transaction),
+            _ => self.plan,
         };
-        self.events.iter().for_each(|event| rollout.replay(event));
-        Some(Change { header, trees: self.trees, reads: self.reads, rollout })
+        plan.is_move = matches!(header.kind, Kind::Plan { is_move: true, .. });
+        plan.put_first(&header.schedule.first);
+        Some(Change { header, trees: self.trees, reads: self.reads, rollout: Rollout::new(plan) })
     }
-}
-
-/// Returns the events that give all edits of `plan` the `state`.
-pub fn events_for_all(plan: &Plan, state: EditState) -> Vec<RolloutEvent> {
-    let cells = plan.cells().iter().enumerate();
-    cells
-        .map(|(cell, plan)| RolloutEvent::Edits {
-            cell,
-            edits: (0..plan.edits.len()).collect(),
-            state,
-        })
-        .collect()
 }
 
 /// Returns the rollout that has applied all of `plan`.
 pub fn applied(plan: Plan) -> Rollout {
-    let mut events = events_for_all(&plan, EditState::Applied);
-    events.push(RolloutEvent::Checked(plan.cells().len()));
+    let lengths: Vec<_> = plan.cells().iter().map(|cell| cell.edits.len()).collect();
     let mut rollout = Rollout::new(plan);
-    events.iter().for_each(|event| rollout.replay(event));
+    for (cell, length) in lengths.into_iter().enumerate() {
+        let edits = (0..length).collect();
+        rollout.replay(&RolloutEvent::Edits { cell, edits, state: EditState::Applied });
+    }
     rollout
 }
 
@@ -554,19 +547,17 @@ pub struct JournalFile {
     pub id: u64,
     /// Which edits the file has.
     pub kind: Kind,
-    /// Whether the change has begun to roll back.
-    pub is_rolling_back: bool,
     path: PathBuf,
     writer: BufWriter<File>,
 }
 
 impl JournalFile {
     fn new(id: u64, path: PathBuf, file: File, kind: Kind) -> Self {
-        JournalFile { id, kind, is_rolling_back: false, path, writer: BufWriter::new(file) }
+        JournalFile { id, kind, path, writer: BufWriter::new(file) }
     }
 
-    fn add(&mut self, lines: impl IntoIterator<Item = Line>) -> Result<()> {
-        let written = lines.into_iter().try_for_each(|line| write_line(&mut self.writer, &line));
+    fn add(&mut self, line: Line) -> Result<()> {
+        let written = write_line(&mut self.writer, &line);
         written.and_then(|()| self.writer.flush()).map_err(|err| file_error(&self.path, err))
     }
 
@@ -577,37 +568,16 @@ impl JournalFile {
 
     /// Adds `event`, unless the file has no edits.
     pub fn add_event(&mut self, event: &RolloutEvent) -> Result<()> {
-        self.is_rolling_back |= *event == RolloutEvent::RollingBack;
         if self.kind == Kind::Irreversible {
             return Ok(());
         }
-        self.add([Line::Event(event.clone())])
-    }
-
-    /// Adds the tree of a `cell` that a streamed copy writes to.
-    pub fn add_tree(&mut self, cell: &str, tree: Tree) -> Result<()> {
-        self.add([Line::Tree(cell.into(), tree)])
-    }
-
-    /// Adds `edits` of a streamed copy, before they are written.
-    pub fn add_edits(&mut self, edits: Vec<Edit>) -> Result<()> {
-        self.add(edits.into_iter().map(Line::Edit))
-    }
-
-    /// Notes that the streamed deletes so far are about to be sent.
-    pub fn begin_deletes(&mut self) -> Result<()> {
-        self.add([Line::Deleting])
-    }
-
-    /// Adds the `czxid` that each of some streamed creates and deletes has left at its path.
-    pub fn add_found(&mut self, found: Vec<(ZkPath, Option<i64>)>) -> Result<()> {
-        self.add(found.into_iter().map(|(path, czxid)| Line::Found(path.to_string(), czxid)))
+        self.add(Line::Event(event.clone()))
     }
 
     /// Adds the ending, and unlocks the file.
     pub fn end(mut self, ending: Ending) {
         // Without its ending, the change is listed as interrupted, and can be rolled back all the same.
-        let _ = self.add([Line::End(ending)]);
+        let _ = self.add(Line::End(ending));
     }
 
     /// Deletes the file of a change that has written nothing. The next change may get its number.

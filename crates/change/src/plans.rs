@@ -1,16 +1,16 @@
-//! Describes the plan of a rollout for people. Equal changes in different cells are one group.
+//! Describes the plan of a rollout as text. Equal changes in different cells are one group.
 
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::Hash;
 use std::time::Duration;
 
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
-use zkcells::{Acl, MultiOp, ZkPath};
+use zkcells::{Acl, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 
 use crate::fields::{compare, fields_of};
-use crate::rollout::{CellPlan, Edit};
+use crate::rollout::{Edit, Page, Plan, key_of};
 
 /// The most lines that describe one change.
 const MAX_LINES: usize = 20;
@@ -78,14 +78,36 @@ pub fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
     below.filter(|_| !cell.is_empty()).unwrap_or(path.as_str())
 }
 
-/// Returns the groups of the edits of `cells`. Those of one node are next to each other.
-pub fn groups(cells: &[CellPlan], secrets: Secrets) -> Vec<Group> {
+/// Returns the groups of the edits of `plan` that `is_shown` accepts, in parts. The groups of one node are next to each other.
+///
+/// Each part has one [page](Page) of each cell, so a large plan may repeat a group. For errors, see
+/// [`Edits`](crate::rollout::Edits).
+pub fn groups<'a>(
+    plan: &'a Plan,
+    is_shown: &'a dyn Fn(&Edit) -> bool,
+    secrets: Secrets,
+) -> impl Iterator<Item = Result<Vec<Group>>> {
+    let mut cells: Vec<_> = plan.cells().iter().map(|it| (&it.cell, it.edits.pages())).collect();
+    std::iter::from_fn(move || {
+        let pages = cells.iter_mut().filter_map(|(cell, pages)| Some((*cell, pages.next()?)));
+        let mut pages = pages.peekable();
+        pages.peek()?;
+        Some(groups_of(pages, is_shown, secrets))
+    })
+}
+
+fn groups_of<'a>(
+    pages: impl Iterator<Item = (&'a String, Result<Page>)>,
+    is_shown: &dyn Fn(&Edit) -> bool,
+    secrets: Secrets,
+) -> Result<Vec<Group>> {
     let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
     let mut positions = HashMap::new();
-    for CellPlan { cell, edits, .. } in cells {
-        for edit in edits {
+    for (cell, page) in pages {
+        for edit in page?.edits.iter().filter(|edit| is_shown(edit)) {
             let path = below_cell(edit.path(), cell);
-            let position = *positions.entry((edit.name(), path)).or_insert(nodes.len());
+            let key = (edit.name(), edit.is_later_acl(), path.to_owned());
+            let position = *positions.entry(key).or_insert(nodes.len());
             if position == nodes.len() {
                 nodes.push(Vec::new());
             }
@@ -109,7 +131,7 @@ pub fn groups(cells: &[CellPlan], secrets: Secrets) -> Vec<Group> {
             }
         }
     }
-    nodes.into_iter().flatten().map(|(_, group)| group).collect()
+    Ok(nodes.into_iter().flatten().map(|(_, group)| group).collect())
 }
 
 /// A line of the description of an edit.
@@ -122,9 +144,7 @@ struct Line {
 
 impl Line {
     fn new(text: String, values: impl Hash) -> Self {
-        let mut hasher = DefaultHasher::new();
-        values.hash(&mut hasher);
-        Line { text, values: hasher.finish() }
+        Line { text, values: key_of(values) }
     }
 }
 
@@ -248,7 +268,6 @@ mod tests {
     use zkcells::tree::Entry;
 
     use super::*;
-    use crate::rollout::Plan;
 
     fn set(path: &str, old: &'static str, new: &'static str) -> Edit {
         let before = Entry::new(ZkPath::new(path).unwrap(), old.into(), Stat::default());
@@ -277,7 +296,8 @@ mod tests {
             set("/zk/b/token", "2", "3"),
             set("/zk/c/token", "1", "3"),
         ];
-        let groups = groups(Plan::from_iter(edits).cells(), Secrets::Masked);
+        let plan = Plan::from_iter(edits);
+        let groups = groups(&plan, &|_| true, Secrets::Masked).next().unwrap().unwrap();
         assert_eq!(
             groups.iter().map(|group| group.cells.join(",")).collect::<Vec<_>>(),
             ["a,c", "b"]

@@ -7,6 +7,7 @@ pub mod backends;
 pub mod matrix;
 
 pub mod cases;
+pub mod changes;
 pub mod clients;
 pub mod command;
 pub mod contest;

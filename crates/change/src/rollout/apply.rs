@@ -1,31 +1,33 @@
-//! Applies the edits of one cell: compares its nodes with the plan, and then writes one transaction at a time.
+//! Applies the edits of one cell: compares its nodes with the plan, and then writes one run of requests at a time.
+//!
+//! After a lost request or reply, the nodes of its edits are read:
+//!
+//! | a node is | then |
+//! |---|---|
+//! | as the edit leaves it | the edit is applied |
+//! | as the plan saw it | the edit is sent again |
+//! | anything else | another client has changed it, so the rollout fails |
+//!
+//! The lost copy may still arrive. The writes are conditional, so only one copy succeeds, and the nodes are read again if
+//! the second one fails. Steps of a sequence counter have no condition: a late copy leaves the counter ahead, which is
+//! harmless.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use futures::future::OptionFuture;
 use futures::stream::{self, StreamExt as _};
-use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::tree::{Entry, ensure_path, remove_all};
+use zkcells::tree::Entry;
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{Batch, TreePin, attribute_error, get_all, send_batch, send_one};
-use zkcells::{
-    Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Result,
-    Version, ZkPath,
-};
+use zkcells::unstable::tree::{TreePin, get_all};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
+use super::left::stays;
 use super::progress::{CellProgress, is_as_planned, is_half_created, is_in_place, is_result_of};
-use super::{CellPlan, Edit, EditState, OPERATION, PlanAge, Receipt, Supervisor};
-use crate::sync::SyncOptions;
-use crate::sync::writer::{SyncWriter, VersionRaise, create_large};
+use super::send::{MAX_CONCURRENT_ACLS, MAX_PIPELINED, is_cell, next_run, send_run};
+use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, Receipt, Supervisor};
 
 /// How often a cell is read and written again after lost replies.
 pub(super) const MAX_ROUNDS: usize = 4;
-/// How many ACLs are read or written at the same time. ZooKeeper cannot batch these requests.
-pub(super) const MAX_CONCURRENT_ACLS: usize = 256;
-
-/// How many subtrees are deleted at the same time.
-const MAX_CONCURRENT_TREES: usize = 4;
 
 /// Returns the present node of each edit, after all writes that the ensemble has committed.
 ///
@@ -37,7 +39,7 @@ pub(super) async fn read(
 ) -> Result<Vec<Result<Option<Entry>>>> {
     let Some(first) = edits.first() else { return Ok(Vec::new()) };
     let is_acl = |edit: &Edit| matches!(edit, Edit::SetAcl { .. });
-    let is_unread = |edit: &Edit| matches!(edit, Edit::Blind(_) | Edit::DeleteAll { .. });
+    let is_unread = |edit: &Edit| !edit.is_conditional();
     let paths = |acl| {
         let selected = edits.iter().filter(move |edit| is_acl(edit) == acl && !is_unread(edit));
         selected.map(|edit| edit.path().clone())
@@ -73,13 +75,44 @@ pub(super) async fn read(
     Ok(all)
 }
 
-fn is_cell(path: &ZkPath) -> bool {
-    path.parent().is_some_and(|parent| parent == Cells::PREFIX)
-}
-
 pub(super) async fn read_acl(conn: &dyn Conn, path: ZkPath) -> Result<Entry> {
     let (acl, stat) = conn.acl(&path).await?;
     Ok(Entry::new(path, Bytes::new(), stat).with_acl(acl))
+}
+
+/// Reads the ACLs of `nodes`, and returns them with their stats.
+pub(super) async fn read_acls(conn: &dyn Conn, nodes: &[&mut Entry]) -> Vec<Result<Entry>> {
+    let reads: Vec<_> = nodes.iter().map(|node| read_acl(conn, node.path.clone())).collect();
+    stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await
+}
+
+/// Gives `nodes` their ACLs, as far as they can be read.
+pub(super) async fn add_acls(conn: &dyn Conn, nodes: Vec<&mut Entry>) {
+    let found = read_acls(conn, &nodes).await;
+    for (node, found) in nodes.into_iter().zip(found) {
+        node.acl = found.map(|found| found.acl).unwrap_or_default();
+    }
+}
+
+/// What a comparison knows from earlier edits.
+#[derive(Default)]
+struct Earlier {
+    /// How many children of each node they delete.
+    deleted_children: HashMap<ZkPath, i32>,
+    /// The top of the last subtree that they create.
+    new_top: Option<ZkPath>,
+}
+
+impl Earlier {
+    /// Whether `edit` creates a node below one that is missing, so that it cannot exist.
+    fn is_below_new_node(&mut self, edit: &Edit) -> bool {
+        let Edit::Create(node) = edit else { return false };
+        let is_below = self.new_top.as_ref().is_some_and(|top| node.path.is_in(top));
+        if !is_below {
+            self.new_top = Some(node.path.clone());
+        }
+        is_below
+    }
 }
 
 /// Finds out which edits in doubt were applied. Fails unless the nodes of all others are as planned.
@@ -89,20 +122,53 @@ pub(super) async fn compare(
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
 ) -> Result<()> {
-    if let Some(edit) = lost_without_evidence(plan, progress) {
+    let mut earlier = Earlier::default();
+    for page in plan.edits.pages() {
+        compare_page(conn, plan, &page?, &mut earlier, progress, supervisor).await?;
+    }
+    Ok(())
+}
+
+async fn compare_page(
+    conn: &dyn Conn,
+    plan: &CellPlan,
+    page: &Page,
+    earlier: &mut Earlier,
+    progress: &mut CellProgress,
+    supervisor: &dyn Supervisor,
+) -> Result<()> {
+    if let Some(edit) = lost_without_evidence(plan, page, progress) {
         return Err(unknown(edit));
     }
-    let open = open_edits(&plan.edits, progress);
+    let is_in_doubt = |index| progress.state(index) == EditState::InDoubt;
+    let mut open = open_edits(page, progress);
+    open.retain(|(index, edit)| is_in_doubt(*index) || !earlier.is_below_new_node(edit));
     let edits: Vec<_> = open.iter().map(|(_, edit)| *edit).collect();
-    let nodes = read(conn, &progress.pin, &edits).await?;
+    let mut nodes = read(conn, &progress.pin, &edits).await?;
+    // Another client's open node must not pass for a protected one whose create was lost.
+    let protected = open.iter().zip(&mut nodes).filter_map(|((index, edit), node)| {
+        let node = node.as_mut().ok()?.as_mut()?;
+        (is_in_doubt(*index) && creates_without(edit, Perms::ALL)).then_some(node)
+    });
+    let protected = protected.collect();
+    add_acls(conn, protected).await;
     let mut applied = Vec::new();
     let mut receipts = Vec::new();
-    let mut conflict = None;
-    let mut deleted_children: HashMap<ZkPath, i32> = HashMap::new();
+    let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
+        let is_in_doubt = is_in_doubt(index);
+        let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
+        if is_in_doubt && is_hidden && creates_without(edit, Perms::READ) {
+            applied.push(index);
+            receipts.push(Receipt::of_data(edit.path(), 0, 0));
+            continue;
+        }
+        // An earlier edit of an undo may make the node readable.
+        if is_hidden && progress.left.is_some() {
+            continue;
+        }
         let node = node?;
         let node = node.as_ref();
-        let is_in_doubt = progress.states.get(index) == Some(&EditState::InDoubt);
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
         if has_expired || (is_in_doubt && is_result_of(edit, node)) {
             applied.push(index);
@@ -111,16 +177,19 @@ pub(super) async fn compare(
             && matches!((edit, node), (Edit::Create(new), Some(node)) if is_half_created(new, node))
         {
             // Sending it again makes the second write.
-        } else if !is_as_planned(edit, node) {
-            conflict.get_or_insert_with(|| changed_since_plan(edit, node));
+        } else if !progress.may_apply(edit, node) {
+            conflicts.push((index, edit, changed_since_plan(edit, node)));
         } else if let Edit::Delete(_) | Edit::Blind(MultiOp::Delete { .. }) = edit {
-            let deleted = deleted_children.get(edit.path()).copied().unwrap_or(0);
+            let deleted = earlier.deleted_children.remove(edit.path()).unwrap_or(0);
             if node.is_some_and(|node| node.stat.num_children > deleted) {
                 let err = Error::new(OPERATION, edit.path(), ErrorKind::NotEmpty);
-                conflict.get_or_insert(err.with_detail("it has children that are not in the plan"));
-            }
-            if let Some(parent) = edit.path().parent() {
-                *deleted_children.entry(parent).or_default() += 1;
+                conflicts.push((
+                    index,
+                    edit,
+                    err.with_detail("it has children that are not in the plan"),
+                ));
+            } else if let Some(parent) = edit.path().parent() {
+                *earlier.deleted_children.entry(parent).or_default() += 1;
             }
         }
     }
@@ -133,21 +202,31 @@ pub(super) async fn compare(
     }
     progress.keep(receipts, supervisor)?;
     progress.advance(applied, EditState::Applied, supervisor)?;
-    conflict.map_or(Ok(()), Err)
+    conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))
+}
+
+/// Whether `edit` creates a node with an ACL that does not give `perms` to all clients.
+fn creates_without(edit: &Edit, perms: Perms) -> bool {
+    let Edit::Create(Entry { acl, .. }) = edit else { return false };
+    !acl.is_empty() && !acl.iter().any(|entry| entry.scheme == "world" && entry.perms.has(perms))
 }
 
 /// Returns a blind write that may have been applied, if no other write of its transaction can show that.
-fn lost_without_evidence<'a>(plan: &'a CellPlan, progress: &CellProgress) -> Option<&'a Edit> {
-    if plan.is_atomic && plan.edits.iter().any(Edit::is_conditional) {
+fn lost_without_evidence<'a>(
+    plan: &CellPlan,
+    page: &'a Page,
+    progress: &CellProgress,
+) -> Option<&'a Edit> {
+    if plan.is_atomic && page.edits.iter().any(Edit::is_conditional) {
         return None;
     }
-    in_doubt(plan, progress)
+    in_doubt(page, progress)
         .find(|edit| matches!(edit, Edit::Blind(op) if !matches!(op, MultiOp::Check { .. })))
 }
 
-fn in_doubt<'a>(plan: &'a CellPlan, progress: &CellProgress) -> impl Iterator<Item = &'a Edit> {
-    let edits = plan.edits.iter().zip(&progress.states);
-    edits.filter(|(_, state)| **state == EditState::InDoubt).map(|(edit, _)| edit)
+fn in_doubt<'a>(page: &'a Page, progress: &CellProgress) -> impl Iterator<Item = &'a Edit> {
+    let edits = page.numbered().filter(|(index, _)| progress.state(*index) == EditState::InDoubt);
+    edits.map(|(_, edit)| edit)
 }
 
 fn is_ephemeral_delete(edit: &Edit) -> bool {
@@ -156,7 +235,7 @@ fn is_ephemeral_delete(edit: &Edit) -> bool {
 
 fn unknown(edit: &Edit) -> Error {
     Error::new(OPERATION, edit.path(), ErrorKind::OutcomeUnknown)
-        .with_detail("the nodes do not show whether it was")
+        .with_detail("the nodes do not show whether it was applied")
 }
 
 /// Fails if another client has reverted or replaced an edit that was applied.
@@ -165,27 +244,33 @@ pub(super) async fn verify(
     plan: &CellPlan,
     progress: &CellProgress,
 ) -> Result<()> {
-    let edits = plan.edits.iter().zip(&progress.states);
-    let applied =
-        edits.filter(|(edit, state)| **state == EditState::Applied && edit.is_conditional());
-    let applied: Vec<_> = applied.map(|(edit, _)| edit).collect();
-    let nodes = read(conn, &progress.pin, &applied).await?;
-    for (edit, node) in applied.into_iter().zip(nodes) {
-        // The change may have taken away the permission to read.
-        if node.is_ok_and(|node| !is_in_place(edit, node.as_ref())) {
-            let err = Error::new(OPERATION, edit.path(), ErrorKind::BadVersion);
-            return Err(err.with_detail(
-                "it no longer has this change, because another client has written it",
-            ));
+    for page in plan.edits.pages() {
+        let page = page?;
+        let is_applied = |(index, edit): &(usize, &Edit)| {
+            progress.state(*index) == EditState::Applied && edit.is_conditional()
+        };
+        let applied: Vec<_> = page.numbered().filter(is_applied).map(|(_, edit)| edit).collect();
+        let nodes = read(conn, &progress.pin, &applied).await?;
+        for (edit, node) in applied.into_iter().zip(nodes) {
+            // The change may have taken away the permission to read.
+            let Ok(node) = node else { continue };
+            let was_temporary = matches!(edit, Edit::SetAcl { .. })
+                && node.as_ref().is_some_and(|node| progress.has_acl_receipt(node));
+            if !was_temporary && !is_in_place(edit, node.as_ref()) {
+                let err = Error::new(OPERATION, edit.path(), ErrorKind::BadVersion);
+                return Err(err.with_detail(
+                    "it no longer has this change, because another client has written it",
+                ));
+            }
         }
     }
     Ok(())
 }
 
-fn open_edits<'a>(edits: &'a [Edit], progress: &CellProgress) -> Vec<(usize, &'a Edit)> {
-    let is_open =
-        |(index, _): &(usize, &Edit)| progress.states.get(*index) != Some(&EditState::Applied);
-    edits.iter().enumerate().filter(is_open).collect()
+/// Returns the edits of `page` that are still to be written, with their positions.
+fn open_edits<'a>(page: &'a Page, progress: &CellProgress) -> Vec<(usize, &'a Edit)> {
+    let is_open = |index| matches!(progress.state(index), EditState::Pending | EditState::InDoubt);
+    page.numbered().filter(|(index, _)| is_open(*index)).collect()
 }
 
 fn changed_since_plan(edit: &Edit, node: Option<&Entry>) -> Error {
@@ -198,86 +283,215 @@ fn changed_since_plan(edit: &Edit, node: Option<&Entry>) -> Error {
         .with_detail(format!("another client has {verb} it since the plan was made"))
 }
 
-/// Applies the edits that have not been applied. A single request for nodes that were just read needs no comparison.
+/// Which edits are written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    All(PlanAge),
+    /// The copies of a move.
+    BeforeDeletes,
+}
+
+/// Applies the edits of `part` that have not been applied.
 pub(super) async fn write(
     conn: &dyn Conn,
     plan: &CellPlan,
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
-    age: PlanAge,
+    part: Part,
 ) -> Result<()> {
-    let edits = &plan.edits;
-    let is_one_request = plan.is_atomic || groups(&edits.iter().collect::<Vec<_>>()).len() == 1;
-    let mut is_known = age == PlanAge::JustRead && is_one_request;
-    let mut fruitless_rounds = 0;
-    loop {
-        if !std::mem::take(&mut is_known) {
-            compare(conn, plan, progress, supervisor).await?;
+    let connection = connection_of(&progress.pin);
+    let samples = Vec::new();
+    let mut writer =
+        CellWriter { conn, plan, progress, supervisor, connection, samples, max_edits: usize::MAX };
+    for page in plan.edits.pages() {
+        let mut page = page?;
+        let first_delete = page.edits.iter().position(|edit| matches!(edit, Edit::Delete(_)));
+        if let (Part::BeforeDeletes, Some(length)) = (part, first_delete) {
+            page.edits.truncate(length);
+            return writer.write_page(&page, part).await;
         }
-        let open = open_edits(edits, progress);
-        let Err(err) = write_open(conn, plan, &open, progress, supervisor).await else {
-            return Ok(());
-        };
-        // `remove_all` has already tried again.
-        if lost_without_evidence(plan, progress).is_some()
-            || in_doubt(plan, progress).any(|edit| matches!(edit, Edit::DeleteAll { .. }))
-        {
-            return Err(err);
-        }
-        // A write whose reply was lost may still arrive. Sending it again settles that, because it is conditional:
-        // only one of the two can succeed. An ephemeral node may have expired since it was read.
-        let may_settle = progress.states.contains(&EditState::InDoubt)
-            || (err.kind() == ErrorKind::NoNode
-                && open.iter().any(|(_, edit)| is_ephemeral_delete(edit)))
-            || (err.is_transient() && err.kind() != ErrorKind::NotSent);
-        let has_advanced = open_edits(edits, progress).len() < open.len();
-        fruitless_rounds = if has_advanced { 0 } else { fruitless_rounds + 1 };
-        if !may_settle || fruitless_rounds == MAX_ROUNDS {
-            return Err(err);
-        }
+        writer.write_page(&page, part).await?;
     }
+    Ok(())
 }
 
-async fn write_open(
-    conn: &dyn Conn,
-    plan: &CellPlan,
-    open: &[(usize, &Edit)],
-    progress: &mut CellProgress,
-    supervisor: &dyn Supervisor,
-) -> Result<()> {
-    let (indices, edits): (Vec<usize>, Vec<&Edit>) = open.iter().copied().unzip();
-    let mut indices = indices.into_iter();
-    let groups =
-        if plan.is_atomic && !edits.is_empty() { vec![&edits[..]] } else { groups(&edits) };
-    for (number, group) in groups.into_iter().enumerate() {
-        // The caller has just read the nodes of the first group.
-        if number > 0
-            && let Some(edit) = stale(conn, &progress.pin, group).await?.first()
-        {
-            return Err(Error::new(OPERATION, edit.path(), ErrorKind::Contended));
+/// Returns a value that changes whenever the session of `pin` loses its connection.
+fn connection_of(pin: &TreePin) -> Option<(i64, u64)> {
+    pin.session().map(|session| (session.id(), session.interruptions()))
+}
+
+/// The writes to one cell.
+struct CellWriter<'a> {
+    conn: &'a dyn Conn,
+    plan: &'a CellPlan,
+    progress: &'a mut CellProgress,
+    supervisor: &'a dyn Supervisor,
+    /// The connection on which `samples` were confirmed.
+    connection: Option<(i64, u64)>,
+    /// One edit of each of the last confirmed requests.
+    samples: Vec<Edit>,
+    /// The most edits in the next run. It shrinks to find an edit that the servers refuse, and then grows again.
+    max_edits: usize,
+}
+
+impl CellWriter<'_> {
+    async fn write_page(&mut self, page: &Page, part: Part) -> Result<()> {
+        let CellWriter { conn, plan, supervisor, .. } = *self;
+        let open = open_edits(page, self.progress);
+        // One request for nodes that were just read needs no comparison.
+        let mut is_just_read = part == Part::All(PlanAge::JustRead)
+            && !plan.edits.is_paged()
+            && !self.progress.is_move
+            && self.next_run(&open, 1) == [open.len()];
+        let mut needs_comparison = in_doubt(page, self.progress).next().is_some()
+            || !(is_just_read || plan.edits.is_paged());
+        let mut fruitless_rounds = 0;
+        loop {
+            if std::mem::take(&mut needs_comparison) {
+                let mut earlier = Earlier::default();
+                compare_page(conn, plan, page, &mut earlier, self.progress, supervisor).await?;
+                is_just_read = true;
+            }
+            self.check_samples().await?;
+            let open = open_edits(page, self.progress);
+            let Some(&(first_index, first)) = open.first() else { return Ok(()) };
+            let limit = if self.identify_tree().await { MAX_PIPELINED } else { 1 };
+            let lengths = self.next_run(&open, limit);
+            let run: Vec<_> = open.iter().take(lengths.iter().sum()).copied().collect();
+            if self.skip_unfit(&run, std::mem::take(&mut is_just_read)).await? {
+                continue;
+            }
+            let written = self.write_run(&run, &lengths).await;
+            let has_advanced = open_edits(page, self.progress).len() < open.len();
+            fruitless_rounds = if has_advanced { 0 } else { fruitless_rounds + 1 };
+            let Err(err) = written else {
+                self.max_edits = self.max_edits.saturating_mul(2);
+                continue;
+            };
+            let is_final = matches!(err.kind(), ErrorKind::Io | ErrorKind::WrongEnsemble);
+            let is_refused = !is_final && !err.may_have_applied() && !err.is_unavailable();
+            let lost: Vec<_> = in_doubt(page, self.progress).collect();
+            // A refused edit that is in doubt may have been applied by its first copy.
+            let may_be_applied = lost.iter().any(|edit| edit.is_conditional());
+            if self.progress.left.is_some() && is_refused && !may_be_applied {
+                if run.len() == 1 {
+                    self.progress.skip(first_index, first, err)?;
+                }
+                self.max_edits = run.len().div_ceil(2);
+                fruitless_rounds = 0;
+                continue;
+            }
+            // `remove_all` has already tried again.
+            let is_hopeless = lost_without_evidence(plan, page, self.progress).is_some()
+                || lost.iter().any(|edit| matches!(edit, Edit::DeleteAll { .. }));
+            // A request may have overtaken the one that creates its parents. An ephemeral node may have expired.
+            let may_be_order = matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NotEmpty)
+                && (has_advanced || run.iter().any(|(_, edit)| is_ephemeral_delete(edit)));
+            let may_settle = !lost.is_empty()
+                || may_be_order
+                || (err.is_transient() && err.kind() != ErrorKind::NotSent);
+            if is_final || is_hopeless || !may_settle || fruitless_rounds == MAX_ROUNDS {
+                return Err(err);
+            }
+            needs_comparison = true;
         }
-        let indices: Vec<_> = indices.by_ref().take(group.len()).collect();
-        let is_new = |index: &usize| progress.states.get(*index) == Some(&EditState::Pending);
-        let was_pending: Vec<bool> = indices.iter().map(is_new).collect();
+    }
+
+    /// Returns the number of edits in each of the next requests, of which there are at most `limit`.
+    fn next_run(&self, open: &[(usize, &Edit)], limit: usize) -> Vec<usize> {
+        let edits: Vec<&Edit> = open.iter().take(self.max_edits).map(|(_, edit)| *edit).collect();
+        if self.plan.is_atomic { vec![edits.len()] } else { next_run(&edits, limit) }
+    }
+
+    /// Skips the edits of `run` that must not be sent, and returns whether there were any. Fails if it may not skip them.
+    ///
+    /// Unless the nodes were just read, it reads those that are replaced, because a version alone misses a new node.
+    async fn skip_unfit(&mut self, run: &[(usize, &Edit)], is_just_read: bool) -> Result<bool> {
+        let progress = &mut *self.progress;
+        let mut unfit = Vec::new();
+        for &(index, edit) in run {
+            let objection = progress.left.as_ref().and_then(|left| left.objection(edit));
+            unfit.extend(objection.map(|why| (index, edit, stays(edit, why))));
+        }
+        if unfit.is_empty() && !is_just_read {
+            let replaces = |(_, edit): &(usize, &Edit)| {
+                matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
+            };
+            let (indices, edits): (Vec<_>, Vec<_>) = run.iter().copied().filter(replaces).unzip();
+            let nodes = read(self.conn, &progress.pin, &edits).await?;
+            for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
+                // An earlier edit may have taken away the permission to read.
+                let Ok(node) = node else { continue };
+                if node.is_none() && is_ephemeral_delete(edit) {
+                    progress.advance(vec![index], EditState::Applied, self.supervisor)?;
+                } else if !progress.may_apply(edit, node.as_ref()) {
+                    unfit.push((index, edit, changed_since_plan(edit, node.as_ref())));
+                }
+            }
+        }
+        unfit.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))?;
+        let is_settled =
+            |index| matches!(progress.state(index), EditState::Applied | EditState::Skipped);
+        Ok(run.iter().any(|(index, _)| is_settled(*index)))
+    }
+
+    /// Fails if the servers have lost confirmed writes while the connection was interrupted, as in a restore.
+    async fn check_samples(&mut self) -> Result<()> {
+        let connection = connection_of(&self.progress.pin);
+        if connection != std::mem::replace(&mut self.connection, connection) {
+            let samples: Vec<_> = self.samples.iter().collect();
+            let nodes = read(self.conn, &self.progress.pin, &samples).await?;
+            for (edit, node) in samples.into_iter().zip(nodes) {
+                if node.is_ok_and(|node| is_as_planned(edit, node.as_ref())) {
+                    let err = Error::new(OPERATION, edit.path(), ErrorKind::Contended);
+                    return Err(err.with_detail(
+                        "a confirmed write to it is gone, so its servers were restored \
+                         or another client has undone it; try again",
+                    ));
+                }
+            }
+        }
+        // Servers lose their latest writes first, so the last sample stands for all earlier ones.
+        self.samples.drain(..self.samples.len().saturating_sub(1));
+        Ok(())
+    }
+
+    /// If no node identifies the tree, lets a written one do that. Returns whether the tree is now identified.
+    async fn identify_tree(&mut self) -> bool {
+        let pin = &self.progress.pin;
+        if pin.session().is_none() || !pin.identity().is_empty() {
+            return true;
+        }
+        let Some(sample) = self.samples.last() else { return false };
+        match TreePin::take(self.conn, sample.path()).await {
+            Ok(pin) if connection_of(&pin) == self.connection => self.progress.pin = pin,
+            _ => return false,
+        }
+        true
+    }
+
+    /// Sends `run` in requests of these `lengths`, and records their results.
+    async fn write_run(&mut self, run: &[(usize, &Edit)], lengths: &[usize]) -> Result<()> {
+        let (indices, edits): (Vec<usize>, Vec<&Edit>) = run.iter().copied().unzip();
+        let CellWriter { conn, plan, supervisor, .. } = *self;
+        let progress = &mut *self.progress;
+        let is_new = |index: &usize| progress.state(*index) == EditState::Pending;
+        let new: Vec<usize> = indices.iter().copied().filter(is_new).collect();
         if let Err(err) = progress.advance(indices.clone(), EditState::InDoubt, supervisor) {
-            let unsent = indices.iter().zip(was_pending).filter(|(_, was_pending)| *was_pending);
-            progress.set_states(
-                &unsent.map(|(index, _)| *index).collect::<Vec<_>>(),
-                EditState::Pending,
-            );
+            progress.set_states(&new, EditState::Pending);
             return Err(err);
         }
-        let results = send(conn, &progress.pin, group).await;
+        let results = send_run(conn, &progress.pin, &edits, lengths).await;
         let mut applied = Vec::new();
         let mut refused = Vec::new();
         let mut receipts = Vec::new();
         let mut failure = None;
         let mut named = Ok(());
-        for ((index, was_pending), result) in indices.into_iter().zip(was_pending).zip(results) {
+        for ((index, edit), result) in indices.iter().copied().zip(&edits).zip(results) {
             match result {
                 Ok(receipt) => {
-                    if let (Some(Edit::Blind(MultiOp::Create { options, .. })), Some(receipt)) =
-                        (plan.edits.get(index), &receipt)
+                    if let (Edit::Blind(MultiOp::Create { options, .. }), Some(receipt)) =
+                        (edit, &receipt)
                         && options.mode.is_sequential()
                     {
                         named = named.and(progress.name(index, receipt.path(), supervisor));
@@ -286,14 +500,21 @@ async fn write_open(
                     receipts.extend(receipt);
                 }
                 Err(err) => {
-                    if was_pending && !err.may_have_applied() {
+                    if new.binary_search(&index).is_ok() && !err.may_have_applied() {
                         refused.push(index);
                     }
                     // Only in a whole transaction is the position of an operation that of its edit.
-                    let position = err.index().filter(|_| plan.is_atomic);
-                    failure.get_or_insert(err.at_index(position));
+                    let position = err.index().filter(|_| plan.is_atomic && !progress.is_move);
+                    failure.get_or_insert_with(|| err.at_index(position));
                 }
             }
+        }
+        let mut sent = indices.iter().zip(edits);
+        for length in lengths {
+            let request = sent.by_ref().take(*length);
+            let confirmed = request.filter(|(index, _)| applied.binary_search(index).is_ok());
+            let sample = confirmed.map(|(_, edit)| edit).filter(|edit| is_lasting(edit)).last();
+            self.samples.extend(sample.cloned());
         }
         // All are noted in memory, even if the journal fails.
         let recorded = [
@@ -302,205 +523,12 @@ async fn write_open(
             progress.advance(applied, EditState::Applied, supervisor),
             progress.advance(refused, EditState::Pending, supervisor),
         ];
-        failure.map_or(Ok(()), Err)?;
         recorded.into_iter().collect::<Result<()>>()?;
-    }
-    Ok(())
-}
-
-/// Returns the edits of `group` whose nodes have changed since the plan. A version alone misses a node that is new.
-pub(super) async fn stale<'a>(
-    conn: &dyn Conn,
-    pin: &TreePin,
-    group: &[&'a Edit],
-) -> Result<Vec<&'a Edit>> {
-    let replaces =
-        |edit: &&Edit| matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_));
-    let edits: Vec<&Edit> = group.iter().copied().filter(replaces).collect();
-    let nodes = read(conn, pin, &edits).await?;
-    // An earlier edit may have taken away the permission to read.
-    let pairs = edits.into_iter().zip(nodes).filter_map(|(edit, node)| Some((edit, node.ok()?)));
-    Ok(pairs
-        .filter(|(edit, node)| !is_as_planned(edit, node.as_ref()))
-        .map(|(edit, _)| edit)
-        .collect())
-}
-
-/// Divides `edits` into runs that are sent together: a transaction, some ACLs, some subtrees, or one other edit.
-pub(super) fn groups<'a, 'b>(edits: &'a [&'b Edit]) -> Vec<&'a [&'b Edit]> {
-    let mut groups = Vec::new();
-    let mut rest = edits;
-    while !rest.is_empty() {
-        let acls = rest
-            .iter()
-            .take(MAX_CONCURRENT_ACLS)
-            .take_while(|edit| matches!(edit, Edit::SetAcl { .. }));
-        let trees = rest
-            .iter()
-            .take(MAX_CONCURRENT_TREES)
-            .take_while(|edit| matches!(edit, Edit::DeleteAll { .. }));
-        let mut batch = Batch::default();
-        for op in
-            rest.iter().take_while(|edit| edit.is_conditional()).map_while(|edit| operation(edit))
-        {
-            if !batch.can_add(std::slice::from_ref(&op)) {
-                break;
-            }
-            batch.extend([op]);
-        }
-        let (group, later) =
-            rest.split_at(acls.count().max(trees.count()).max(batch.ops.len()).max(1));
-        groups.push(group);
-        rest = later;
-    }
-    groups
-}
-
-/// Returns `edit` as a part of a transaction, if it can be one.
-fn operation(edit: &Edit) -> Option<MultiOp> {
-    let path = edit.path().clone();
-    match edit {
-        Edit::Create(node) => {
-            Some(MultiOp::Create { path, data: node.data.clone(), options: create_options(node) })
-        }
-        Edit::Set { before, data } => Some(MultiOp::Set {
-            path,
-            data: data.clone(),
-            version: Version::Exact(before.stat.version),
-        }),
-        Edit::Delete(node) => {
-            Some(MultiOp::Delete { path, version: Version::Exact(node.stat.version) })
-        }
-        Edit::Blind(op) => Some(op.clone()),
-        _ => None,
+        failure.map_or(Ok(()), Err)
     }
 }
 
-fn create_options(node: &Entry) -> CreateOptions {
-    let mode =
-        if node.stat.is_container() { Mode::Container } else { node.mode.unwrap_or_default() };
-    CreateOptions::from(mode).with_acl(node.acl.clone())
-}
-
-/// Sends one of the [`groups`], or a whole transaction, and returns the result of each edit.
-pub(super) async fn send(
-    conn: &dyn Conn,
-    pin: &TreePin,
-    group: &[&Edit],
-) -> Vec<Result<Option<Receipt>>> {
-    let ops: Vec<MultiOp> = group.iter().filter_map(|edit| operation(edit)).collect();
-    if let Some(MultiOp::Create { path, .. }) = ops.first()
-        && let Err(err) = create_cell_root(conn, path).await
-    {
-        return vec![Err(err); group.len()];
-    }
-    if !matches!(ops[..], [_, _, ..] | [MultiOp::Check { .. }]) {
-        let writes: Vec<_> = group.iter().map(|edit| send_alone(conn, pin, edit)).collect();
-        return futures::future::join_all(writes).await;
-    }
-    let sent = send_batch(conn, pin, ops.clone());
-    // All nodes that one transaction creates have the same `czxid`, which its reply may lack.
-    let created = group.iter().find(|edit| matches!(edit, Edit::Create(_)));
-    let created = created.map(|edit| conn.exists(edit.path()));
-    match sent.await {
-        Ok(Reply::Multi(replies)) if replies.len() == group.len() => {
-            let created = OptionFuture::from(created).await.and_then(|stat| stat.ok().flatten());
-            let czxid = created.map_or(0, |stat| stat.czxid);
-            let receipt = |(edit, reply): (&&Edit, MultiReply)| match reply {
-                MultiReply::Created { path, stat } => {
-                    Some(Receipt::of_data(&path, stat.map_or(czxid, |stat| stat.czxid), 0))
-                }
-                MultiReply::Set(stat) => Receipt::of_result(edit, &stat),
-                _ => None,
-            };
-            group.iter().zip(replies).map(receipt).map(Ok).collect()
-        }
-        Ok(_) => vec![Err(Error::unexpected_reply(OPERATION, "").after_write()); group.len()],
-        Err(err) => {
-            let index = err.index();
-            vec![Err(attribute_error(err, &ops, OPERATION).at_index(index)); group.len()]
-        }
-    }
-}
-
-/// Creates the node of a cell that has never been written, if `path` is directly below it. Plans leave it out, and also
-/// `/zk`, which is a plain node on a single ensemble.
-async fn create_cell_root(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
-    match path.parent().filter(|parent| is_cell(parent) || is_cell(path)) {
-        Some(parent) if conn.exists(&parent).await?.is_none() => ensure_path(conn, parent).await,
-        _ => Ok(()),
-    }
-}
-
-async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Result<Option<Receipt>> {
-    let sent = match (edit, operation(edit)) {
-        (_, Some(op)) => send_one(conn, pin, op),
-        (Edit::SetAcl { before, acl }, _) => {
-            let op = Op::SetAcl { acl: acl.clone(), version: Version::Exact(before.stat.aversion) };
-            pin.send(conn, Request::new(op, before.path.clone()))
-        }
-        (Edit::DeleteAll { path, .. }, _) => {
-            pin.sync(conn, path).await?;
-            return if_exists(remove_all(conn, path).await).map(|_| None);
-        }
-        _ => return raise(conn, pin, edit).await,
-    };
-    match (sent.await, edit) {
-        (Ok(Reply::Created(path, stat)), _) => Ok(Some(Receipt::of_data(&path, stat.czxid, 0))),
-        (Ok(Reply::Stat(stat)), _) => Ok(Receipt::of_result(edit, &stat)),
-        (Ok(_), _) => Ok(None),
-        (Err(err), Edit::Create(node)) if err.kind() == ErrorKind::TooLarge => {
-            create_in_two_writes(conn, pin, node).await.map(Some)
-        }
-        (Err(err), _) => Err(err),
-    }
-}
-
-/// Creates a node that is too large for one create, or finishes that.
-async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> Result<Receipt> {
-    let path = &node.path;
-    let existing =
-        if_exists(conn.get(path).await)?.map(|found| Entry::without_acl(path.clone(), found));
-    let written = match existing {
-        Some(existing) if is_half_created(node, &existing) => {
-            let set = MultiOp::Set {
-                path: path.clone(),
-                data: node.data.clone(),
-                version: Version::Exact(0),
-            };
-            send_one(conn, pin, set).await.map(drop)
-        }
-        _ => create_large(conn, pin, path, &node.data, &create_options(node)).await,
-    };
-    written.map_err(|err| {
-        let may_be_halfway = err.is_unavailable();
-        err.after_write_if(may_be_halfway)
-    })?;
-    let czxid = conn.exists(path).await.ok().flatten().map_or(0, |stat| stat.czxid);
-    Ok(Receipt::of_data(path, czxid, 1))
-}
-
-/// Raises a counter or a version from its present value.
-async fn raise(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Result<Option<Receipt>> {
-    let path = edit.path();
-    let node = conn.get(path).await?;
-    let mut ignore = drop;
-    let mut writer = SyncWriter::new(conn, &SyncOptions::default(), &mut ignore);
-    writer.add_pin(path, pin.clone());
-    let mut receipt = None;
-    match edit {
-        Edit::RaiseCounter { to, .. } => {
-            writer.raise_counter(path, to.saturating_sub(node.stat.next_sequence()), *to).await?;
-        }
-        Edit::RaiseVersion(wanted) if wanted.data == node.data => {
-            let from = node.stat.version.cast_unsigned();
-            let to = wanted.stat.version.cast_unsigned();
-            if from < to {
-                writer.raise_version(path, VersionRaise { from, to, data: node.data }).await?;
-                receipt = Some(Receipt::of_data(path, node.stat.czxid, wanted.stat.version));
-            }
-        }
-        _ => {}
-    }
-    writer.flush().await.map(|()| receipt)
+/// Whether the node of `edit` shows for good that the edit was applied. Servers delete containers and TTL nodes.
+fn is_lasting(edit: &Edit) -> bool {
+    matches!(edit, Edit::Create(Entry { mode: None, .. }) | Edit::Set { .. } | Edit::Delete(_))
 }

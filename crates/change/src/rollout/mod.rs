@@ -25,13 +25,13 @@
 //!
 //! # Who wins a race
 //!
-//! Other clients always win. Before each transaction, its nodes are read again, and must have the `czxid` and the
+//! Other clients always win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
 //! version that the plan saw. Each write is then conditional on that version. A write is rolled back only if this
 //! rollout was the last to write the node, or by field, if others have only changed other fields of its data.
 //!
 //! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
-//! ZooKeeper cannot tell two cases apart from these:
+//! In two cases, the write of another client cannot be detected:
 //!
 //! - In the round trip between that read and the write, a client deletes the node and creates it again, with the same
 //!   version.
@@ -41,13 +41,17 @@
 //!
 //! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB. A small change is therefore atomic
 //! in each cell, unless it changes ACLs or has blind edits, which are sent alone. A [`Plan::transaction`] is always one
-//! request. Nothing is atomic across cells.
+//! request. Nothing is atomic across cells. Up to 16 transactions are sent without waiting for a reply, but a delete
+//! always waits for the creates and sets before it.
 
 mod apply;
+mod edits;
+mod left;
 mod plan;
 mod planning;
 mod progress;
 mod reverse;
+mod send;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -57,15 +61,22 @@ use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
 use zkcells::unstable::tree::TreePin;
+use zkcells::{Conn, Error, ErrorKind, Result};
 
-pub use self::plan::{CellPlan, Edit, MAX_COUNTER_STEPS, Plan, cell_name};
+use self::apply::Part;
+pub use self::edits::{Edits, Page};
+pub use self::left::MAX_PROBLEMS;
+use self::left::{Copies, Left};
+pub(crate) use self::plan::key_of;
+pub use self::plan::{CellPlan, Edit, Plan, cell_name};
+pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
-    PlannedSync, missing_ancestors, plan_change, plan_create, plan_removal, plan_sync,
+    missing_ancestors, plan_change, plan_create, plan_removal, read_with_acl,
 };
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
-pub use self::reverse::Reversal;
-use zkcells::{Conn, Error, ErrorKind, Result};
+pub use self::reverse::{Reversal, may_become_readable};
+pub(crate) use self::send::{operations, send_ops};
 
 const OPERATION: &str = "rollout";
 
@@ -77,6 +88,9 @@ pub struct RolloutOptions {
     pub waves: Vec<usize>,
     /// How long ago the nodes of the plan were read.
     pub age: PlanAge,
+    /// Whether the plan is an undo. It then skips the edits that meet a conflict or are refused, and a failure does not
+    /// roll it back. Default: no.
+    pub is_undo: bool,
 }
 
 /// How long ago the nodes of a plan were read.
@@ -98,34 +112,30 @@ impl RolloutOptions {
 
 /// Keeps the journal of a rollout, and decides whether it goes on.
 pub trait Supervisor: Send + Sync {
-    /// Stores `event`, so that [`Rollout::replay`] can restore the state after a crash.
+    /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
     ///
     /// # Errors
     ///
     /// An error stops the rollout before its next write. It does not stop the writes that roll it back.
-    fn record(&self, event: &RolloutEvent) -> Result<()>;
+    fn record(&self, _event: &RolloutEvent) -> Result<()> {
+        Ok(())
+    }
 
-    /// Is called after each wave has been written, including the last. `left` is the number of cells after it.
+    /// Is called after each wave has been written, including the last. It gets the wave, and the number of cells after it.
     ///
     /// # Errors
     ///
     /// An error makes the rollout roll back all its writes.
-    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>>;
+    fn check<'a>(&'a self, _wave: &'a [CellPlan], _left: usize) -> BoxFuture<'a, Result<()>> {
+        future::ok(()).boxed()
+    }
 }
 
 /// A [`Supervisor`] without a journal and without checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsupervised;
 
-impl Supervisor for Unsupervised {
-    fn record(&self, _: &RolloutEvent) -> Result<()> {
-        Ok(())
-    }
-
-    fn check<'a>(&'a self, _: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
-        future::ok(()).boxed()
-    }
-}
+impl Supervisor for Unsupervised {}
 
 /// The state in which a rollout has left a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -189,7 +199,8 @@ pub struct Rollout {
 impl Rollout {
     /// Returns a rollout that has not begun.
     pub fn new(plan: Plan) -> Self {
-        let progress = plan.cells().iter().enumerate().map(CellProgress::new).collect();
+        let cells = plan.cells().iter().enumerate();
+        let progress = cells.map(|(at, cell)| CellProgress::new(at, cell, plan.is_move)).collect();
         Rollout { plan, progress, checked: 0, is_rolling_back: false }
     }
 
@@ -229,25 +240,34 @@ impl Rollout {
     }
 
     /// Returns each edit with its outcome, given the reports `cells` of the last run or rollback.
-    pub fn outcomes<'a>(&'a self, cells: &[CellReport]) -> Vec<(&'a Edit, CellOutcome)> {
-        let mut outcomes = Vec::new();
-        for ((plan, progress), report) in self.plan.cells().iter().zip(&self.progress).zip(cells) {
+    ///
+    /// For errors, see [`Edits`].
+    pub fn outcomes<'a>(
+        &'a self,
+        cells: &'a [CellReport],
+    ) -> impl Iterator<Item = Result<(Edit, CellOutcome)>> {
+        let cells = self.plan.cells().iter().zip(&self.progress).zip(cells);
+        cells.flat_map(|((plan, progress), report)| {
             let left: HashSet<&str> = report.problems.iter().map(Error::path).collect();
-            for (edit, state) in plan.edits.iter().zip(&progress.states) {
+            plan.edits.iter().zip(&progress.states).map(move |(edit, state)| {
+                let edit = edit?;
+                let is_left = left.contains(edit.path().as_str());
                 let outcome = match (state, report.outcome) {
-                    (EditState::Pending, _) => CellOutcome::Unchanged,
+                    (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
                     (EditState::RolledBack, _) => CellOutcome::RolledBack,
-                    (EditState::InDoubt, CellOutcome::Changed)
-                        if !left.contains(edit.path().as_str()) =>
-                    {
+                    (EditState::InDoubt, CellOutcome::Changed) if !is_left => {
                         CellOutcome::RolledBack
                     }
                     (_, outcome) => outcome,
                 };
-                outcomes.push((edit, outcome));
-            }
-        }
-        outcomes
+                Ok((edit, outcome))
+            })
+        })
+    }
+
+    /// Whether it has begun to roll back, so that it cannot go on.
+    pub fn is_rolling_back(&self) -> bool {
+        self.is_rolling_back
     }
 
     /// Returns the cells that have not been written and checked yet.
@@ -256,13 +276,14 @@ impl Rollout {
     }
 
     /// Returns the edits that are not known to be applied.
-    pub fn pending(&self) -> Plan {
+    ///
+    /// # Errors
+    ///
+    /// See [`Edits`].
+    pub fn pending(&self) -> Result<Plan> {
         let cells = self.plan.cells().iter().zip(&self.progress);
         let edits = cells.flat_map(|(plan, progress)| plan.edits.iter().zip(&progress.states));
-        edits
-            .filter(|(_, state)| **state != EditState::Applied)
-            .map(|(edit, _)| edit.clone())
-            .collect()
+        edits.filter(|(_, state)| **state != EditState::Applied).map(|(edit, _)| edit).collect()
     }
 
     /// Finds out what became of the writes in flight, and compares the whole plan with its nodes.
@@ -278,23 +299,6 @@ impl Rollout {
         let total = self.progress.len();
         self.each_cell(conn, self.checked..total, Stage::Compare, supervisor).await?;
         self.each_cell(conn, 0..total, Stage::Verify, supervisor).await
-    }
-
-    /// Returns events that restore the receipts and the applied edits, for a journal that has missed them.
-    pub fn progress_events(&self) -> Vec<RolloutEvent> {
-        let mut events = Vec::new();
-        for (cell, progress) in self.progress.iter().enumerate() {
-            let states = progress.states.iter().enumerate();
-            let edits =
-                states.filter(|(_, state)| **state == EditState::Applied).map(|(index, _)| index);
-            events.push(RolloutEvent::Wrote(progress.receipts.iter().cloned().collect()));
-            events.push(RolloutEvent::Edits {
-                cell,
-                edits: edits.collect(),
-                state: EditState::Applied,
-            });
-        }
-        events
     }
 
     /// Restores the state after `event`, which a [`Supervisor`] has recorded for the same plan.
@@ -315,10 +319,10 @@ impl Rollout {
     /// Treats the writes with these receipts as its own.
     ///
     /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
-    pub fn accept(&mut self, receipts: &[Receipt]) {
+    pub(crate) fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
             if let Some(progress) = self.progress_of(receipt.cell()) {
-                progress.receipts.insert(receipt.clone());
+                progress.accept(receipt);
             }
         }
     }
@@ -338,22 +342,16 @@ impl Rollout {
         options: &RolloutOptions,
         supervisor: &dyn Supervisor,
     ) -> RolloutReport {
+        for progress in self.progress.iter_mut().filter(|_| options.is_undo) {
+            let copies = if progress.is_move { Copies::Redundant } else { Copies::None };
+            progress.left = Some(Left::new(copies));
+        }
         let failure = self.apply(conn, options, supervisor).await.err();
-        let report = |plan: &CellPlan, outcome| CellReport {
-            cell: plan.cell.clone(),
-            outcome,
-            problems: Vec::new(),
-        };
-        let is_in_doubt = self.progress.iter().any(|it| it.states.contains(&EditState::InDoubt));
-        let cells = self.plan.cells().iter();
-        let cells = if failure.is_none() {
-            let outcome = |plan: &CellPlan| {
-                if plan.edits.is_empty() { CellOutcome::Unchanged } else { CellOutcome::Changed }
-            };
-            cells.map(|plan| report(plan, outcome(plan))).collect()
-        } else if self.plan.is_atomic() && is_in_doubt {
-            // Rolling back the edits that look applied could leave a part of the transaction.
-            cells.map(|plan| report(plan, CellOutcome::Unknown)).collect()
+        // A write in doubt may still arrive. A rollback would then leave a part of a transaction, or lose a moved node.
+        let must_wait = (self.plan.is_atomic() || self.plan.is_move)
+            && self.progress.iter().any(|it| it.states.contains(&EditState::InDoubt));
+        let cells = if failure.is_none() || options.is_undo || must_wait {
+            self.plan.cells().iter().zip(&self.progress).map(present_state).collect()
         } else {
             self.roll_back(conn, supervisor).await
         };
@@ -371,14 +369,19 @@ impl Rollout {
             return Err(err.with_detail("it was being rolled back, so it cannot go on"));
         }
         let total = self.progress.len();
-        let waves = waves(&options.waves, total, self.checked);
-        // With a single cell, nothing is written before the comparison that precedes each write.
-        if self.remaining().len() > 1 {
+        let sizes = if self.plan.is_move { &[1] } else { &options.waves[..] };
+        let waves = waves(sizes, total, self.checked);
+        // A single page is compared just before it is written.
+        let is_paged = self.remaining().iter().any(|cell| cell.edits.is_paged());
+        if self.remaining().len() > 1 || (is_paged && options.age == PlanAge::Unknown) {
             self.compare(conn, supervisor).await?;
         }
         let age = if total == 1 { options.age } else { PlanAge::Unknown };
         for wave in waves {
-            self.each_cell(conn, wave.clone(), Stage::Write(age), supervisor).await?;
+            if self.plan.is_move && !self.plan.is_atomic() {
+                self.copy(conn, wave.clone(), supervisor).await?;
+            }
+            self.each_cell(conn, wave.clone(), Stage::Write(Part::All(age)), supervisor).await?;
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
             supervisor.check(cells, total - wave.end).await?;
             if !options.waves.is_empty() {
@@ -386,6 +389,28 @@ impl Rollout {
             }
             supervisor.record(&RolloutEvent::Checked(wave.end))?;
             self.checked = wave.end;
+        }
+        Ok(())
+    }
+
+    /// Writes the copies of a move in `wave`. Before the first delete, checks that all copies and originals are as planned.
+    async fn copy(
+        &mut self,
+        conn: &dyn Conn,
+        wave: Range<usize>,
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        self.each_cell(conn, wave.clone(), Stage::Write(Part::BeforeDeletes), supervisor).await?;
+        let mut cells = self.plan.cells().iter().take(wave.end).skip(wave.start);
+        // The last wave has no deletes if they are another change.
+        if cells.any(|cell| cell.edits.counts().contains_key("delete"))
+            || wave.end == self.progress.len()
+        {
+            self.compare(conn, supervisor).await?;
+        }
+        let copies = self.progress.iter().filter_map(|it| Some(it.left.as_ref()?.copies)).max();
+        for left in self.progress.iter_mut().filter_map(|it| it.left.as_mut()) {
+            left.copies = copies.unwrap_or_default();
         }
         Ok(())
     }
@@ -403,7 +428,7 @@ impl Rollout {
         for (plan, progress) in all.take(cells.end).skip(cells.start) {
             tasks.push(match stage {
                 Stage::Compare => apply::compare(conn, plan, progress, supervisor).boxed(),
-                Stage::Write(age) => apply::write(conn, plan, progress, supervisor, age).boxed(),
+                Stage::Write(part) => apply::write(conn, plan, progress, supervisor, part).boxed(),
                 Stage::Verify => apply::verify(conn, plan, progress).boxed(),
             });
         }
@@ -428,23 +453,34 @@ impl Rollout {
     ///
     /// It only reads.
     pub async fn reversal(&self, conn: &dyn Conn) -> Reversal {
-        let cells = self.plan.cells().iter().zip(&self.progress);
-        let tasks: Vec<_> =
-            cells.map(|(plan, progress)| reverse::plan(conn, &plan.edits, progress)).collect();
         let mut all = Reversal::default();
-        for cell in future::join_all(tasks).await {
-            match cell {
-                Ok(cell) => {
-                    all.plan.extend(cell.edits);
-                    all.left.extend(cell.left);
-                }
-                Err(err) => all.unreachable.push(err),
+        all.plan.is_move = self.plan.is_move;
+        let mut copies = self.copies();
+        let mut cells: Vec<_> = self.plan.cells().iter().zip(&self.progress).enumerate().collect();
+        while !cells.is_empty() {
+            let wave = cells.split_off(last_wave(&self.plan, cells.len()));
+            let mut tasks = Vec::new();
+            for (_, (plan, progress)) in &wave {
+                tasks.push(reverse::plan(conn, &plan.edits, progress, copies));
+            }
+            let found = future::join_all(tasks).await;
+            for ((cell, (plan, progress)), found) in wave.into_iter().zip(found) {
+                copies = found.as_ref().map_or(copies.after_failure(), |found| found.left.copies);
+                let added = found.and_then(|found| {
+                    let edits = reverse::finished(&plan.edits, progress, &found.left)?;
+                    let state = EditState::RolledBack;
+                    all.finished.push(RolloutEvent::Edits { cell, edits, state });
+                    all.plan.append(found.plan);
+                    all.left.extend(found.left.errors);
+                    Ok(())
+                });
+                all.unreachable.extend(added.err());
             }
         }
         all
     }
 
-    /// Rolls back what was applied, in all cells at once. Nodes that other clients have written since are left.
+    /// Rolls back what was applied. Nodes that other clients have written since are left.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
@@ -461,18 +497,54 @@ impl Rollout {
         self.is_rolling_back = true;
         // A journal that fails must not keep a failed change in place.
         let _ = supervisor.record(&RolloutEvent::RollingBack);
-        let cells = self.plan.cells().iter().zip(&mut self.progress);
-        let tasks: Vec<_> = cells
-            .map(|(plan, progress)| reverse::roll_back(conn, plan, progress, supervisor))
-            .collect();
-        future::join_all(tasks).await
+        let mut reports = Vec::new();
+        let mut copies = self.copies();
+        let mut cells: Vec<_> = self.plan.cells().iter().zip(&mut self.progress).collect();
+        while !cells.is_empty() {
+            let mut tasks = Vec::new();
+            for (plan, progress) in cells.split_off(last_wave(&self.plan, cells.len())) {
+                tasks.push(reverse::roll_back(conn, plan, progress, supervisor, copies));
+            }
+            for (report, known) in future::join_all(tasks).await.into_iter().rev() {
+                reports.push(report);
+                copies = known;
+            }
+        }
+        reports.reverse();
+        reports
     }
+
+    /// Returns what a rollback assumes about the copies of a move before it has read the originals.
+    fn copies(&self) -> Copies {
+        let has_begun = self.progress.iter().any(CellProgress::has_sent);
+        if self.plan.is_move && has_begun { Copies::Redundant } else { Copies::None }
+    }
+}
+
+/// Returns the first cell of those that are rolled back next, among the first `cells` of `plan`.
+///
+/// A move goes back one cell at a time, so that the originals return before their copies are deleted.
+fn last_wave(plan: &Plan, cells: usize) -> usize {
+    if plan.is_move { cells.saturating_sub(1) } else { 0 }
+}
+
+/// Returns the report for a cell that is not rolled back.
+fn present_state((plan, progress): (&CellPlan, &CellProgress)) -> CellReport {
+    let outcome = if progress.states.contains(&EditState::InDoubt) {
+        CellOutcome::Unknown
+    } else if progress.states.contains(&EditState::Applied) {
+        CellOutcome::Changed
+    } else {
+        CellOutcome::Unchanged
+    };
+    let problems = progress.left.as_ref().map(|left| left.errors.clone()).unwrap_or_default();
+    CellReport { cell: plan.cell.clone(), outcome, problems }
 }
 
 #[derive(Clone, Copy)]
 enum Stage {
     Compare,
-    Write(PlanAge),
+    Write(Part),
     Verify,
 }
 

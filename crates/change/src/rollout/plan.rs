@@ -1,16 +1,20 @@
 //! `Plan`: writes by cell, each with the node that it replaces.
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
-use zkcells::tree::{Entry, Pair, Versions};
-use zkcells::unstable::tree::{hidden_acl, reveals};
-use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Stat, ZkPath};
+use zkcells::tree::{Entry, Versions};
+use zkcells::unstable::tree::hidden_acl;
+use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
 
-use super::OPERATION;
+use super::{Edits, OPERATION};
 
-/// The most steps by which one counter is raised. Each step is a write.
-pub const MAX_COUNTER_STEPS: u32 = 1_000_000;
+/// The most steps by which a rollback raises one counter. Each step is a write.
+const MAX_COUNTER_STEPS: u32 = 1_000_000;
+
+/// The `czxid` of a node that the plan has not read in this state, because an earlier edit creates it or sets its ACL.
+const PREDICTED_CZXID: i64 = -1;
 
 /// One write of a [`Plan`].
 ///
@@ -42,6 +46,8 @@ pub enum Edit {
         path: ZkPath,
         /// The next sequence number afterwards, at least.
         to: u32,
+        /// How far the plan saw the counter behind.
+        by: u32,
     },
     /// Raises the data version of a node to the version of this entry, if both have the same data.
     RaiseVersion(Entry),
@@ -84,7 +90,7 @@ impl Edit {
     }
 
     /// Returns the approximate number of bytes that the edit holds.
-    pub fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         let data = match self {
             Edit::Create(node) | Edit::Delete(node) | Edit::RaiseVersion(node) => node.data.len(),
             Edit::Set { before, data } => before.data.len() + data.len(),
@@ -103,37 +109,43 @@ impl Edit {
         Edit::Create(Entry::new(path, data, Stat::default()).with_acl(options.acl).with_mode(mode))
     }
 
+    /// Returns the edit that creates the missing ancestor `path`: empty, and with the default ACL.
+    pub fn create_parent(path: ZkPath) -> Edit {
+        Edit::create(path, Bytes::new(), CreateOptions::default())
+    }
+
     /// Whether the edit is conditional on its node, so that the node shows whether it was applied.
     pub(super) fn is_conditional(&self) -> bool {
         matches!(self, Edit::Create(_) | Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
     }
 
-    /// Returns the edits that give the target of `pair` the existence, data and ACL of its source.
-    pub fn of_pair(pair: Pair) -> Vec<Edit> {
-        let data_differs = pair.data_differs();
-        let acl_differs = pair.acl_differs();
-        match (pair.source, pair.target) {
-            (Some(mut source), None) => {
-                source.path = pair.path;
-                vec![Edit::Create(source)]
-            }
-            (None, Some(target)) => vec![Edit::Delete(target)],
-            (Some(source), Some(target)) => {
-                // New data must not be readable under the old ACL if the new one hides it.
-                let is_acl_first = acl_differs && reveals(&target.acl, &source.acl);
-                let mut edits = Vec::new();
-                if data_differs {
-                    edits.push(Edit::Set { before: target.clone(), data: source.data });
-                }
-                if acl_differs {
-                    edits.push(Edit::SetAcl { before: target, acl: source.acl });
-                }
-                if is_acl_first {
-                    edits.reverse();
-                }
-                edits
-            }
-            (None, None) => Vec::new(),
+    /// Whether the edit raises a counter or a version.
+    pub(super) fn is_raise(&self) -> bool {
+        matches!(self, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
+    }
+
+    /// Returns the edit that sets `acl`, after an earlier edit has given the node `earlier_acl` at `aversion`.
+    pub(crate) fn later_acl(
+        path: ZkPath,
+        earlier_acl: Vec<Acl>,
+        aversion: i32,
+        acl: Vec<Acl>,
+    ) -> Edit {
+        let stat = Stat { czxid: PREDICTED_CZXID, aversion, ..Stat::default() };
+        Edit::SetAcl { before: Entry::new(path, Bytes::new(), stat).with_acl(earlier_acl), acl }
+    }
+
+    /// Whether this is a [`later_acl`](Self::later_acl).
+    pub(crate) fn is_later_acl(&self) -> bool {
+        matches!(self, Edit::SetAcl { before, .. } if before.stat.czxid == PREDICTED_CZXID)
+    }
+
+    /// Turns a sequential create into the create of the node `path`, which it has made.
+    pub(super) fn number(&mut self, path: &ZkPath) {
+        if let Edit::Blind(MultiOp::Create { data, options, .. }) = self {
+            let mode = options.mode.ttl().map_or(Mode::Persistent, Mode::Ttl);
+            let options = CreateOptions::from(mode).with_acl(options.acl.clone());
+            *self = Edit::create(path.clone(), data.clone(), options);
         }
     }
 
@@ -188,48 +200,57 @@ pub(super) fn counter_too_high(node: &Entry) -> Option<Error> {
     Some(Error::new(OPERATION, &node.path, ErrorKind::TooLarge).with_detail(why))
 }
 
+/// Returns a hash that stands for `value` in sets with an entry for each edit, which saves most of their memory.
+pub(crate) fn key_of(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
 /// The edits of one cell, in the order in which they are written.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CellPlan {
     /// The name after `/zk/` in the paths. It is empty for other paths, as on a `ZkConn`.
     pub cell: String,
     /// The edits. Parents are created before their children, and deleted after them.
-    pub edits: Vec<Edit>,
+    pub edits: Edits,
     /// Whether the edits are one transaction, however large that is.
     pub is_atomic: bool,
 }
 
-impl CellPlan {
-    fn new(cell: &str, edits: Vec<Edit>) -> Self {
-        CellPlan { cell: cell.into(), edits, is_atomic: false }
-    }
-}
-
-/// Edits by cell. Fill it with [`extend`](Extend::extend), as the [module's example](super) does.
+/// Edits by cell. Cells are written in the order of their first edits. See the [module](super) for an example.
 ///
-/// Cells are written in the order of their first edits. Of several edits of the same kind to one node, the first counts.
+/// A plan may have any size, because all but the last few thousand edits of a cell are in a temporary file.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
+    /// Whether the deletes remove the originals of the nodes that the plan creates.
+    ///
+    /// The cells are then written one by one, and a rollback keeps the copies unless it can restore the originals.
+    pub is_move: bool,
     cells: Vec<CellPlan>,
     positions: HashMap<String, usize>,
+    /// The edits that [`extend`](Extend::extend) has added.
     known: HashSet<(&'static str, ZkPath)>,
     /// Whether the children of `/zk` are not cells: in one transaction, or if `/zk` itself is created or deleted.
     is_one_tree: bool,
 }
 
 impl Plan {
-    /// Returns the plan that applies `edits` in their order as one transaction. They must be creates, sets, deletes and
-    /// blind operations in one cell, and only blind operations may share a node.
+    /// Returns the plan that applies `edits` in their order as one transaction.
+    ///
+    /// They must be in one cell, and must not change ACLs or delete whole subtrees. Only blind operations, and the
+    /// counters of a new node, may share a node with another edit.
     pub fn transaction(edits: Vec<Edit>) -> Plan {
         if edits.is_empty() {
             return Plan::default();
         }
+        let edits = Edits::in_memory(edits);
         Plan {
             cells: vec![CellPlan { cell: String::new(), edits, is_atomic: true }],
             positions: HashMap::from([(String::new(), 0)]),
-            known: HashSet::new(),
             is_one_tree: true,
+            ..Plan::default()
         }
     }
 
@@ -243,9 +264,14 @@ impl Plan {
         &self.cells
     }
 
-    /// Returns all edits, cell by cell.
-    pub fn edits(&self) -> impl Iterator<Item = &Edit> {
-        self.cells.iter().flat_map(|cell| &cell.edits)
+    /// Returns all edits, cell by cell. For errors, see [`Edits`].
+    pub fn edits(&self) -> impl Iterator<Item = Result<Edit>> + Send {
+        self.cells.iter().flat_map(|cell| cell.edits.iter())
+    }
+
+    /// Returns the number of edits.
+    pub fn len(&self) -> usize {
+        self.cells.iter().map(|cell| cell.edits.len()).sum()
     }
 
     /// Whether there is nothing to write.
@@ -253,44 +279,98 @@ impl Plan {
         self.cells.is_empty()
     }
 
-    /// Moves the cells `names` to the front, in that order.
-    ///
-    /// A cell without edits is added unless the plan is empty, so that a canary is checked even if it has the change.
-    pub fn put_first(&mut self, names: &[String]) {
-        for name in names {
-            if !self.is_empty() && self.position(name).is_none() {
-                self.positions.insert(name.clone(), self.cells.len());
-                self.cells.push(CellPlan::new(name, Vec::new()));
+    /// Adds `edit`, even if the plan already has such an edit of its node.
+    pub fn push(&mut self, edit: Edit) {
+        if *edit.path() == Cells::PREFIX {
+            self.merge_cells();
+        }
+        if let Some(edits) = self.edits_of(cell_name(edit.path().as_str())) {
+            edits.push(edit);
+        }
+    }
+
+    /// Adds all edits of `other`, each behind the edits that its cell already has.
+    pub fn append(&mut self, other: Plan) {
+        if other.is_one_tree {
+            self.merge_cells();
+        }
+        for CellPlan { cell, edits, .. } in other.cells {
+            if let Some(own) = self.edits_of(&cell) {
+                own.append(edits);
             }
         }
-        let rank = |plan: &CellPlan| names.iter().position(|name| *name == plan.cell);
-        self.cells.sort_by_key(|plan| rank(plan).unwrap_or(names.len()));
+    }
+
+    /// Removes the cell `name`, and returns its edits.
+    pub fn remove_cell(&mut self, name: &str) -> Option<Edits> {
+        let removed = self.cells.remove(*self.positions.get(name)?);
+        self.update_positions();
+        Some(removed.edits)
+    }
+
+    /// Returns the edits of `cell`, which is added if it is new. It never returns `None`.
+    fn edits_of(&mut self, cell: &str) -> Option<&mut Edits> {
+        let position = self.position(cell).unwrap_or_else(|| {
+            let cell = if self.is_one_tree { String::new() } else { cell.to_owned() };
+            self.positions.insert(cell.clone(), self.cells.len());
+            self.cells.push(CellPlan { cell, edits: Edits::default(), is_atomic: false });
+            self.cells.len() - 1
+        });
+        self.cells.get_mut(position).map(|plan| &mut plan.edits)
+    }
+
+    pub(crate) fn is_one_tree(&self) -> bool {
+        self.is_one_tree
+    }
+
+    /// Makes the plan one tree, whose only cell has the name `""`.
+    pub(crate) fn merge_cells(&mut self) {
+        if !self.is_one_tree {
+            let cells = std::mem::take(&mut self.cells);
+            self.positions.clear();
+            self.is_one_tree = true;
+            self.append(Plan { cells, ..Plan::default() });
+        }
+    }
+
+    fn update_positions(&mut self) {
         let positions = self.cells.iter().enumerate();
         self.positions = positions.map(|(index, plan)| (plan.cell.clone(), index)).collect();
     }
 
-    /// Moves the counters and versions of each cell behind its other edits, which can then be one transaction.
+    /// Moves the cells `names` to the front, in that order.
     ///
-    /// A cell with new ACLs keeps its order, because they may forbid these writes.
+    /// A cell without edits is added unless the plan is empty, so that a canary is checked even if it has the change.
+    pub fn put_first(&mut self, names: &[String]) {
+        if self.is_empty() {
+            return;
+        }
+        for name in names {
+            self.edits_of(name);
+        }
+        let rank = |plan: &CellPlan| names.iter().position(|name| *name == plan.cell);
+        self.cells.sort_by_key(|plan| rank(plan).unwrap_or(names.len()));
+        self.update_positions();
+    }
+
+    /// Moves the counters and versions of each small cell behind its other edits, which can then be one transaction.
+    ///
+    /// A cell with new ACLs keeps its order, because they may forbid these writes. So does a move.
     pub fn put_counters_last(&mut self) {
         for CellPlan { edits, .. } in &mut self.cells {
-            if !edits.iter().any(|edit| matches!(edit, Edit::SetAcl { .. })) {
-                edits.sort_by_key(|it| {
-                    matches!(it, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
-                });
+            if !self.is_move
+                && !edits.counts().contains_key("acl")
+                && let Some(edits) = edits.only_page()
+            {
+                edits.sort_by_key(Edit::is_raise);
             }
         }
     }
 
     /// Replaces a sequential create by the create of the node `named`, which it has made.
     pub(super) fn name(&mut self, cell: usize, edit: usize, named: &str) {
-        let edit = self.cells.get_mut(cell).and_then(|cell| cell.edits.get_mut(edit));
-        if let (Some(edit), Ok(path)) = (edit, ZkPath::new(named))
-            && let Edit::Blind(MultiOp::Create { data, options, .. }) = edit
-        {
-            let mode = options.mode.ttl().map_or(Mode::Persistent, Mode::Ttl);
-            let options = CreateOptions::from(mode).with_acl(options.acl.clone());
-            *edit = Edit::create(path, data.clone(), options);
+        if let (Some(cell), Ok(path)) = (self.cells.get_mut(cell), ZkPath::new(named)) {
+            cell.edits.name(edit, path);
         }
     }
 
@@ -305,25 +385,12 @@ pub fn cell_name(path: &str) -> &str {
     below.and_then(|rest| rest.split('/').next()).unwrap_or_default()
 }
 
+/// Of several edits of the same kind to one node that are added in this way, the first counts.
 impl Extend<Edit> for Plan {
     fn extend<I: IntoIterator<Item = Edit>>(&mut self, edits: I) {
         for edit in edits {
-            if !self.known.insert((edit.name(), edit.path().clone())) {
-                continue;
-            }
-            if *edit.path() == Cells::PREFIX && !std::mem::replace(&mut self.is_one_tree, true) {
-                let edits = self.cells.drain(..).flat_map(|plan| plan.edits).collect();
-                self.cells = vec![CellPlan::new("", edits)];
-                self.positions = HashMap::from([(String::new(), 0)]);
-            }
-            let cell = cell_name(edit.path().as_str());
-            match self.position(cell).and_then(|index| self.cells.get_mut(index)) {
-                Some(plan) => plan.edits.push(edit),
-                None => {
-                    self.positions.insert(cell.into(), self.cells.len());
-                    let cell = cell.to_owned();
-                    self.cells.push(CellPlan::new(&cell, vec![edit]));
-                }
+            if self.known.insert((edit.name(), edit.path().clone())) {
+                self.push(edit);
             }
         }
     }
@@ -332,7 +399,9 @@ impl Extend<Edit> for Plan {
 impl FromIterator<Edit> for Plan {
     fn from_iter<I: IntoIterator<Item = Edit>>(edits: I) -> Self {
         let mut plan = Plan::default();
-        plan.extend(edits);
+        for edit in edits {
+            plan.push(edit);
+        }
         plan
     }
 }

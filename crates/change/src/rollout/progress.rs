@@ -7,8 +7,10 @@ use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::TreePin;
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
+use zkcells_wire::quota::STATS_NODE;
 
-use super::plan::cell_name;
+use super::left::Left;
+use super::plan::{cell_name, key_of};
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::merge;
 
@@ -24,6 +26,8 @@ pub enum EditState {
     Applied,
     /// It was applied and rolled back. Later attempts leave its node alone.
     RolledBack,
+    /// It belongs to an undo or a rollback, which goes on without it. This state is not recorded.
+    Skipped,
 }
 
 /// An entry in the journal of a rollout. It can be stored with serde.
@@ -75,7 +79,7 @@ enum WrittenVersion {
 
 impl Receipt {
     /// Returns the receipt for the write that gave the node with this `czxid` its data `version`.
-    pub fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
+    pub(super) fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
         Receipt { path: path.to_string(), czxid, version: WrittenVersion::Data(version) }
     }
 
@@ -83,29 +87,14 @@ impl Receipt {
         Receipt { path: path.to_string(), czxid, version: WrittenVersion::Acl(aversion) }
     }
 
-    /// Returns the receipt of the write `edit`, which has left its node with `stat`. Deletes and counters have none.
+    /// Returns the receipt of the write `edit`, which has left its node with `stat`. Deletes and sequence counters have none.
     pub(super) fn of_result(edit: &Edit, stat: &Stat) -> Option<Self> {
         match edit {
-            Edit::Create(_) | Edit::Set { .. } => {
+            Edit::Create(_) | Edit::Set { .. } | Edit::RaiseVersion(_) => {
                 Some(Receipt::of_data(edit.path(), stat.czxid, stat.version))
             }
             Edit::SetAcl { .. } => Some(Receipt::of_acl(edit.path(), stat.czxid, stat.aversion)),
             _ => None,
-        }
-    }
-
-    /// Returns the receipts that `edit` may have in a sync, which does not keep replies.
-    pub(crate) fn of_streamed(edit: &Edit) -> Vec<Self> {
-        match edit {
-            Edit::Create(new) => vec![Receipt::of_data(&new.path, 0, 0)],
-            Edit::Set { before: Entry { path, stat, .. }, .. } => {
-                vec![Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1))]
-            }
-            // A temporary ACL may come first.
-            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => (1..=2)
-                .map(|writes| Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(writes)))
-                .collect(),
-            _ => Vec::new(),
         }
     }
 
@@ -129,11 +118,16 @@ pub(super) struct CellProgress {
     cell: usize,
     /// One entry for each edit.
     pub(super) states: Vec<EditState>,
-    pub(super) receipts: HashSet<Receipt>,
+    /// The keys of the receipts.
+    receipts: HashSet<u64>,
+    /// See [`Plan::is_move`](super::Plan::is_move).
+    pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) names: Vec<(usize, String)>,
     pub(super) pin: TreePin,
     pub(super) evidence: Evidence,
+    /// If set, an edit that cannot be written is noted here and skipped. Otherwise it fails the rollout.
+    pub(super) left: Option<Left>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
 }
@@ -151,17 +145,53 @@ pub enum Evidence {
 }
 
 impl CellProgress {
-    pub(super) fn new((cell, plan): (usize, &CellPlan)) -> Self {
+    pub(super) fn new(cell: usize, plan: &CellPlan, is_move: bool) -> Self {
         let states = vec![EditState::Pending; plan.edits.len()];
         CellProgress {
             cell,
             states,
             receipts: HashSet::new(),
+            is_move,
             names: Vec::new(),
             pin: TreePin::default(),
             evidence: Evidence::default(),
+            left: None,
             unreachable: None,
         }
+    }
+
+    pub(super) fn state(&self, edit: usize) -> EditState {
+        self.states.get(edit).copied().unwrap_or(EditState::Pending)
+    }
+
+    /// Whether an edit may be in effect.
+    pub(super) fn has_sent(&self) -> bool {
+        self.states.iter().any(|state| matches!(state, EditState::InDoubt | EditState::Applied))
+    }
+
+    /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.
+    pub(super) fn skip(&mut self, position: usize, edit: &Edit, why: Error) -> Result<()> {
+        let Some(left) = &mut self.left else { return Err(why) };
+        if matches!(edit, Edit::Create(_)) {
+            left.miss_original();
+        }
+        left.add(edit, why.at(edit.path()));
+        self.set_states(&[position], EditState::Skipped);
+        Ok(())
+    }
+
+    /// Takes over the receipts and the pin of the writes that roll this cell back.
+    pub(super) fn adopt(&mut self, inverse: CellProgress) {
+        self.receipts.extend(inverse.receipts);
+        self.pin = inverse.pin;
+    }
+
+    pub(super) fn accept(&mut self, receipt: &Receipt) {
+        self.receipts.insert(key_of(receipt));
+    }
+
+    fn has(&self, receipt: Receipt) -> bool {
+        self.receipts.contains(&key_of(receipt))
     }
 
     pub(super) fn set_states(&mut self, edits: &[usize], state: EditState) {
@@ -206,32 +236,39 @@ impl CellProgress {
         if receipts.is_empty() {
             return Ok(());
         }
-        self.receipts.extend(receipts.iter().cloned());
+        self.receipts.extend(receipts.iter().map(key_of));
         supervisor.record(&RolloutEvent::Wrote(receipts))
     }
 
-    /// Whether the last write to the data of `node` has a receipt.
+    /// Whether the last write to the data of `node` has a receipt, or the evidence needs none.
     pub(super) fn has_written_data(&self, node: &Entry) -> bool {
-        let has =
-            |czxid| self.receipts.contains(&Receipt::of_data(&node.path, czxid, node.stat.version));
+        let has = |czxid| self.has(Receipt::of_data(&node.path, czxid, node.stat.version));
         self.evidence == Evidence::Content || has(node.stat.czxid) || has(0)
     }
 
     /// Whether the last write to the ACL of `node` has a receipt. A create writes the first ACL.
-    pub(super) fn has_written_acl(&self, node: &Entry) -> bool {
-        let has = |receipt| self.receipts.contains(&receipt);
-        self.evidence == Evidence::Content
-            || has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
-            || (node.stat.aversion == 0
-                && [node.stat.czxid, 0]
-                    .into_iter()
-                    .any(|czxid| has(Receipt::of_data(&node.path, czxid, 0))))
+    pub(super) fn has_acl_receipt(&self, node: &Entry) -> bool {
+        let has_created = |czxid| self.has(Receipt::of_data(&node.path, czxid, 0));
+        self.has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
+            || (node.stat.aversion == 0 && (has_created(node.stat.czxid) || has_created(0)))
+    }
+
+    /// Like [`is_as_planned`]. The original of a move must also have the sequence counter that its copy got.
+    pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
+        match (edit, node) {
+            (Edit::Delete(before), Some(node))
+                if self.is_move && node.stat.next_sequence() > before.stat.next_sequence() =>
+            {
+                false
+            }
+            _ => is_as_planned(edit, node),
+        }
     }
 }
 
-/// Whether the node of an ACL edit did not exist yet when the edit was planned.
-fn is_created_by_plan(before: &Entry) -> bool {
-    before.stat == Stat::default()
+/// Whether `node` has `data`. Servers write the usage of a quota themselves, so any data counts there.
+pub(super) fn has_data(node: &Entry, data: &[u8]) -> bool {
+    node.data == data || node.path.name() == STATS_NODE
 }
 
 /// Whether `node` is what remains if the create of the large node `new` stops after the first of its two writes.
@@ -252,24 +289,23 @@ fn follows(before: i32, after: i32) -> bool {
 /// Whether `node` is still the one that the plan saw for `edit`. `None` is a missing node.
 pub(super) fn is_as_planned(edit: &Edit, node: Option<&Entry>) -> bool {
     let Some(Entry { stat, .. }) = node else {
-        return match edit {
-            Edit::SetAcl { before, .. } => is_created_by_plan(before),
-            edit => !matches!(edit, Edit::Set { .. } | Edit::Delete(_)),
-        };
+        return edit.is_later_acl()
+            || !matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_));
     };
+    // The ACL version may still be lower, if earlier edits of the plan raise it.
+    let has_planned_acl = |before: &Entry| before.stat.aversion.wrapping_sub(stat.aversion) >= 0;
     match edit {
         Edit::Create(_) => false,
-        Edit::SetAcl { before, .. } if is_created_by_plan(before) => stat.aversion == 0,
         Edit::Set { before, .. } => {
             stat.czxid == before.stat.czxid && stat.version == before.stat.version
         }
         Edit::SetAcl { before, .. } => {
-            stat.czxid == before.stat.czxid && stat.aversion == before.stat.aversion
+            (stat.czxid == before.stat.czxid || edit.is_later_acl()) && has_planned_acl(before)
         }
         Edit::Delete(before) => {
             stat.czxid == before.stat.czxid
                 && stat.version == before.stat.version
-                && stat.aversion == before.stat.aversion
+                && has_planned_acl(before)
         }
         Edit::RaiseCounter { .. }
         | Edit::RaiseVersion(_)
@@ -278,14 +314,18 @@ pub(super) fn is_as_planned(edit: &Edit, node: Option<&Entry>) -> bool {
     }
 }
 
-/// Whether `node` is exactly what `edit` makes of the node that the plan saw.
+/// Whether `node` is exactly what `edit` makes of the node that the plan saw. ACLs that were not read are ignored.
 pub(super) fn is_result_of(edit: &Edit, node: Option<&Entry>) -> bool {
     let Some(node) = node else { return matches!(edit, Edit::Delete(_)) };
     let stat = &node.stat;
     match edit {
         Edit::Create(new) => {
-            let writes = if new.data.len() > MAX_REQUEST / 2 { 0..=1 } else { 0..=0 };
-            writes.contains(&stat.version) && !stat.is_ephemeral() && node.data == new.data
+            // A large node takes two writes, and a transaction may raise the version of a new node.
+            let is_large = new.data.len() > MAX_REQUEST / 2;
+            [0, i32::from(is_large), new.stat.version].contains(&stat.version)
+                && !stat.is_ephemeral()
+                && has_data(node, &new.data)
+                && (new.acl.is_empty() || node.acl.is_empty() || is_stored_acl(&new.acl, &node.acl))
         }
         Edit::Set { before, data } => {
             stat.czxid == before.stat.czxid
@@ -293,7 +333,7 @@ pub(super) fn is_result_of(edit: &Edit, node: Option<&Entry>) -> bool {
                 && node.data == *data
         }
         Edit::SetAcl { before, acl } => {
-            (stat.czxid == before.stat.czxid || is_created_by_plan(before))
+            (stat.czxid == before.stat.czxid || edit.is_later_acl())
                 && follows(before.stat.aversion, stat.aversion)
                 && is_stored_acl(acl, &node.acl)
         }
@@ -306,7 +346,7 @@ pub(super) fn is_in_place(edit: &Edit, node: Option<&Entry>) -> bool {
     match (edit, node) {
         // Servers delete containers and TTL nodes.
         (Edit::Create(new), None) => new.mode.is_some(),
-        (Edit::Create(new), Some(node)) => new.data.is_empty() || node.data == new.data,
+        (Edit::Create(new), Some(node)) => new.data.is_empty() || has_data(node, &new.data),
         (Edit::Set { before, data }, Some(node)) => {
             node.data == *data
                 || merge(&before.data, data, &node.data).is_some_and(|it| it == node.data)

@@ -3,21 +3,22 @@
 //! The writes follow from the present state of the nodes, not from a record of earlier attempts. So an attempt that
 //! was interrupted at any point is finished by the next one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use bytes::Bytes;
-use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{Entry, Versions};
-use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, Stat, ZkPath};
+use zkcells::unstable::tree::is_open;
+use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
-use super::apply::{MAX_CONCURRENT_ACLS, MAX_ROUNDS, groups, read, read_acl, send, stale};
-use super::plan::{counter_too_high, unrestorable};
+use super::apply::{self, MAX_ROUNDS, Part, add_acls, read};
+use super::left::{CHANGED, Copies, Left, stays};
+use super::plan::{counter_too_high, key_of, unrestorable};
 use super::progress::{
-    CellProgress, is_as_planned, is_half_created, is_placeholder, is_result_of, is_stored_acl,
+    CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
+    is_stored_acl,
 };
 use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditState, Evidence, OPERATION, Plan, Receipt,
-    Supervisor,
+    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
+    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::fields::merge;
 
@@ -27,98 +28,104 @@ use crate::fields::merge;
 pub struct Reversal {
     /// The writes that roll the rollout back.
     pub plan: Plan,
-    /// The nodes that stay as they are, and why.
+    /// The nodes that stay as they are, and why. See [`MAX_PROBLEMS`](super::MAX_PROBLEMS).
     pub left: Vec<Error>,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
+    /// What the journal of the rollout must record once `plan` is applied.
+    pub finished: Vec<RolloutEvent>,
 }
 
-/// The reversal of one cell.
+/// The reversal of one cell. Its hash maps are keyed by [`key_of`] a path.
 #[derive(Default)]
 pub(super) struct CellReversal {
-    pub(super) edits: Vec<Edit>,
-    pub(super) left: Vec<Error>,
+    pub(super) plan: Plan,
+    pub(super) left: Left,
     /// Whether an edit may have been applied although the node does not show it.
     has_doubt: bool,
     /// The counters to raise, after the children have been created.
-    counters: Vec<Edit>,
-    /// The final ACLs of restored nodes that forbid children, to set after all else.
-    acls: Vec<Edit>,
-    /// The nodes whose ACL is not rolled back. Their old data may be a secret, so it does not return either.
-    with_other_acl: HashSet<ZkPath>,
-    /// How many children of each node `edits` deletes.
-    deleted_children: HashMap<ZkPath, i32>,
+    counters: Plan,
+    /// The edits that replace the temporary ACLs which `plan` sets so far. They come last, unless the node is deleted
+    /// or gets its old ACL before.
+    last_acls: BTreeMap<ZkPath, Edit>,
+    /// How many children of each node `plan` deletes, and how many it creates.
+    deleted_children: HashMap<u64, i32>,
+    created_children: HashMap<u64, u32>,
+    /// The nodes that `plan` creates, as far as later inverses may depend on them.
+    restored: HashSet<u64>,
+    /// The version up to which the rollout may have raised each node.
+    raised_versions: HashMap<u64, u32>,
+    /// The ancestors of the current page's deleted nodes that are missing, too.
+    missing: BTreeSet<ZkPath>,
 }
 
 /// Reads the nodes of the edits that were sent, and returns the writes that roll them back.
+///
+/// `copies` is the result of the cells after this one.
 pub(super) async fn plan(
     conn: &dyn Conn,
-    edits: &[Edit],
+    edits: &Edits,
     progress: &CellProgress,
+    copies: Copies,
 ) -> Result<CellReversal> {
-    let sent = edits.iter().zip(&progress.states).rev();
-    let sent = sent.filter(|(_, state)| matches!(state, EditState::InDoubt | EditState::Applied));
-    let (sent, others): (Vec<_>, Vec<_>) = sent.partition(|(edit, _)| edit.is_conditional());
-    let (sent, states): (Vec<&Edit>, Vec<EditState>) =
-        sent.into_iter().map(|(edit, state)| (edit, *state)).unzip();
-    if let Some(err) = progress.unreachable.as_ref().filter(|_| !sent.is_empty()) {
-        return Err(err.clone());
+    let mut reversal = CellReversal { left: Left::new(copies), ..CellReversal::default() };
+    if !progress.has_sent() && copies != Copies::Redundant {
+        return Ok(reversal);
     }
-    let mut nodes = read(conn, &progress.pin, &sent).await?;
-    add_acls_of_new_nodes(conn, &sent, &mut nodes).await;
-    let mut reversal = CellReversal::default();
-    for (edit, state) in others {
-        let why = match edit {
-            Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
-                let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
-                Some(err.with_detail("the number of the new node is not known, so it stays"))
-            }
-            edit => edit.irreversibility(),
-        };
-        reversal.has_doubt |= why.is_some() && *state == EditState::InDoubt;
-        reversal.left.extend(why);
+    progress.unreachable.clone().map_or(Ok(()), Err)?;
+    for page in edits.pages().rev() {
+        reversal.add_page(conn, &page?, progress).await?;
     }
-    for ((edit, state), node) in sent.into_iter().zip(states).zip(nodes) {
-        match node {
-            Ok(node) => reversal.add(edit, state, node, progress),
-            Err(err) => {
-                if matches!(edit, Edit::SetAcl { .. }) {
-                    reversal.with_other_acl.insert(edit.path().clone());
-                }
-                reversal.left.push(err);
-            }
+    reversal.add_needed_counters()?;
+    for edit in std::mem::take(&mut reversal.last_acls).into_values() {
+        reversal.plan.push(edit);
+    }
+    Ok(reversal)
+}
+
+/// Returns the positions of the `edits` that need no further attempt, because their nodes are not `left`.
+///
+/// An edit in doubt that was not found may still arrive, so a later attempt looks again.
+pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> Result<Vec<usize>> {
+    let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
+    if left.is_empty() {
+        return Ok((0..edits.len()).filter(is_applied).collect());
+    }
+    let mut finished = Vec::new();
+    for (index, edit) in edits.iter().enumerate() {
+        if is_applied(&index) && !left.contains(edit?.path()) {
+            finished.push(index);
         }
     }
-    reversal.add_needed_counters();
-    reversal.edits.extend(reversal.acls.drain(..).rev());
-    Ok(reversal)
+    Ok(finished)
 }
 
 /// Adds the ACLs of the nodes that exist in the place of deleted ones, and of created ones, so that their deletes can be
 /// undone.
 async fn add_acls_of_new_nodes(
     conn: &dyn Conn,
-    edits: &[&Edit],
+    edits: &[(&Edit, EditState)],
     nodes: &mut [Result<Option<Entry>>],
+    evidence: Evidence,
 ) {
     let mut new = Vec::new();
-    for (edit, node) in edits.iter().zip(nodes) {
+    for ((edit, state), node) in edits.iter().zip(nodes) {
         let Ok(Some(node)) = node else { continue };
+        // A promotion or a restore resets ACL versions.
+        let has_first_acl = *state == EditState::Applied
+            && node.stat.aversion == 0
+            && evidence != Evidence::Content;
         let is_literal = |acl: &[Acl]| !acl.is_empty() && acl.iter().all(|it| it.scheme != "auth");
         match edit {
             Edit::Delete(before) if before.stat.czxid != node.stat.czxid => new.push(node),
-            Edit::Create(planned) if node.stat.aversion == 0 && is_literal(&planned.acl) => {
+            Edit::Create(planned) if has_first_acl && is_literal(&planned.acl) => {
                 node.acl.clone_from(&planned.acl);
             }
             Edit::Create(_) => new.push(node),
             _ => {}
         }
     }
-    let reads: Vec<_> = new.iter().map(|node| read_acl(conn, node.path.clone())).collect();
-    let found: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await;
-    for (node, found) in new.into_iter().zip(found) {
-        node.acl = found.map(|found| found.acl).unwrap_or_default();
-    }
+    add_acls(conn, new).await;
 }
 
 /// Returns the ACL under which the children of `node` can be created, if its own lets no client do that.
@@ -133,83 +140,150 @@ fn temporary_acl(node: &Entry) -> Option<Vec<Acl>> {
     (forbids_children && node.stat.next_sequence() > 0 && acl != node.acl).then_some(acl)
 }
 
+/// Returns the ACL that the inverse of `edit` sets, if `edit` replaces a temporary ACL.
+///
+/// Only the original command may open a protected node to all clients, so the inverse uses this session's credentials.
+fn temporary_acl_of(edit: &Edit) -> Option<Vec<Acl>> {
+    let Edit::SetAcl { before, acl } = edit else { return None };
+    let opens = |entry: &Acl| *entry == Acl::world(Perms::ALL) && !is_open(acl);
+    let entry = |entry: &Acl| if opens(entry) { Acl::creator(Perms::ALL) } else { entry.clone() };
+    edit.is_later_acl().then(|| before.acl.iter().map(entry).collect())
+}
+
 impl CellReversal {
-    fn add(&mut self, edit: &Edit, state: EditState, node: Option<Entry>, progress: &CellProgress) {
-        if is_as_planned(edit, node.as_ref()) {
-            return;
+    async fn add_page(
+        &mut self,
+        conn: &dyn Conn,
+        page: &Page,
+        progress: &CellProgress,
+    ) -> Result<()> {
+        let checks_originals = self.left.copies == Copies::Redundant;
+        let is_needed = |(edit, state): &(&Edit, EditState)| match state {
+            EditState::Pending => checks_originals && matches!(edit, Edit::Delete(_)),
+            state => matches!(state, EditState::InDoubt | EditState::Applied),
+        };
+        let needed = page.numbered().rev().map(|(index, edit)| (edit, progress.state(index)));
+        let needed: Vec<_> = needed.filter(is_needed).collect();
+        let edits: Vec<&Edit> = needed.iter().map(|(edit, _)| *edit).collect();
+        let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
+        let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
+        let nodes = read(conn, &progress.pin, &edits);
+        let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
+        let mut nodes = nodes?;
+        self.missing = missing;
+        add_acls_of_new_nodes(conn, &needed, &mut nodes, progress.evidence).await;
+        for ((edit, state), node) in needed.into_iter().zip(nodes) {
+            let is_there = match (edit, node) {
+                // Another client may have deleted an original that the move has not.
+                (Edit::Delete(original), node) if state == EditState::Pending => {
+                    node.ok().flatten().is_some_and(|node| node.stat.czxid == original.stat.czxid)
+                }
+                (_, node) => {
+                    self.add(edit, state, node, progress);
+                    !matches!(edit, Edit::Delete(_)) || !self.left.contains(edit.path())
+                }
+            };
+            if !is_there {
+                self.left.miss_original();
+            }
         }
+        Ok(())
+    }
+
+    /// Adds the inverse of `edit`, given its `node`.
+    fn add(
+        &mut self,
+        edit: &Edit,
+        state: EditState,
+        node: Result<Option<Entry>>,
+        progress: &CellProgress,
+    ) {
+        let path = edit.path();
+        match edit {
+            _ if !edit.is_conditional() => return self.add_unconditional(edit, state),
+            // The node has a temporary ACL by now, from the inverse of a later edit.
+            Edit::SetAcl { before, .. } if self.last_acls.contains_key(path) => {
+                if let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(path) {
+                    let inverse =
+                        Edit::SetAcl { before: temporary.clone(), acl: before.acl.clone() };
+                    self.restore_acl(edit, inverse);
+                }
+                return;
+            }
+            // This redoes a create with a temporary ACL, which the undo has set again before its delete.
+            Edit::SetAcl { before, acl } if self.restored.contains(&key_of(path)) => {
+                return self.set_acl_last(path, acl.clone(), 0, before.acl.clone());
+            }
+            _ => {}
+        }
+        let node = match node {
+            Ok(node) if is_as_planned(edit, node.as_ref()) => {
+                return self.resume_temporary_acl(edit, node);
+            }
+            Ok(node) => node,
+            Err(err) => return self.left.add(edit, err),
+        };
         let is_unconfirmed_result =
             state == EditState::InDoubt && is_result_of(edit, node.as_ref());
         let Some(node) = node else {
             return match edit {
-                Edit::Delete(before) => self.restore(before),
+                Edit::Delete(before) => self.restore(edit, before),
                 _ => self.leave(edit, state, "it has been deleted since"),
             };
         };
+        let by_content = progress.evidence == Evidence::Content;
+        let raised = self.raised_versions.get(&key_of(path));
+        let has_own_version = progress.has_written_data(&node)
+            || raised.is_some_and(|highest| node.stat.version.cast_unsigned() <= *highest);
         match edit {
             Edit::Create(new) => {
                 let is_own = is_unconfirmed_result
                     || (state == EditState::InDoubt && is_half_created(new, &node))
-                    || (progress.has_written_data(&node) && node.data == new.data);
-                let has_own_acl = node.stat.aversion == 0
-                    || progress.has_written_acl(&node)
+                    || (has_own_version && has_data(&node, &new.data));
+                // Without a planned ACL, the node has got the default ACL of its connection.
+                let has_own_acl = (node.stat.aversion == 0 && (!by_content || new.acl.is_empty()))
+                    || progress.has_acl_receipt(&node)
+                    || self.last_acls.contains_key(path)
                     || (!new.acl.is_empty() && is_stored_acl(&new.acl, &node.acl));
-                if !(is_own && has_own_acl) {
-                    self.leave(edit, state, CHANGED);
-                } else if node.stat.num_children
-                    > self.deleted_children.get(&node.path).copied().unwrap_or(0)
-                {
-                    self.leave(
-                        edit,
-                        EditState::Applied,
-                        "it has children that other clients have written",
-                    );
+                if is_own && has_own_acl {
+                    self.delete(edit, node);
                 } else {
-                    if let Some(parent) = node.path.parent() {
-                        *self.deleted_children.entry(parent).or_default() += 1;
-                    }
-                    self.edits.push(Edit::Delete(node));
+                    self.leave(edit, state, CHANGED);
                 }
             }
-            Edit::Set { before, .. }
-                if node.data == before.data && self.with_other_acl.contains(&node.path) => {}
-            Edit::Set { .. } if self.with_other_acl.contains(&node.path) => {
-                self.leave(edit, EditState::Applied, OTHER_ACL)
-            }
             Edit::Set { before, data } => {
-                if is_unconfirmed_result || (progress.has_written_data(&node) && node.data == *data)
-                {
-                    self.edits.push(Edit::Set { before: node, data: before.data.clone() });
-                } else if node.data != before.data {
-                    let is_same_node = node.stat.czxid == before.stat.czxid
-                        || progress.evidence == Evidence::Content;
-                    // A client that has written the same data again wants it to stay.
-                    let may_merge =
-                        is_same_node && state == EditState::Applied && node.data != *data;
-                    match may_merge.then(|| merge(data, &before.data, &node.data)).flatten() {
-                        Some(merged) if merged == node.data => {}
-                        Some(merged) => {
-                            self.edits.push(Edit::Set { before: node, data: merged.into() })
-                        }
-                        None => self.leave(edit, state, CHANGED),
+                let is_own = is_unconfirmed_result || (has_own_version && node.data == *data);
+                if !is_own && node.data == before.data {
+                    return;
+                }
+                let is_same_node = node.stat.czxid == before.stat.czxid || by_content;
+                // A client that has written the same data again wants it to stay.
+                let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
+                let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
+                match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
+                    Some(data) if data == node.data && !is_own => {}
+                    Some(data) => {
+                        self.push(edit, Edit::Set { before: node, data });
                     }
+                    None => self.leave(edit, state, CHANGED),
                 }
             }
             Edit::SetAcl { before, acl } => {
-                if is_unconfirmed_result
-                    || (progress.has_written_acl(&node) && is_stored_acl(acl, &node.acl))
+                let has_receipt = progress.has_acl_receipt(&node);
+                let is_own = is_unconfirmed_result
+                    || ((has_receipt || by_content) && is_stored_acl(acl, &node.acl));
+                if let Some(temporary) = temporary_acl_of(edit).filter(|_| is_own) {
+                    let aversion = node.stat.aversion.wrapping_add(1);
+                    self.set_acl_last(path, temporary.clone(), aversion, acl.clone());
+                    self.plan.push(Edit::SetAcl { before: node, acl: temporary });
+                } else if is_own {
+                    self.restore_acl(edit, Edit::SetAcl { before: node, acl: before.acl.clone() });
+                } else if has_receipt
+                    || is_stored_acl(&before.acl, &node.acl)
+                    || temporary_acl_of(edit).is_some_and(|acl| is_stored_acl(&acl, &node.acl))
                 {
-                    match edit.irreversibility() {
-                        Some(why) => {
-                            self.with_other_acl.insert(node.path);
-                            self.left.push(why);
-                        }
-                        None => {
-                            self.edits.push(Edit::SetAcl { before: node, acl: before.acl.clone() })
-                        }
-                    }
-                } else if !is_stored_acl(&before.acl, &node.acl) {
-                    self.with_other_acl.insert(node.path);
+                    self.resume_temporary_acl(edit, Some(node));
+                } else {
                     self.leave(edit, state, "its ACL has been changed since");
                 }
             }
@@ -226,76 +300,154 @@ impl CellReversal {
                     && is_placeholder(&node)
                     && !before.data.is_empty();
                 if has_old_acl && (may_fill || is_half_created(before, &node)) {
-                    self.edits.push(Edit::Set { before: node.clone(), data: before.data.clone() });
-                } else if node.data != before.data {
+                    self.plan.push(Edit::Set { before: node.clone(), data: before.data.clone() });
+                } else if !has_data(&node, &before.data) {
                     self.leave(edit, state, "it has been created again, with other data");
                 } else if !has_old_acl {
                     self.leave(edit, state, "it has been created again, with another ACL");
                 }
                 if has_temporary_acl {
-                    self.acls.push(Edit::SetAcl { before: node.clone(), acl: before.acl.clone() });
+                    self.set_acl_last(path, node.acl.clone(), 0, before.acl.clone());
                 }
                 if !node.stat.is_ephemeral() {
-                    self.raise_counters(before, Some(&node));
+                    self.raise_counters(edit, before, Some(&node));
                 }
             }
             _ => {}
         }
     }
 
-    /// Adds the counters to `edits`, except where the creates of the children raise them far enough.
-    fn add_needed_counters(&mut self) {
-        let mut created_children: HashMap<ZkPath, u32> = HashMap::new();
-        let created = self.edits.iter().filter(|edit| matches!(edit, Edit::Create(_)));
-        for parent in created.filter_map(|edit| edit.path().parent()) {
-            *created_children.entry(parent).or_default() += 1;
-        }
-        self.counters.retain(|edit| match edit {
-            Edit::RaiseCounter { path, to } => {
-                *to > created_children.get(path).copied().unwrap_or(0)
+    fn add_unconditional(&mut self, edit: &Edit, state: EditState) {
+        let why = match edit {
+            Edit::RaiseVersion(node) => {
+                self.raised_versions.insert(key_of(&node.path), node.stat.version.cast_unsigned());
+                None
             }
-            _ => true,
-        });
-        self.edits.append(&mut self.counters);
+            Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
+                let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
+                Some(err.with_detail("the number of the new node is not known, so it stays"))
+            }
+            edit => edit.irreversibility(),
+        };
+        if let Some(why) = why {
+            self.has_doubt |= state == EditState::InDoubt;
+            self.left.add(edit, why);
+        }
+    }
+
+    /// Adds the `inverse` of `edit`, unless what has stayed so far forbids that. Returns whether it was added.
+    fn push(&mut self, edit: &Edit, inverse: Edit) -> bool {
+        let objection = self.left.objection(&inverse);
+        match objection {
+            Some(why) => self.leave(edit, EditState::Applied, why),
+            None => self.plan.push(inverse),
+        }
+        objection.is_none()
+    }
+
+    /// Notes that the node `path` has the ACL `temporary` at `aversion`, and must end with `acl` if it stays.
+    fn set_acl_last(&mut self, path: &ZkPath, temporary: Vec<Acl>, aversion: i32, acl: Vec<Acl>) {
+        self.last_acls
+            .insert(path.clone(), Edit::later_acl(path.clone(), temporary, aversion, acl));
+    }
+
+    /// Notes the temporary ACL that `edit` replaces, if an earlier attempt has left it on `node`.
+    fn resume_temporary_acl(&mut self, edit: &Edit, node: Option<Entry>) {
+        if let (Edit::SetAcl { before, acl }, Some(node), Some(temporary)) =
+            (edit, node, temporary_acl_of(edit))
+            && [&temporary, &before.acl].iter().any(|acl| is_stored_acl(acl, &node.acl))
+        {
+            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, acl.clone());
+        }
+    }
+
+    /// Deletes the `node` that the edit `create` has made.
+    fn delete(&mut self, create: &Edit, mut node: Entry) {
+        let path = node.path.clone();
+        if node.stat.num_children > self.deleted_children.remove(&key_of(&path)).unwrap_or(0) {
+            let why = "it has children that other clients have written";
+            return self.leave(create, EditState::Applied, why);
+        }
+        if let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(&path) {
+            node.stat.aversion = temporary.stat.aversion;
+            node.acl.clone_from(&temporary.acl);
+        }
+        if self.push(create, Edit::Delete(node)) {
+            self.last_acls.remove(&path);
+            if let Some(parent) = path.parent() {
+                *self.deleted_children.entry(key_of(parent)).or_default() += 1;
+            }
+        }
+    }
+
+    /// Adds the `inverse` of the ACL change `edit`, unless the old ACL cannot or must not be restored.
+    fn restore_acl(&mut self, edit: &Edit, inverse: Edit) {
+        if let Some(why) = edit.irreversibility() {
+            self.left.add(edit, why);
+        } else if self.push(edit, inverse) {
+            self.last_acls.remove(edit.path());
+        }
+    }
+
+    /// Adds the counters to `plan`, except where the creates of the children raise them far enough.
+    fn add_needed_counters(&mut self) -> Result<()> {
+        for edit in self.counters.edits() {
+            let mut edit = edit?;
+            if let Edit::RaiseCounter { path, by, .. } = &mut edit {
+                let created = self.created_children.get(&key_of(&*path)).copied().unwrap_or(0);
+                *by = by.saturating_sub(created);
+            }
+            if !matches!(edit, Edit::RaiseCounter { by: 0, .. }) {
+                self.plan.push(edit);
+            }
+        }
+        Ok(())
     }
 
     fn leave(&mut self, edit: &Edit, state: EditState, why: &str) {
         self.has_doubt |= state == EditState::InDoubt;
-        self.left.push(stays(edit, why));
+        self.left.add(edit, stays(edit, why));
     }
 
-    fn restore(&mut self, before: &Entry) {
-        match unrestorable(before) {
-            Some(why) => self.left.push(why),
-            None => {
-                let mut node = before.clone();
-                if let Some(acl) = temporary_acl(before) {
-                    let new = Entry::new(node.path.clone(), Bytes::new(), Stat::default())
-                        .with_acl(acl.clone());
-                    self.acls.push(Edit::SetAcl {
-                        before: new,
-                        acl: std::mem::replace(&mut node.acl, acl),
-                    });
-                }
-                self.edits.push(Edit::Create(node));
-                self.raise_counters(before, None);
-            }
+    /// Creates the node `before` again, which `delete` has deleted.
+    fn restore(&mut self, delete: &Edit, before: &Entry) {
+        if let Some(why) = unrestorable(before) {
+            return self.left.add(delete, why);
         }
+        if let Some(parent) = before.path.parent() {
+            if self.missing.contains(&parent) && !self.restored.contains(&key_of(&parent)) {
+                let err = Error::new(OPERATION, &before.path, ErrorKind::NoNode);
+                let why = "its parent is missing; restore that first";
+                return self.left.add(delete, err.with_detail(why));
+            }
+            *self.created_children.entry(key_of(parent)).or_default() += 1;
+        }
+        let mut node = before.clone();
+        if let Some(acl) = temporary_acl(before) {
+            self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
+            node.acl = acl;
+        }
+        // A leaf matters only to an earlier edit of its ACL.
+        if before.stat.num_children > 0 || before.stat.aversion != 0 {
+            self.restored.insert(key_of(&before.path));
+        }
+        self.plan.push(Edit::Create(node));
+        self.raise_counters(delete, before, None);
     }
 
-    /// Adds the edits that raise the counters of `now` to match the deleted node `before`.
-    fn raise_counters(&mut self, before: &Entry, now: Option<&Entry>) {
+    /// Adds the edits that raise the counters of `now` to match the node `before`, which `delete` has deleted.
+    fn raise_counters(&mut self, delete: &Edit, before: &Entry, now: Option<&Entry>) {
         let to = before.stat.next_sequence();
-        let lags = to > now.map_or(0, |node| node.stat.next_sequence());
+        let by = to.saturating_sub(now.map_or(0, |node| node.stat.next_sequence()));
         let version = before.stat.version.cast_unsigned();
         let version_lags = Versions::Counters.include(before)
             && version > now.map_or(0, |node| node.stat.version.cast_unsigned())
             && now.is_none_or(|node| node.data == before.data);
-        if let Some(why) = counter_too_high(before).filter(|_| lags || version_lags) {
-            return self.left.push(why);
+        if let Some(why) = counter_too_high(before).filter(|_| by > 0 || version_lags) {
+            return self.left.add(delete, why);
         }
-        if lags {
-            self.counters.push(Edit::RaiseCounter { path: before.path.clone(), to });
+        if by > 0 {
+            self.counters.push(Edit::RaiseCounter { path: before.path.clone(), to, by });
         }
         if version_lags {
             self.counters.push(Edit::RaiseVersion(before.clone()));
@@ -303,129 +455,92 @@ impl CellReversal {
     }
 }
 
-const CHANGED: &str = "it has been written since";
-const OTHER_ACL: &str = "its old ACL does not return, which may have protected its old data";
-
-fn stays(edit: &Edit, why: &str) -> Error {
-    Error::new(OPERATION, edit.path(), ErrorKind::BadVersion)
-        .with_detail(format!("{why}, so it stays as it is"))
-}
-
-/// Rolls back all that can be rolled back in one cell.
+/// Rolls back all that can be rolled back in one cell. Returns its report, and what is now known about `copies`.
 pub(super) async fn roll_back(
     conn: &dyn Conn,
     cell: &CellPlan,
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
-) -> CellReport {
-    let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
+    copies: Copies,
+) -> (CellReport, Copies) {
     let mut was_changed = progress
         .states
         .iter()
         .any(|state| matches!(state, EditState::Applied | EditState::RolledBack));
-    let mut lost = Vec::new();
-    for round in 1..=MAX_ROUNDS {
-        let mut reversal = match plan(conn, &cell.edits, progress).await {
-            Ok(reversal) => reversal,
+    let mut round = 0;
+    let reversal = loop {
+        round += 1;
+        match attempt(conn, cell, progress, supervisor, copies).await {
+            Ok(done) if round == 1 && may_become_readable(&done.plan, &done.left.errors) => {
+                was_changed = true;
+            }
             // After a timeout, the cell has had its time.
             Err(err)
-                if err.is_transient()
-                    && !matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout) =>
-            {
-                lost = vec![err];
-                continue;
-            }
-            Err(err) => return report(CellOutcome::Unknown, vec![err]),
-        };
-        was_changed |= !reversal.edits.is_empty();
-        let edits: Vec<&Edit> = reversal.edits.iter().collect();
-        if let Err(err) = write_all(conn, &edits, &mut reversal.left, progress, supervisor).await {
-            lost = vec![err];
-            continue;
+                if round < MAX_ROUNDS
+                    && err.is_transient()
+                    && !matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout) => {}
+            result => break result,
         }
-        // A node may be readable again under its old ACL.
-        let is_denied = reversal.left.iter().any(|err| err.kind() == ErrorKind::NoAuth);
-        if round == 1 && is_denied && edits.iter().any(|edit| matches!(edit, Edit::SetAcl { .. })) {
-            continue;
-        }
-        let left: HashSet<&str> = reversal.left.iter().map(Error::path).collect();
-        let edits = cell.edits.iter().zip(&progress.states).enumerate();
-        let finished = edits.filter(|(_, (edit, state))| {
-            // An edit in doubt that was not found may still arrive, so a later attempt looks again.
-            **state == EditState::Applied && !left.contains(edit.path().as_str())
-        });
-        let finished = finished.map(|(index, _)| index).collect();
-        // A journal that fails must not keep a failed change in place.
-        let _ = progress.advance(finished, EditState::RolledBack, supervisor);
-        let outcome = match reversal {
-            CellReversal { has_doubt: true, .. } => CellOutcome::Unknown,
-            _ if !reversal.left.is_empty() => CellOutcome::Changed,
-            _ if was_changed => CellOutcome::RolledBack,
-            _ => CellOutcome::Unchanged,
-        };
-        return report(outcome, reversal.left);
-    }
-    report(CellOutcome::Unknown, lost)
+    };
+    let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
+    let CellReversal { plan, left, has_doubt, .. } = match reversal {
+        Ok(reversal) => reversal,
+        Err(err) => return (report(CellOutcome::Unknown, vec![err]), copies.after_failure()),
+    };
+    // A journal that fails must not keep a failed change in place.
+    let _ = finished(&cell.edits, progress, &left)
+        .and_then(|finished| progress.advance(finished, EditState::RolledBack, supervisor));
+    let outcome = if has_doubt {
+        CellOutcome::Unknown
+    } else if !left.is_empty() {
+        CellOutcome::Changed
+    } else if was_changed || !plan.is_empty() {
+        CellOutcome::RolledBack
+    } else {
+        CellOutcome::Unchanged
+    };
+    (report(outcome, left.errors), left.copies)
 }
 
-/// Writes `edits`, and adds those that servers refuse to `left`. Fails if a reply is missing.
-async fn write_all(
+/// Whether nodes that are `left` may be readable after the reversal `plan`, because it restores ACLs.
+pub fn may_become_readable(plan: &Plan, left: &[Error]) -> bool {
+    left.iter().any(|err| err.kind() == ErrorKind::NoAuth)
+        && plan.cells().iter().any(|cell| cell.edits.counts().contains_key("acl"))
+}
+
+/// Plans the reversal of `cell`, and writes it.
+async fn attempt(
     conn: &dyn Conn,
-    edits: &[&Edit],
-    left: &mut Vec<Error>,
+    cell: &CellPlan,
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
-) -> Result<()> {
-    let mut unsent: Vec<Vec<&Edit>> = groups(edits).into_iter().rev().map(<[_]>::to_vec).collect();
-    let mut with_other_acl = HashSet::new();
-    let mut is_just_read = true;
-    while let Some(mut group) = unsent.pop() {
-        let changed = if std::mem::take(&mut is_just_read) {
-            Vec::new()
-        } else {
-            stale(conn, &progress.pin, &group).await?
-        };
-        group.retain(|edit| {
-            let why = if changed.iter().any(|other| std::ptr::eq(*other, *edit)) {
-                CHANGED
-            } else if matches!(edit, Edit::Set { .. }) && with_other_acl.contains(edit.path()) {
-                OTHER_ACL
-            } else {
-                return true;
-            };
-            if matches!(edit, Edit::SetAcl { .. }) {
-                with_other_acl.insert(edit.path().clone());
-            }
-            left.push(stays(edit, why));
-            false
-        });
-        let results = send(conn, &progress.pin, &group).await;
-        let is_transaction = group.len() > 1 && !matches!(group.first(), Some(Edit::SetAcl { .. }));
-        let mut receipts: Vec<Receipt> = Vec::new();
-        let mut lost = None;
-        for (edit, result) in group.iter().zip(results) {
-            match result {
-                Ok(receipt) => receipts.extend(receipt),
-                Err(err) if err.may_have_applied() || err.is_unavailable() => {
-                    lost = Some(err.at_index(None))
-                }
-                // One edit has failed the whole transaction. Halving it finds that edit.
-                Err(_) if is_transaction => {
-                    let (first, second) = group.split_at(group.len() / 2);
-                    unsent.extend([second.to_vec(), first.to_vec()]);
-                    break;
-                }
-                Err(err) => {
-                    if matches!(edit, Edit::SetAcl { .. }) {
-                        with_other_acl.insert(edit.path().clone());
-                    }
-                    left.push(err.at_index(None));
-                }
-            }
-        }
-        // A journal that fails must not keep a failed change in place.
-        let _ = progress.keep(receipts, supervisor);
-        lost.map_or(Ok(()), Err)?;
+    copies: Copies,
+) -> Result<CellReversal> {
+    let mut reversal = plan(conn, &cell.edits, progress, copies).await?;
+    for inverse in reversal.plan.cells() {
+        let mut writing = CellProgress::new(0, inverse, progress.is_move);
+        writing.pin = progress.pin.clone();
+        writing.left = Some(Left::new(reversal.left.copies));
+        let supervisor = OnlyReceipts(supervisor);
+        let written =
+            apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
+                .await;
+        reversal.left.merge(writing.left.take().unwrap_or_default());
+        progress.adopt(writing);
+        written?;
     }
-    Ok(())
+    Ok(reversal)
+}
+
+/// Records the receipts of a rollback. Its other events are about the inverse plan, which is not in the journal.
+struct OnlyReceipts<'a>(&'a dyn Supervisor);
+
+impl Supervisor for OnlyReceipts<'_> {
+    fn record(&self, event: &RolloutEvent) -> Result<()> {
+        if matches!(event, RolloutEvent::Wrote(_)) {
+            // A journal that fails must not keep a failed change in place.
+            let _ = self.0.record(event);
+        }
+        Ok(())
+    }
 }

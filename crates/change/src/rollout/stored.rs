@@ -20,7 +20,7 @@ pub(super) enum StoredEdit {
     Set { before: StoredNode, data: StoredData },
     SetAcl { before: StoredNode, acl: StoredAcl },
     Delete(StoredNode),
-    RaiseCounter { path: String, to: u32 },
+    RaiseCounter { path: String, to: u32, by: u32 },
     RaiseVersion(StoredNode),
     BlindCreate { node: StoredNode, is_sequential: bool },
     BlindSet { path: String, data: StoredData, version: Option<i32> },
@@ -39,16 +39,26 @@ pub(super) struct StoredNode {
     path: String,
     data: StoredData,
     acl: StoredAcl,
+    #[serde(default, skip_serializing_if = "is_default")]
     czxid: i64,
+    #[serde(default, skip_serializing_if = "is_default")]
     version: i32,
+    #[serde(default, skip_serializing_if = "is_default")]
     cversion: i32,
+    #[serde(default, skip_serializing_if = "is_default")]
     aversion: i32,
+    #[serde(default, skip_serializing_if = "is_default")]
     children: i32,
+    #[serde(default, skip_serializing_if = "is_default")]
     owner: i64,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     container: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ttl: Option<Duration>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn store_data(data: Bytes) -> StoredData {
@@ -150,7 +160,9 @@ impl From<Edit> for StoredEdit {
                 Self::SetAcl { before: store_node(before), acl: store_acl(acl) }
             }
             Edit::Delete(node) => Self::Delete(store_node(node)),
-            Edit::RaiseCounter { path, to } => Self::RaiseCounter { path: path.to_string(), to },
+            Edit::RaiseCounter { path, to, by } => {
+                Self::RaiseCounter { path: path.to_string(), to, by }
+            }
             Edit::RaiseVersion(node) => Self::RaiseVersion(store_node(node)),
             Edit::Blind(op) => store_op(op),
             Edit::DeleteAll { path, nodes } => Self::DeleteAll { path: path.to_string(), nodes },
@@ -171,8 +183,8 @@ impl TryFrom<StoredEdit> for Edit {
                 Self::SetAcl { before: load_node(before)?, acl: load_acl(acl) }
             }
             StoredEdit::Delete(node) => Self::Delete(load_node(node)?),
-            StoredEdit::RaiseCounter { path, to } => {
-                Self::RaiseCounter { path: ZkPath::new(path)?, to }
+            StoredEdit::RaiseCounter { path, to, by } => {
+                Self::RaiseCounter { path: ZkPath::new(path)?, to, by }
             }
             StoredEdit::RaiseVersion(node) => Self::RaiseVersion(load_node(node)?),
             StoredEdit::BlindCreate { node, is_sequential } => {

@@ -40,7 +40,7 @@ async fn plan(conn: &dyn Conn) -> Plan {
         plan.extend(plan_change(conn, &path(cell, "added/leaf"), |_| Ok(Some("x"))).await.unwrap());
         let before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
         plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(Perms::FILE)] }]);
-        plan.extend(plan_removal(conn, &path(cell, "jobs"), ScanOptions::default()).await.unwrap());
+        plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
     }
     plan
 }
@@ -88,7 +88,7 @@ struct Journal {
 impl Journal {
     /// Returns the rollout as a new process would load it.
     fn load(&self, plan: &Plan) -> Rollout {
-        let stored = plan.edits().map(|edit| serde_json::to_string(edit).unwrap());
+        let stored = plan.edits().map(|edit| serde_json::to_string(&edit.unwrap()).unwrap());
         let mut rollout =
             Rollout::new(stored.map(|text| serde_json::from_str(&text).unwrap()).collect());
         self.lines
@@ -313,7 +313,8 @@ async fn applied(conn: &dyn Conn, edits: Vec<Edit>) -> Rollout {
 }
 
 async fn removed(conn: &dyn Conn, top: &str) -> Rollout {
-    applied(conn, plan_removal(conn, &path("a", top), ScanOptions::default()).await.unwrap()).await
+    let plan = plan_removal(conn, &path("a", top)).await.unwrap();
+    applied(conn, plan.edits().map(Result::unwrap).collect()).await
 }
 
 fn create_again(conn: &MemoryConn, path: &ZkPath, data: &str) {
@@ -327,7 +328,7 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
     let mut plan = Plan::default();
     for node in ["config", "jobs/kept"] {
         plan.extend(
-            plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 50_000]))).await.unwrap(),
+            plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 600_000]))).await.unwrap(),
         );
     }
     let rival = conn.ensemble().connect();
@@ -403,10 +404,6 @@ struct Colleague {
 }
 
 impl Supervisor for Colleague {
-    fn record(&self, _: &RolloutEvent) -> Result<()> {
-        Ok(())
-    }
-
     fn check<'a>(&'a self, wave: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
         if wave[0].cell != self.during {
             return future::ok(()).boxed();

@@ -1,34 +1,33 @@
-//! Makes a subtree equal to another tree.
+//! Plans the edits that make a subtree equal to another tree.
 //!
-//! One pass compares both trees, parents first, and creates and sets nodes on its way. When it leaves
-//! a node, it raises the sequence counter and sets the ACL. Deletes wait for the end of the pass.
+//! One pass compares both trees, parents first. The plan has five phases in each cell:
+//!
+//! 1. ACLs that must be in place before new data: stricter ones that hide it, or wider ones that allow writing it.
+//! 2. Creates and sets.
+//! 3. Deletes.
+//! 4. Sequence counters and versions.
+//! 5. The other ACLs, which might have forbidden these writes.
 
 pub(crate) mod overlap;
-pub(crate) mod writer;
+pub(crate) mod probe;
 
-use std::sync::OnceLock;
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{
-    Aspects, Consistency, Entries, Entry, Pair, PathFilter, ScanOptions, Scope, Source, Subtree,
-};
+use zkcells::tree::{Aspects, Consistency, Entry, Pair, PathFilter, Source, Subtree};
 use zkcells::unstable::tree::{
-    Reserved, check_root_identity, compared_scope, hidden_acl, is_more_open, is_open, may_replace,
-    pairs, reveals, root_identity,
+    COUNTER_STEP, Reserved, check_root_identity, compared_scope, hidden_acl, is_more_open, is_open,
+    may_replace, pairs, reveals, root_identity,
 };
-use zkcells::{
-    Acl, Conn, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
-};
+use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 
-use self::writer::{Needs, SyncWriter, VersionRaise};
-use crate::lost_write::AclChange;
-
-/// How many deletes one pass remembers. If there are more, another pass follows.
-const MAX_DELETES_PER_PASS: usize = if cfg!(test) { 100 } else { 200_000 };
+use self::probe::{Access, Needs, Prober};
+use crate::rollout::{Edit, MAX_PROBLEMS, Plan, Removal, missing_ancestors, with_acls};
 
 const OPERATION: &str = "sync";
 
-/// The options of [`sync`].
+/// The options of [`plan_sync`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SyncOptions {
@@ -36,59 +35,57 @@ pub struct SyncOptions {
     pub aspects: Aspects,
     /// Whether nodes that only the target has are kept. Default: they are deleted.
     pub keep_extra: bool,
-    /// Whether steps are only reported, and nothing is written. Default: no.
+    /// If set, only the extra nodes that match this filter are deleted.
+    pub deletable: Option<PathFilter>,
+    /// Whether the plan is only shown, so that nothing but reads is sent. Such a plan must not be applied. Default: no.
     pub dry_run: bool,
     /// New nodes are containers if their path in the target matches one of these filters.
     pub containers: Vec<PathFilter>,
     /// Versions are also raised if the path in the target matches one of these filters.
     pub versions_of: Vec<PathFilter>,
-    /// The ACL of new nodes if ACLs are not copied. Default: the connection's default ACL.
-    pub acl: Vec<Acl>,
     /// Whether ACLs are copied only where the copy would otherwise be more open than its source.
     ///
-    /// Other existing nodes then keep their ACLs, and new copies of open nodes get the default ACL. If
-    /// [`acl`](Self::acl) is set, all new nodes get that ACL. An existing node is skipped with its subtree if
-    /// the ACL of its source would give a client more permissions, or leave it without an administrator.
-    /// Default: ACLs are copied exactly.
+    /// Other existing nodes then keep their ACLs, and new copies of open nodes get the default ACL. An existing node is
+    /// skipped with its subtree if the ACL of its source would give a client more permissions, or leave it without an
+    /// administrator. Default: ACLs are copied exactly.
     pub only_restrict: bool,
-    /// Whether a session without credentials may leave a protected node open to all clients while it
-    /// writes that node. After an error it stays open. Default: such a subtree is skipped.
+    /// Whether a session without credentials may leave a protected node open to all clients while the plan
+    /// is applied. After an interruption it stays open. Default: such a subtree is skipped.
     pub open_temporarily: bool,
-    /// Whether each difference is reported as [`Step::Differs`]. A node to be deleted then has its ACL. Default: no.
-    pub report_differences: bool,
 }
 
-/// A step that [`sync`] has done. Writes are reported when the server has confirmed them.
-#[derive(Clone, Debug)]
+/// The result of [`plan_sync`].
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub enum Step {
-    /// One more node was compared.
-    Compared,
-    /// These nodes differ, and the target has not been written yet. See [`SyncOptions::report_differences`].
-    Differs(Box<Pair>),
-    /// The nodes that were reported as extra since the last such step are about to be deleted.
-    ///
-    /// It is reported only with [`SyncOptions::report_differences`], and not in a dry run.
-    Deleting,
-    /// The node was created.
-    Created(ZkPath),
-    /// The data of the node was replaced.
-    Set(ZkPath),
-    /// The ACL of the node was replaced.
-    AclSet(ZkPath),
-    /// The sequence counter of the node was raised by this number.
-    CounterRaised(ZkPath, u32),
-    /// The data version of the node was raised by this number.
-    VersionRaised(ZkPath, u32),
-    /// The node was deleted.
-    Deleted(ZkPath),
-    /// This node of the source was left out, because it is ephemeral.
-    Ephemeral(ZkPath),
-    /// A subtree was left as it is, or a node lost its TTL, for this reason. The result is partial.
-    Skipped(Error),
+pub struct PlannedSync {
+    /// The missing ancestors of the target, which other syncs may need, too.
+    pub ancestors: BTreeSet<ZkPath>,
+    /// The edits, which follow the creates of `ancestors`.
+    pub edits: Plan,
+    /// Why subtrees are left as they are. If there is one, the plan deletes nothing. See [`MAX_PROBLEMS`].
+    pub skipped: Vec<Error>,
+    /// The other ways in which the target will differ: parents of ephemeral nodes stay, and TTLs may be lost.
+    pub inexact: Vec<Error>,
+    /// The number of persistent nodes that only the target has, and that stay.
+    pub kept: usize,
+    /// The number of ephemeral nodes of the source, which are left out.
+    pub ephemerals: usize,
+    /// The number of steps by which counters and versions are raised. Each is a write.
+    pub steps: u64,
 }
 
-/// Makes `target` equal to `source`, and passes each step to `report`.
+impl PlannedSync {
+    /// Moves the creates of the ancestors and the edits to `plan`.
+    pub fn add_to(&mut self, plan: &mut Plan) {
+        plan.extend(std::mem::take(&mut self.ancestors).into_iter().map(Edit::create_parent));
+        plan.append(std::mem::take(&mut self.edits));
+    }
+}
+
+/// Gets each pair of nodes before it is planned. An error ends the planning.
+pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
+
+/// Returns the edits that make `target` equal to `source`.
 ///
 /// - Data and ACLs are exact, and so is [null data](zkcells::null) if both connections keep it.
 /// - Sequence counters are raised to the source's values, by creating and deleting a child once for
@@ -98,11 +95,6 @@ pub enum Step {
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].
-/// - Nothing is deleted before both trees were read to their end, and nothing if a part was unreadable.
-/// - A node that is too large for the target is skipped.
-/// - After a lost request or reply, the nodes of that write are read. It is sent again only if they are still as it
-///   expects them, so newer data of other clients stays. But if another client deletes a node that the lost write
-///   has created, the node is created again.
 ///
 /// No other client gains access to a copy that it lacks in the source, not even for a moment or after an
 /// error. While a protected node is written, its ACL may have one more entry, for the credentials of this
@@ -111,428 +103,407 @@ pub enum Step {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::tree::{self, Subtree};
-/// use zkcells_change::SyncOptions;
-/// use zkcells::{ConnExt, MemoryConn, Mode, Version};
-/// let old = MemoryConn::new();
-/// let new = MemoryConn::new();
-/// tree::create_all(&old, "/jobs/job-", "", Mode::PersistentSequential).await?;
-/// old.delete("/jobs/job-0000000000", Version::Any).await?;
+/// use zkcells::tree::Subtree;
+/// use zkcells::{ConnExt, MemoryEnsemble};
+/// use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
+/// let conn = MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
+/// let source = Subtree::at(&conn, "/a")?;
+/// let target = Subtree::at(&conn, "/b")?;
 ///
-/// let source = Subtree::at(&old, "/jobs")?;
-/// let target = Subtree::at(&new, "/jobs")?;
-/// zkcells_change::sync(&source, &target, &SyncOptions::default(), |step| println!("{step:?}")).await?;
-/// let (next, _) = new.create("/jobs/job-", "", Mode::PersistentSequential).await?;
-/// assert_eq!(next, "/jobs/job-0000000001");
+/// let mut plan = Plan::default();
+/// zkcells_change::plan_sync(&source, &target, &Default::default(), &mut |_| Ok(())).await?.add_to(&mut plan);
+/// let report = Rollout::new(plan).run(&conn, &Default::default(), &Unsupervised).await;
+/// assert!(report.failure.is_none());
+/// assert_eq!(conn.get("/b/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
 ///
 /// - `NoNode` if a root of `source` does not exist.
-/// - `InvalidAcl` if `source` is a backup without ACLs, unless [`Aspects::acl`] is off. Nothing is changed then.
+/// - `InvalidAcl` if `source` is a backup without ACLs, unless [`Aspects::acl`] is off.
 /// - `BadArguments` if one tree contains the other, or if the source is an ephemeral node and extra nodes
-///   would be deleted. Nothing is changed then. A dry run misses equal trees and overlaps that a chroot or
-///   a mount hides, because only a write can detect them. The target may be inside a whole ensemble or cell
-///   if the scope of `source` excludes it.
-/// - The first failed read or write, including when another client has changed the target meanwhile.
-/// - `WrongEnsemble` if the session of `target` ends, and no node at or above it shows that the next session reaches
-///   the same tree.
-/// - `Contended` if a confirmed write is gone after a reconnect, as after a restore. One write of each batch is checked.
-/// - `OutcomeUnknown` if a write keeps getting lost, or if its nodes are then unreadable or changed by another client.
+///   would be deleted. A dry run misses equal trees and overlaps that a chroot or a mount hides, because only a write
+///   can detect them. The target may be inside a whole ensemble or cell if the scope of `source` excludes it.
+/// - `Contended` if the source was deleted while it was read, so that unread nodes would look deleted.
+/// - The errors of `visit`, and of reads.
 ///
 /// # Cancel safety
 ///
-/// If it fails or the future is dropped, only some steps are done. Another call does the rest.
-pub async fn sync(
+/// It changes no data, children or permissions. Except in a dry run, it may send writes that always fail, to find out
+/// what the target accepts, and it may write the same ACL again, to find out whether the trees overlap.
+pub async fn plan_sync(
     source: &dyn Source,
     target: &Subtree<'_>,
     options: &SyncOptions,
-    mut report: impl FnMut(Step) + Send,
-) -> Result<()> {
-    let report = |step| {
-        report(step);
-        Ok(())
-    };
-    try_sync(source, target, options, report).await
-}
-
-/// Like [`sync()`], but if `report` fails for a [`Step::Differs`], that node is not written, and the sync ends.
-///
-/// # Errors
-///
-/// The first error of `report`, and those of `sync`.
-pub async fn try_sync(
-    source: &dyn Source,
-    target: &Subtree<'_>,
-    options: &SyncOptions,
-    mut report: impl FnMut(Step) -> Result<()> + Send,
-) -> Result<()> {
-    let refusal = OnceLock::new();
-    let mut report = |step| {
-        if let Err(err) = report(step) {
-            refusal.get_or_init(|| err);
-        }
-    };
-    let mut scope = compared_scope(source, &target.scope);
-    let reserved = Reserved::find(Some(target.conn), &scope).await;
-    scope.excluded.extend(reserved.map_err(|err| err.with_op(OPERATION))?.subtrees);
-    overlap::check(source, target, options).await?;
-    let mut writer = SyncWriter::new(target.conn, options, &mut report);
-    writer.pin(&scope).await.map_err(|err| err.with_op(OPERATION))?;
-    loop {
-        let mut pass = Pass {
-            writer,
+    visit: Visitor<'_>,
+) -> Result<PlannedSync> {
+    let planned = async {
+        let mut scope = compared_scope(source, &target.scope);
+        scope.excluded.extend(Reserved::find(Some(target.conn), &scope).await?.subtrees);
+        overlap::check(source, target, options).await?;
+        let pass = Pass {
+            source,
+            target,
             options,
-            refusal: &refusal,
-            excluded: &scope.excluded,
+            excluded: scope.excluded,
+            prober: Prober::new(target.conn, options.dry_run),
+            result: PlannedSync::default(),
+            phases: Phases::default(),
             open: Vec::new(),
-            extra: Vec::new(),
-            deferred_acls: Vec::new(),
+            new_top: None,
             skipped: None,
-            is_partial: false,
-            has_versions: source.has_stats(),
+            lacks_acls: false,
         };
-        let done = pass.run(source, target).await;
-        writer = pass.writer;
-        // Even after an error, so that all confirmed writes are reported.
-        let flushed = writer.flush().await;
-        let deleted = match (done, flushed) {
-            (Ok(deleted), Ok(())) => writer.verify().await.map(|()| deleted),
-            (Err(err), _) | (_, Err(err)) => Err(err),
-        };
-        let has_written = writer.has_written();
-        let deleted = deleted.map_err(|err| err.with_op(OPERATION).after_write_if(has_written))?;
-        if deleted < MAX_DELETES_PER_PASS || options.dry_run {
-            return Ok(());
-        }
-    }
+        pass.run(visit).await
+    };
+    planned.await.map_err(|err| err.with_op(OPERATION))
 }
 
-/// A target whose ACLs are always read, because a deleted node cannot be restored without its ACL.
-struct WithAcls<'a>(&'a Subtree<'a>);
-
-impl Source for WithAcls<'_> {
-    fn scope(&self) -> &Scope {
-        self.0.scope()
-    }
-
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        self.0.entries(roots, options.including_acls())
-    }
-
-    fn conn(&self) -> Option<&dyn Conn> {
-        Some(self.0.conn)
-    }
+/// The parts of the plan. See the [module](self).
+#[derive(Default)]
+struct Phases {
+    first_acls: Plan,
+    writes: Plan,
+    deletes: Removal,
+    counters: Plan,
+    last_acls: Plan,
 }
 
-/// The work on a node that is deferred until its children are done.
+/// A node of the source whose children are being compared.
 struct OpenNode {
     path: ZkPath,
-    counter_lag: u32,
-    /// The sequence counter of the source.
+    /// The sequence counter of the source, and how far the target is behind after the creates so far.
     counter: u32,
-    acl: Option<AclChange>,
-    /// The stat of a node that only the target has.
-    delete: Option<Stat>,
+    counter_lag: u32,
+    last_acl: Option<Edit>,
 }
 
-/// The state of one depth-first pass over both trees.
+/// The state of the depth-first pass over both trees.
 struct Pass<'a> {
-    writer: SyncWriter<'a>,
+    source: &'a dyn Source,
+    target: &'a Subtree<'a>,
     options: &'a SyncOptions,
-    /// The first error of the report.
-    refusal: &'a OnceLock<Error>,
-    excluded: &'a [ZkPath],
+    excluded: Vec<ZkPath>,
+    prober: Prober<'a>,
+    result: PlannedSync,
+    phases: Phases,
     /// The ancestors of the current node.
     open: Vec<OpenNode>,
-    /// Nodes to delete with their versions and `czxid`s, children first.
-    extra: Vec<(ZkPath, i32, i64)>,
-    /// ACLs to set after the deletes, because they might forbid them.
-    deferred_acls: Vec<AclChange>,
-    /// The root of the last subtree that could not be copied. Its descendants are ignored.
+    /// The top of the last subtree that is missing in the target.
+    new_top: Option<ZkPath>,
+    /// The root of the last subtree that cannot be copied. Its descendants are ignored.
     skipped: Option<ZkPath>,
-    /// Whether a subtree was skipped. The pass then deletes nothing.
-    is_partial: bool,
-    /// Whether the source has data versions.
-    has_versions: bool,
+    /// Whether a node to be deleted was read without its ACL.
+    lacks_acls: bool,
 }
 
+/// Why a subtree cannot be copied.
+type Skip = Option<Error>;
+
 impl Pass<'_> {
-    /// Runs the pass, and returns the number of deleted nodes.
-    async fn run(&mut self, source: &dyn Source, target: &Subtree<'_>) -> Result<usize> {
+    async fn run(mut self, visit: Visitor<'_>) -> Result<PlannedSync> {
+        let Pass { source, target, options, .. } = self;
         let mut identities = Vec::new();
         // A cut has been read completely, so it does not depend on its session any more.
-        let may_lose_nodes =
-            !self.options.keep_extra && !matches!(source.consistency(), Consistency::At(_));
-        for root in source.scope().roots.iter().filter(|_| may_lose_nodes) {
-            identities.push((root, root_identity(source, root).await?));
+        if !options.keep_extra && !matches!(source.consistency(), Consistency::At(_)) {
+            for root in &source.scope().roots {
+                identities.push((root, root_identity(source, root).await?));
+            }
         }
-        let SyncOptions { report_differences, keep_extra, dry_run, aspects, .. } = *self.options;
-        let with_acls = WithAcls(target);
-        let reports_deletes = report_differences && !keep_extra && !dry_run;
-        let mut pairs = pairs(source, if reports_deletes { &with_acls } else { target }, aspects);
+        let mut pairs = pairs(source, target, options.aspects);
         while let Some(pair) = pairs.next().await {
             match pair {
                 Ok(pair) => {
-                    self.check_source_top(source, &pair)?;
+                    visit(&pair)?;
                     self.enter(pair).await?;
                 }
-                Err(err) if err.kind() == ErrorKind::NoAuth => self.skip(err),
+                Err(err) if err.kind() == ErrorKind::NoAuth => note(&mut self.result.skipped, err),
                 Err(err) => return Err(err),
             }
         }
-        self.leave_until(None).await?;
-        self.writer.flush().await?;
-        let count = if self.is_partial { 0 } else { self.extra.len() };
-        if count > 0 {
-            for (root, before) in identities {
-                check_root_identity(source, root, before).await?;
-            }
-            if report_differences && !dry_run {
-                self.writer.report(Step::Deleting);
-                self.refusal.get().cloned().map_or(Ok(()), Err)?;
-            }
-            self.delete_extra().await?;
+        self.leave_until(None).await;
+        let Phases { first_acls, writes, deletes, counters, last_acls } = self.phases;
+        let mut deletes = deletes.finish();
+        if !self.result.skipped.is_empty() {
+            deletes = Plan::default();
         }
-        if count < MAX_DELETES_PER_PASS || self.options.dry_run {
-            for change in std::mem::take(&mut self.deferred_acls) {
-                self.writer.set_acl(change).await?;
-            }
+        for (root, before) in identities.into_iter().filter(|_| !deletes.is_empty()) {
+            check_root_identity(source, root, before).await?;
         }
-        Ok(count)
-    }
-
-    /// Fails if the whole source is an ephemeral node, because the target would only be deleted.
-    fn check_source_top(&self, source: &dyn Source, pair: &Pair) -> Result<()> {
-        match (&pair.source, &source.scope().roots[..]) {
-            (Some(entry), [root])
-                if entry.stat.is_ephemeral() && entry.path == *root && !self.options.keep_extra =>
-            {
-                let why = "it is ephemeral, and such nodes are not copied; name a persistent node";
-                Err(Error::new(OPERATION, root, ErrorKind::BadArguments).with_detail(why))
-            }
-            _ => Ok(()),
+        if self.lacks_acls {
+            deletes = with_acls(target.conn, deletes).await?;
         }
-    }
-
-    async fn delete_extra(&mut self) -> Result<()> {
-        for (path, version, czxid) in std::mem::take(&mut self.extra) {
-            self.writer.aim_at(&path, czxid);
-            let step = Step::Deleted(path.clone());
-            self.writer
-                .write(MultiOp::Delete { path, version: Version::Exact(version) }, step)
-                .await?;
+        for phase in [first_acls, writes, deletes, counters, last_acls] {
+            self.result.edits.append(phase);
         }
-        Ok(())
+        Ok(self.result)
     }
 
-    fn skip(&mut self, why: Error) {
-        self.is_partial = true;
-        self.writer.report(Step::Skipped(why.with_op(OPERATION)));
-    }
-
-    fn skip_subtree(&mut self, path: ZkPath, why: Error) {
-        self.skipped = Some(path);
-        self.skip(why);
-    }
-
-    /// Drops the ACL of the source of `pair`, unless the copy needs it for protection.
-    ///
-    /// Fails if the copy needs that ACL, but it must not replace the existing ACL.
-    fn forget_unneeded_acl(&self, pair: &mut Pair) -> Result<()> {
-        let Some(source) = &mut pair.source else { return Ok(()) };
-        let is_needed = match &pair.target {
-            None => self.options.acl.is_empty() && is_more_open(&Acl::open(), &source.acl),
-            Some(target) if !is_more_open(&target.acl, &source.acl) => false,
-            Some(target) if is_open(&source.acl) => !is_more_open(&source.acl, &target.acl),
-            Some(target) if may_replace(&target.acl, &source.acl) => true,
-            Some(_) => return Err(conflicting_acl(&pair.path)),
-        };
-        if !is_needed {
-            source.acl.clear();
-        }
-        Ok(())
-    }
-
-    /// Creates or updates the node of `pair`, and defers the work that must follow its children.
     async fn enter(&mut self, mut pair: Pair) -> Result<()> {
         let path = pair.path.clone();
-        self.writer.report(Step::Compared);
         if self.skipped.as_ref().is_some_and(|skipped| path.is_in(skipped)) {
             return Ok(());
         }
-        self.leave_until(Some(&path)).await?;
+        self.leave_until(Some(&path)).await;
         if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
-            self.writer.report(Step::Ephemeral(entry.path));
+            if self.source.scope().roots == [entry.path.clone()] && !self.options.keep_extra {
+                let why = "it is ephemeral, and such nodes are not copied; name a persistent node";
+                return Err(Error::new("", entry.path, ErrorKind::BadArguments).with_detail(why));
+            }
+            self.result.ephemerals += 1;
             // One of several roots: nothing says what its target should contain.
             if self.open.is_empty() {
                 self.skipped = Some(path);
                 return Ok(());
             }
         }
-        let may_open = self.options.open_temporarily
-            || pair.source.as_ref().is_some_and(|source| is_open(&source.acl));
-        if self.options.only_restrict
-            && let Err(why) = self.forget_unneeded_acl(&mut pair)
-        {
-            self.skip_subtree(path, why);
-            return Ok(());
+        if let (None, Some(extra)) = (&pair.source, &pair.target) {
+            self.add_extra(extra);
+        } else if let Some(why) = self.copy(pair).await? {
+            self.skipped = Some(path);
+            note(&mut self.result.skipped, why);
         }
-        if let Some(why) = skip_reason(&pair) {
-            self.skip_subtree(path, why);
-            return Ok(());
-        }
-        let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
-        let data_differs = pair.data_differs();
-        let acl_differs = pair.acl_differs();
-        let counter = pair.source.as_ref().map_or(0, |source| source.stat.next_sequence());
-        let mut open =
-            OpenNode { path: path.clone(), counter_lag, counter, acl: None, delete: None };
-        let mut raise = self.version_raise(&pair);
-        // The next pass reports the rest.
-        let may_delete = self.options.dry_run || self.extra.len() < MAX_DELETES_PER_PASS;
-        let is_extra = may_delete
-            && pair.source.is_none()
-            && pair.target.as_ref().is_some_and(|target| !target.stat.is_ephemeral());
-        let is_missing = pair.source.is_some() && pair.target.is_none();
-        let differs = data_differs || acl_differs || counter_lag > 0 || raise.is_some();
-        if self.options.report_differences && (is_extra || is_missing || differs) {
-            self.writer.report(Step::Differs(Box::new(pair.clone())));
-            self.refusal.get().cloned().map_or(Ok(()), Err)?;
-        }
-        match (pair.source, pair.target) {
-            (Some(source), None) => {
-                let needs =
-                    Needs { children: source.stat.next_sequence() > 0, write: raise.is_some() };
-                if let Some(why) = self.create(&mut open, source, needs, may_open).await? {
-                    self.skip_subtree(path, why);
-                    return Ok(());
-                }
-            }
-            (Some(Entry { data, acl, stat, .. }), Some(mut target)) => {
-                self.writer.aim_at(&path, target.stat.czxid);
-                let gets_content = data_differs || raise.is_some() || stat.next_sequence() > 0;
-                if acl_differs && gets_content && reveals(&target.acl, &acl) {
-                    if !self.writer.restrict(&mut target, &acl).await? && !may_open {
-                        self.skip_subtree(path.clone(), needs_credentials(&path));
-                        return Ok(());
-                    }
-                } else if acl_differs && (gets_content || target.stat.num_children > 0) {
-                    self.writer.add_permissions(&mut target, &acl).await?;
-                }
-                if data_differs {
-                    let step = Step::Set(path.clone());
-                    let version = Version::Exact(target.stat.version);
-                    let set = MultiOp::Set { path, data, version };
-                    if let Some(why) = self.writer.write_data(set, step).await? {
-                        self.skip(why);
-                        raise = None;
-                    }
-                }
-                let aversion = target.stat.aversion;
-                let change = AclChange { path: open.path.clone(), acl, aversion };
-                open.acl = acl_differs.then_some(change);
-            }
-            (None, Some(target)) if target.stat.is_ephemeral() => self.keep_ancestors(&path),
-            (None, Some(target)) => {
-                let stays =
-                    self.options.keep_extra || self.excluded.iter().any(|kept| kept.is_in(&path));
-                open.delete = (!stays).then_some(target.stat);
-            }
-            (None, None) => {}
-        }
-        if let Some(raise) = raise {
-            self.writer.raise_version(&open.path, raise).await?;
-        }
-        self.open.push(open);
         Ok(())
     }
 
-    /// Returns the writes that the version of the target needs once it has the data of the source.
-    fn version_raise(&self, pair: &Pair) -> Option<VersionRaise> {
-        let source = pair.source.as_ref().filter(|_| self.has_versions)?;
+    /// Plans a `node` that only the target has.
+    fn add_extra(&mut self, node: &Entry) {
+        let Entry { path, stat, .. } = node;
+        let may_delete = !self.options.keep_extra
+            && self.options.deletable.as_ref().is_none_or(|filter| filter.matches(path))
+            && !self.excluded.iter().any(|kept| kept.is_in(path));
+        if may_delete && !stat.is_ephemeral() {
+            self.lacks_acls |= node.acl.is_empty();
+            return self.phases.deletes.add(node.clone());
+        }
+        let ancestors = self.phases.deletes.keep(path);
+        self.result.kept += ancestors.len() + usize::from(!stat.is_ephemeral());
+        for ancestor in ancestors.into_iter().filter(|_| stat.is_ephemeral()) {
+            let why =
+                format!("it stays for the ephemeral node {path}; stop the owner of that node");
+            let err = Error::new("", ancestor.path, ErrorKind::NotEmpty).with_detail(why);
+            note(&mut self.result.inexact, err);
+        }
+    }
+
+    /// Plans a node of the source.
+    async fn copy(&mut self, mut pair: Pair) -> Result<Skip> {
+        let may_open = self.options.open_temporarily
+            || pair.source.as_ref().is_some_and(|source| is_open(&source.acl));
+        if self.options.only_restrict
+            && let Some(why) = forget_unneeded_acl(&mut pair)
+        {
+            return Ok(Some(why));
+        }
+        if let Some(why) = skip_reason(&pair) {
+            return Ok(Some(why));
+        }
+        let version_steps = self.version_steps(&pair);
+        let data_differs = pair.data_differs();
+        let acl_differs = pair.acl_differs();
+        let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
+        let Pair { path, source: Some(mut source), target, .. } = pair else { return Ok(None) };
+        source.path = path.clone();
+        if target.is_none() || data_differs {
+            let version = target.as_ref().map_or(0, |target| target.stat.version);
+            if let Some(why) = self.prober.too_large(&source, version).await? {
+                return Ok(Some(why));
+            }
+        }
+        let counter = source.stat.next_sequence();
+        let needs = Needs { children: counter > 0, write: data_differs || version_steps > 0 };
+        let raise = (version_steps > 0).then(|| Edit::RaiseVersion(source.clone()));
+        let mut open = OpenNode { path, counter, counter_lag, last_acl: None };
+        let skip = match target {
+            None => self.create(&mut open, source, needs, may_open).await?,
+            Some(mut target) => {
+                let mut skip = None;
+                if acl_differs {
+                    skip = self.set_acl(&mut open, &target, source.acl, needs, may_open).await?;
+                }
+                if data_differs && skip.is_none() {
+                    target.acl.clear();
+                    self.phases.writes.push(Edit::Set { before: target, data: source.data });
+                }
+                skip
+            }
+        };
+        if skip.is_none() {
+            self.result.steps += u64::from(version_steps);
+            if let Some(raise) = raise {
+                self.phases.counters.push(raise);
+            }
+            self.open.push(open);
+        }
+        Ok(skip)
+    }
+
+    /// Returns how many writes the version of the target needs once it has the data of the source.
+    fn version_steps(&self, pair: &Pair) -> u32 {
+        let Some(source) = pair.source.as_ref().filter(|_| self.source.has_stats()) else {
+            return 0;
+        };
         let is_wanted = self.options.aspects.versions.include(source)
             || self.options.versions_of.iter().any(|filter| filter.matches(&pair.path));
         let version = pair.target.as_ref().map_or(0, |target| target.stat.version.cast_unsigned());
         let from = version.saturating_add(pair.data_differs().into());
-        let to = source.stat.version.cast_unsigned();
-        (is_wanted && from < to).then(|| VersionRaise { from, to, data: source.data.clone() })
+        if is_wanted { source.stat.version.cast_unsigned().saturating_sub(from) } else { 0 }
     }
 
-    /// Cancels the deletes of the ancestors of `ephemeral`, which cannot be deleted while it exists.
-    fn keep_ancestors(&mut self, ephemeral: &ZkPath) {
-        for open in &mut self.open {
-            if open.delete.take().is_some() {
-                let why = format!(
-                    "it stays for the ephemeral node {ephemeral}; stop the owner of that node"
-                );
-                let err = Error::new(OPERATION, &open.path, ErrorKind::NotEmpty).with_detail(why);
-                self.writer.report(Step::Skipped(err));
-            }
-        }
-    }
-
-    /// Creates `node`, and notes its ACL if that must be set later. Returns why it was left out, if it was.
+    /// Plans the create of `node`, and notes its ACL in `open` if that must be set later.
     async fn create(
         &mut self,
-        node: &mut OpenNode,
-        source: Entry,
+        open: &mut OpenNode,
+        mut node: Entry,
         needs: Needs,
         may_open: bool,
-    ) -> Result<Option<Error>> {
+    ) -> Result<Skip> {
         let path = node.path.clone();
-        match self.open.last_mut() {
-            Some(parent) => parent.counter_lag = parent.counter_lag.saturating_sub(1),
-            None => self.writer.create_ancestors(&path).await?,
+        let mut ancestors = BTreeSet::new();
+        if self.open.is_empty() {
+            ancestors = missing_ancestors(self.target.conn, std::slice::from_ref(&path)).await;
         }
-        let is_container = source.stat.is_container()
-            || self.options.containers.iter().any(|filter| filter.matches(&path));
-        let mode = if is_container { Mode::Container } else { source.mode.unwrap_or_default() };
-        let acl = if source.acl.is_empty() { self.options.acl.clone() } else { source.acl };
-        let extra_entry = self.writer.missing_permissions(&path, &acl, needs).await?;
-        if extra_entry == Some(Acl::world(Perms::ALL)) && !may_open {
+        let new_top = match self.new_top.take().filter(|top| path.is_in(top)) {
+            Some(top) => self.new_top.insert(top),
+            None => self.new_top.insert(ancestors.first().unwrap_or(&path).clone()),
+        };
+        let access = self.prober.access(new_top, &node.acl, needs).await?;
+        if access == Access::OnlyIfOpen && !may_open {
             return Ok(Some(needs_credentials(&path)));
         }
-        let final_acl = || AclChange { path: path.clone(), acl: acl.clone(), aversion: 0 };
-        node.acl = extra_entry.is_some().then(final_acl);
-        let options =
-            CreateOptions::from(mode).with_acl(acl.into_iter().chain(extra_entry).collect());
-        let step = Step::Created(path.clone());
-        self.writer.write_data(MultiOp::Create { path, data: source.data, options }, step).await
+        if node.mode.is_some_and(|mode| mode.ttl().is_some())
+            && !self.prober.accepts_ttls(new_top).await?
+        {
+            node.mode = None;
+            let why =
+                "it is created without its TTL, which needs zookeeper.extendedTypesEnabled=true";
+            let err = Error::new("", &path, ErrorKind::Unsupported).with_detail(why);
+            note(&mut self.result.inexact, err);
+        }
+        if node.stat.is_container() || self.options.containers.iter().any(|it| it.matches(&path)) {
+            node.mode = Some(Mode::Container);
+        }
+        if let Some(entry) = access.extra_entry() {
+            let acl = node.acl.clone();
+            node.acl.push(entry);
+            open.last_acl = Some(Edit::later_acl(path, node.acl.clone(), 0, acl));
+        }
+        if let Some(parent) = self.open.last_mut() {
+            parent.counter_lag = parent.counter_lag.saturating_sub(1);
+        }
+        node.stat = Stat { version: node.stat.version, ..Stat::default() };
+        self.result.ancestors.append(&mut ancestors);
+        self.phases.writes.push(Edit::Create(node));
+        Ok(None)
+    }
+
+    /// Plans the change of the ACL of `target` to `acl`: before its other writes, after them, or in two steps.
+    async fn set_acl(
+        &mut self,
+        open: &mut OpenNode,
+        target: &Entry,
+        acl: Vec<Acl>,
+        mut needs: Needs,
+        may_open: bool,
+    ) -> Result<Skip> {
+        let path = &target.path;
+        let gets_content = needs.children || needs.write;
+        needs.children |= target.stat.num_children > 0;
+        let missing = path.child(COUNTER_STEP);
+        let first = if gets_content && reveals(&target.acl, &acl) {
+            let mut first = acl.clone();
+            // Neither ACL may show the data that belongs to the other.
+            first
+                .retain(|entry| !needs.write || !reveals(std::slice::from_ref(entry), &target.acl));
+            let access = if first == acl {
+                self.prober.access(&missing, &acl, needs).await?
+            } else {
+                self.prober.access_as_creator(&missing).await?
+            };
+            match access {
+                Access::OnlyIfOpen if may_open => None,
+                Access::OnlyIfOpen => return Ok(Some(needs_credentials(path))),
+                access => Some(first.into_iter().chain(access.extra_entry()).collect()),
+            }
+        } else if needs.children || needs.write {
+            with_write_permissions(&target.acl, &acl).filter(|_| !self.options.dry_run)
+        } else {
+            None
+        };
+        let before =
+            Entry::new(path.clone(), Bytes::new(), target.stat).with_acl(target.acl.clone());
+        let Some(first) = first else {
+            open.last_acl = Some(Edit::SetAcl { before, acl });
+            return Ok(None);
+        };
+        if first != acl {
+            let aversion = before.stat.aversion.wrapping_add(1);
+            open.last_acl = Some(Edit::later_acl(path.clone(), first.clone(), aversion, acl));
+        }
+        self.phases.first_acls.push(Edit::SetAcl { before, acl: first });
+        Ok(None)
     }
 
     /// Finishes the open nodes that are not ancestors of `next`.
-    async fn leave_until(&mut self, next: Option<&ZkPath>) -> Result<()> {
-        while let Some(open) =
+    async fn leave_until(&mut self, next: Option<&ZkPath>) {
+        while let Some(OpenNode { path, counter, counter_lag, last_acl }) =
             self.open.pop_if(|open| next.is_none_or(|next| !next.is_in(&open.path)))
         {
-            self.writer.raise_counter(&open.path, open.counter_lag, open.counter).await?;
-            if let Some(change) = open.acl {
-                match self.extra.last() {
-                    // The next pass sets it.
-                    _ if self.extra.len() == MAX_DELETES_PER_PASS && !self.options.dry_run => {}
-                    Some((path, ..)) if path.is_in(&open.path) => self.deferred_acls.push(change),
-                    _ => self.writer.set_acl(change).await?,
-                }
-            } else if let Some(stat) = open.delete {
-                if self.options.dry_run
-                    && self.extra.len() == MAX_DELETES_PER_PASS
-                    && !self.is_partial
-                {
-                    self.delete_extra().await?;
-                }
-                if self.extra.len() < MAX_DELETES_PER_PASS {
-                    self.extra.push((open.path, stat.version, stat.czxid));
-                }
+            // `/zk` may be the virtual list of cells, which has no counter.
+            if counter_lag > 0
+                && (path != Cells::PREFIX || self.target.conn.session(&path).await.is_ok())
+            {
+                self.result.steps += u64::from(counter_lag);
+                self.phases.counters.push(Edit::RaiseCounter {
+                    path,
+                    to: counter,
+                    by: counter_lag,
+                });
+            }
+            if let Some(edit) = last_acl {
+                self.phases.last_acls.push(edit);
             }
         }
-        Ok(())
     }
 }
 
-/// Returns why the source of `pair` cannot be copied, or `None` if it can.
-fn skip_reason(pair: &Pair) -> Option<Error> {
+/// Returns `old` with the permissions to write that only `new` gives, if there are any. The writes may need either.
+fn with_write_permissions(old: &[Acl], new: &[Acl]) -> Option<Vec<Acl>> {
+    let to_write = |entry: &Acl| {
+        let perms = entry.perms & (Perms::WRITE | Perms::CREATE | Perms::DELETE);
+        Acl::new(perms, &*entry.scheme, &*entry.id)
+    };
+    let mut added: Vec<_> = new.iter().map(to_write).collect();
+    added.retain(|entry| is_more_open(std::slice::from_ref(entry), old));
+    (!added.is_empty()).then(|| [old, &added].concat())
+}
+
+fn note(problems: &mut Vec<Error>, why: Error) {
+    if problems.len() < MAX_PROBLEMS {
+        problems.push(why.with_op(OPERATION));
+    }
+}
+
+/// Drops the ACL of the source of `pair`, unless the copy needs it for protection.
+///
+/// The subtree is skipped if the copy needs that ACL, but it must not replace the existing ACL.
+fn forget_unneeded_acl(pair: &mut Pair) -> Skip {
+    let source = pair.source.as_mut()?;
+    let is_needed = match &pair.target {
+        None => is_more_open(&Acl::open(), &source.acl),
+        Some(target) if !is_more_open(&target.acl, &source.acl) => false,
+        Some(target) if is_open(&source.acl) => !is_more_open(&source.acl, &target.acl),
+        Some(target) if may_replace(&target.acl, &source.acl) => true,
+        Some(_) => return Some(conflicting_acl(&pair.path)),
+    };
+    if !is_needed {
+        source.acl.clear();
+    }
+    None
+}
+
+fn skip_reason(pair: &Pair) -> Skip {
     let source = pair.source.as_ref()?;
     if pair.target.as_ref().is_some_and(|target| target.stat.is_ephemeral()) {
         let err = Error::new(OPERATION, &pair.path, ErrorKind::NodeExists);
@@ -556,29 +527,4 @@ fn needs_credentials(path: &ZkPath) -> Error {
         "without credentials, this protected node would be open to all clients \
          while it is written; use any credentials (--auth), or allow that (--open-temporarily)",
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use zkcells::MemoryConn;
-    use zkcells::tree::{create_many, ensure_path, walk};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn more_deletes_than_one_pass_remembers_are_planned_and_done() {
-        let conn = MemoryConn::new();
-        ensure_path(&conn, "/a").await.unwrap();
-        let nodes = (0..3 * MAX_DELETES_PER_PASS).map(|n| (format!("/b/{}/{n}", n % 2), ""));
-        create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-        let [source, target] = ["/a", "/b"].map(|path| Subtree::at(&conn, path).unwrap());
-        for dry_run in [true, false] {
-            let options = SyncOptions { dry_run, ..SyncOptions::default() };
-            let mut deleted = 0;
-            let count = |step| deleted += usize::from(matches!(step, Step::Deleted(_)));
-            sync(&source, &target, &options, count).await.unwrap();
-            assert_eq!(deleted, 3 * MAX_DELETES_PER_PASS + 2);
-            assert_eq!(walk(&conn, "/b").await.unwrap().is_empty(), !dry_run);
-        }
-    }
 }

@@ -3,16 +3,15 @@
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
 
 use futures::future::{join_all, try_join_all};
-use zkcells::conn::plumbing::{Rebase, Reply};
+use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
 use zkcells::tree::{Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{TreePin, common_scope, is_mount, is_one_cell, repeat};
+use zkcells::unstable::tree::{common_scope, is_mount, is_one_cell, repeat};
 use zkcells::{
     Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
 };
 
 use super::{OPERATION, SyncOptions};
-use crate::lost_write::AclChange;
 
 /// How many nodes a search reads at the same time.
 const MAX_CONCURRENT_READS: usize = 256;
@@ -70,12 +69,11 @@ pub(crate) async fn check(
     if !may_be_alias {
         return Ok(());
     }
-    let (from, to) = tokio::try_join!(Top::read(other, from), Top::read(conn, to))?;
-    if from.is_below(&to).await? || to.is_below(&from).await? {
-        return Err(overlap);
-    }
     if options.dry_run {
-        return Ok(());
+        let (from, to) = tokio::try_join!(Top::read(other, from), Top::read(conn, to))?;
+        // Nodes that one transaction has created can look alike. Only the write of a real run tells them apart.
+        let seems_nested = from.is_below(&to).await? || to.is_below(&from).await?;
+        return if seems_nested { Err(overlap) } else { Ok(()) };
     }
     let target = Subtree { conn, scope: common_scope(source.scope(), &target.scope).1 };
     let source = Subtree { conn: other, scope: source.scope().clone() };
@@ -218,8 +216,8 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     // apart. Writing the same ACL again changes `aversion` alone, and fires no watch.
     let rewrite = || async move {
         let (acl, stat) = target.conn.acl(target.path).await?;
-        let change = AclChange { path: target.path.clone(), acl, aversion: stat.aversion };
-        match change.send(target.conn, &TreePin::default(), Version::Exact(stat.aversion)).await? {
+        let op = Op::SetAcl { acl, version: Version::Exact(stat.aversion) };
+        match target.conn.call(Request::new(op, target.path.clone()).reorderable()).await? {
             Reply::Stat(stat) => Ok(stat),
             _ => Err(Error::unexpected_reply(OPERATION, target.path)),
         }
@@ -254,14 +252,14 @@ impl<'a> Top<'a> {
         self.stat.is_some_and(|own| creation(&own) == creation(stat)) && self.may_be_named(path)
     }
 
-    /// Whether an ancestor of this node is `outer`.
+    /// Whether an ancestor of this node looks like `outer`.
     async fn is_below(&self, outer: &Top<'_>) -> Result<bool> {
         let ancestors = std::iter::successors(self.path.parent(), ZkPath::parent);
         let ancestors: Vec<_> =
             ancestors.filter(|path| outer.stat.is_some() && outer.may_be_named(path)).collect();
         let mut checks = Vec::new();
         for path in &ancestors {
-            checks.push(has_same_history(outer.place(), NodeRef { conn: self.conn, path }));
+            checks.push(look_alike(outer.place(), NodeRef { conn: self.conn, path }));
         }
         Ok(try_join_all(checks).await?.contains(&true))
     }
@@ -275,6 +273,17 @@ impl NodeRef<'_> {
             (_, stat) => Ok(stat.ok().flatten().filter(|stat| stat.pzxid != 0)),
         }
     }
+}
+
+/// Whether two nodes have the same history and, unless they have changed meanwhile, the same children.
+async fn look_alike(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
+    if !has_same_history(one, other).await? {
+        return Ok(false);
+    }
+    Ok(match tokio::join!(one.conn.children(one.path), other.conn.children(other.path)) {
+        (Ok(one), Ok(other)) => one.stat != other.stat || one.names == other.names,
+        _ => true,
+    })
 }
 
 /// Whether the stats of two nodes are what one node would show, even while other clients change it.

@@ -2,7 +2,7 @@
 //!
 //! # Example
 //!
-//! An [`Archive`] is a [`Source`], so `zkcells_change::sync` restores it and
+//! An [`Archive`] is a [`Source`], so `zkcells_change::plan_sync` plans its restore, and
 //! [`tree::diff`](zkcells::tree::diff) compares it. This module reads and writes files with blocking calls.
 //!
 //! ```

@@ -11,6 +11,9 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::output::print_message;
 
+/// How many bytes of puts are collected before their nodes are read.
+const MAX_UNPLANNED_BYTES: usize = 32 << 20;
+
 /// Returns the new data for a node.
 pub(crate) type Compute<'a> = &'a (dyn Fn(&Entry) -> Result<Bytes, Error> + Sync);
 
@@ -139,21 +142,60 @@ impl PutRules {
     }
 }
 
-/// Writes `puts`. Other writers cannot make the change of a single node fail, unless `rules` has a version.
-pub(crate) async fn put(
-    context: &mut Context,
-    mut planner: Planner<'_>,
-    puts: &[Put],
+/// The puts of one change. Only the last few are kept in memory; the others are planned at once.
+pub(crate) struct Puts<'a> {
+    pub(crate) planner: Planner<'a>,
     rules: PutRules,
-) -> Result<(), Stop> {
-    let paths: Vec<_> = puts.iter().map(|put| put.path.clone()).collect();
-    let parents =
-        if rules.if_missing == IfMissing::Create { Parents::Created } else { Parents::Irrelevant };
-    while planner.is_open() {
-        let is_blind = puts.len() == 1 && planner.gives_up_on_conditions();
-        let mut missing = Vec::new();
+    unplanned: Vec<Put>,
+    unplanned_bytes: usize,
+    /// The number of puts that are planned, and those of them whose nodes are missing and skipped.
+    planned: usize,
+    missing: Vec<ZkPath>,
+}
+
+impl<'a> Puts<'a> {
+    pub(crate) fn new(planner: Planner<'a>, rules: PutRules) -> Self {
+        Puts {
+            planner,
+            rules,
+            unplanned: Vec::new(),
+            unplanned_bytes: 0,
+            planned: 0,
+            missing: Vec::new(),
+        }
+    }
+
+    /// Adds `put`. Parents must come before their children.
+    pub(crate) async fn add(&mut self, put: Put) {
+        if self.unplanned_bytes > MAX_UNPLANNED_BYTES {
+            self.plan(false).await;
+            self.planned += std::mem::take(&mut self.unplanned).len();
+            self.unplanned_bytes = 0;
+        }
+        self.unplanned_bytes += size_of::<Put>() + put.data.len();
+        self.unplanned.push(put);
+    }
+
+    /// Writes all puts. Other writers cannot make the change of a single node fail, unless the rules have a version.
+    pub(crate) async fn write(mut self, context: &mut Context) -> Result<(), Stop> {
+        let total = self.planned + self.unplanned.len();
+        while self.planner.is_open() {
+            let is_blind = total == 1 && self.planner.gives_up_on_conditions();
+            self.plan(is_blind).await;
+            report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
+            if self.planned > 0 {
+                // The first puts are gone, so it cannot be planned again.
+                return self.planner.run(context).await.map(drop);
+            }
+            self.planner.execute(context).await?;
+        }
+        Ok(())
+    }
+
+    async fn plan(&mut self, is_blind: bool) {
+        let Puts { planner, rules, unplanned, missing, .. } = self;
         let mut edit_of = |position: usize, path: &ZkPath, found| {
-            let Some(put) = puts.get(position) else { return Ok(None) };
+            let Some(put) = unplanned.get(position) else { return Ok(None) };
             put.check_protection(&found)?;
             match (found, rules.if_missing) {
                 (Found::Node(before), _) => Ok(rules
@@ -173,11 +215,11 @@ pub(crate) async fn put(
                 }
             }
         };
+        let paths: Vec<_> = unplanned.iter().map(|put| put.path.clone()).collect();
+        let creates = rules.if_missing == IfMissing::Create;
+        let parents = if creates { Parents::Created } else { Parents::Irrelevant };
         planner.add_nodes(&paths, parents, &mut edit_of).await;
-        report_missing(&planner, &missing, paths.len())?;
-        planner.execute(context).await?;
     }
-    Ok(())
 }
 
 /// Writes `data` to all `matches`. A node that the user has named is written even if it has that data.
@@ -192,7 +234,10 @@ pub(crate) async fn put_to_matches(
     if matches.is_pattern && rules.if_missing == IfMissing::Fail {
         rules.if_missing = IfMissing::Skip;
     }
-    let paths = planner.paths_of(matches).into_iter();
-    let puts: Vec<_> = paths.map(|path| Put::new(path, data.clone())).collect();
-    put(context, planner, &puts, rules).await
+    let paths = planner.paths_of(matches);
+    let mut puts = Puts::new(planner, rules);
+    for path in paths {
+        puts.add(Put::new(path, data.clone())).await;
+    }
+    puts.write(context).await
 }

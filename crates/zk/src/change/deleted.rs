@@ -14,7 +14,7 @@ use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, Point};
 
 use super::targets::cell_of;
-use super::{PlanArgs, Planner};
+use super::{PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::place_of;
@@ -23,8 +23,6 @@ use crate::term::describe::{counted, time};
 use crate::term::names::display_name;
 use crate::term::output::{print_message, table_with_header};
 
-/// The most nodes that are named as staying.
-const MAX_LEFT: usize = 10;
 /// How many of the last deletions are listed, and how many of the largest.
 const MAX_LISTED: usize = 10;
 
@@ -103,18 +101,19 @@ pub(crate) async fn restore(
     let mut deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
     // Applications create their missing parents again, without data.
     deletes.set_evidence(cell_of(top.as_str()), Evidence::ReceiptsOrEmpty);
+    let mut planner = Planner::new(conn.clone(), args, text);
+    planner.consent.always_asks = true;
+    planner.pin(std::slice::from_ref(&top)).await;
     let mut reversal = deletes.reversal(&*conn).await;
     if let Some(err) = reversal.unreachable.pop() {
         return Err(err.into());
     }
     if !reversal.left.is_empty() {
-        context.count_difference();
-        reversal.left.iter().take(MAX_LEFT).for_each(|err| context.print(err.clone()));
+        report::print_left(context, &reversal.left)?;
         print_message(format!("not restored exactly: {}", counted(reversal.left.len(), "node")));
     }
-    let mut planner = Planner::new(conn, args, text);
-    planner.consent.always_asks = true;
-    planner.add(&top, Ok(reversal.plan.edits().cloned().collect()));
+    planner.accept(&top, Ok(()));
+    planner.plan().append(reversal.plan);
     planner.run(context).await.map(drop)
 }
 

@@ -1,67 +1,132 @@
 //! Ties a stored change to the trees on which it was planned. An address is not an identity.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
-use zkcells::unstable::tree::{Recognition, TreeIdentity, TreePin};
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::conn::plumbing::Rebase;
+use zkcells::unstable::tree::{Recognition, TreePin};
+use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
-use zkcells_change::rollout::{CellPlan, Edit, Plan};
+use zkcells_change::rollout::{CellPlan, Edit};
 
-use super::targets::cell_of;
+use super::routes::Routes;
+use super::targets::{cell_of, cell_top};
 use crate::context::Context;
 use crate::input::address;
 use crate::input::location::place_of;
 use crate::term::names::{cell_depth, display_name};
 
-/// Returns `path`, or its parent if it is only the prefix of a sequential node.
-pub(super) fn existing_path(path: &ZkPath) -> ZkPath {
-    path.parent().filter(|_| path.is_bare_prefix()).unwrap_or_else(|| path.clone())
-}
+/// The pin of each cell.
+pub(crate) type Pins = HashMap<String, TreePin>;
 
-/// Describes the tree of `pin`, which has `path`. `subject` names it, and the change deletes the nodes `deleted`.
-pub(super) async fn tree_of(
-    context: &Context,
-    conn: &dyn Conn,
-    subject: &str,
-    (path, pin): (ZkPath, Option<&TreePin>),
-    deleted: HashSet<&str>,
-) -> Result<Tree, Error> {
-    let named = address::split(subject).ok().flatten().map(|(servers, _)| servers);
-    let (servers, server_path) = match (named, place_of(context, &path)) {
-        (None, Some(place)) => (place.servers, place.server_path.unwrap_or_else(|| path.clone())),
-        (named, _) => (named.unwrap_or_default().to_owned(), path.clone()),
-    };
-    let depth = if named.is_some() { 0 } else { cell_depth() };
-    let top = path.components().take(depth).fold(ZkPath::root(), |top, name| top.child(name));
-    let identity = match pin {
-        Some(pin) => {
-            pin.identity().clone().without(conn, &top, &|path| deleted.contains(path)).await?
+/// Returns a path for each name of a cell in `plan`. A transaction may have both `local` and the real name.
+pub(super) fn first_paths(plan: &CellPlan) -> Result<Vec<ZkPath>, Error> {
+    let mut paths: Vec<ZkPath> = Vec::new();
+    for edit in plan.edits.iter().take(if plan.is_atomic { usize::MAX } else { 1 }) {
+        let path = edit?.path().clone();
+        // The prefix of a sequential node may end with a slash.
+        let path = path.parent().filter(|_| path.is_bare_prefix()).unwrap_or(path);
+        if !paths.iter().any(|known| cell_of(known.as_str()) == cell_of(path.as_str())) {
+            paths.push(path);
         }
-        None => TreeIdentity::default(),
-    };
-    Ok(Tree { path: path.to_string(), servers, server_path: server_path.to_string(), identity })
+    }
+    Ok(paths)
 }
 
-/// Describes the tree of each cell of `plan`.
+/// Describes the tree of each cell of `change`, which is written through `conn`. `subject` may name its servers.
 pub(crate) async fn trees_of(
     context: &Context,
     conn: &dyn Conn,
     subject: &str,
-    plan: &Plan,
-    pins: &HashMap<String, TreePin>,
+    change: &Change,
+    pins: &Pins,
 ) -> Result<BTreeMap<String, Tree>, Error> {
-    let mut cells = Vec::new();
+    let named = address::split(subject).ok().flatten().map(|(servers, _)| servers);
     let mut trees = Vec::new();
-    for CellPlan { edits, .. } in plan.cells() {
-        let Some(path) = edits.first().map(|edit| existing_path(edit.path())) else { continue };
-        let cell = cell_of(path.as_str()).to_owned();
-        let deletes = edits.iter().filter(|edit| edit.name() == "delete");
-        let deleted = deletes.map(|edit: &Edit| edit.path().as_str()).collect();
-        trees.push(tree_of(context, conn, subject, (path, pins.get(&cell)), deleted));
-        cells.push(cell);
+    for plan in change.rollout.plan().cells() {
+        for path in first_paths(plan)? {
+            // The nodes of quotas come and go, so the cell's own nodes identify their tree.
+            trees.push(if change.header.is_for_quotas {
+                tree_of(context, &*context.conn, named, path, None, None)
+            } else {
+                let pin = pins.get(cell_of(path.as_str()));
+                tree_of(context, conn, named, path, pin, Some(plan))
+            });
+        }
     }
-    Ok(cells.into_iter().zip(try_join_all(trees).await?).collect())
+    let trees = try_join_all(trees).await?.into_iter();
+    Ok(trees.map(|tree| (cell_of(&tree.path).to_owned(), tree)).collect())
+}
+
+/// Describes the tree that has `path`, by nodes that `plan` does not delete.
+async fn tree_of(
+    context: &Context,
+    conn: &dyn Conn,
+    named_servers: Option<&str>,
+    path: ZkPath,
+    pin: Option<&TreePin>,
+    plan: Option<&CellPlan>,
+) -> Result<Tree, Error> {
+    let (servers, server_path) = match (named_servers, place_of(context, &path)) {
+        (None, Some(place)) => (place.servers, place.server_path.unwrap_or_else(|| path.clone())),
+        (named, _) => (named.unwrap_or_default().to_owned(), path.clone()),
+    };
+    let depth = if named_servers.is_some() { 0 } else { cell_depth() };
+    let top = cell_top(&path, depth);
+    let pin = match pin {
+        Some(pin) => pin.clone(),
+        None => TreePin::take(conn, &path).await?,
+    };
+    let mut deleted = HashSet::new();
+    for edit in plan.into_iter().flat_map(|plan| plan.edits.without_creates()) {
+        let edit: Edit = edit?;
+        let path = edit.path();
+        let may_identify = pin.czxid_of(path).is_some() || path.parent().as_ref() == Some(&top);
+        if edit.name() == "delete" && may_identify {
+            deleted.insert(path.to_string());
+        }
+    }
+    let identity =
+        pin.identity().clone().without(conn, &top, &|path| deleted.contains(path)).await?;
+    Ok(Tree { path: path.to_string(), servers, server_path: server_path.to_string(), identity })
+}
+
+/// Returns the connection on which the paths of the stored `change` lead to its nodes.
+pub(crate) async fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
+    let trees = change.trees.values();
+    if change.header.is_for_quotas {
+        return Arc::new(Routes::to_quotas(context, trees.map(|tree| &*tree.path).collect()).await);
+    }
+    let renames: Vec<_> = trees.filter_map(|tree| rename_of(context, tree)).collect();
+    if renames.is_empty() {
+        context.conn.clone()
+    } else {
+        Arc::new(Routes::renaming(context, renames))
+    }
+}
+
+/// Returns the mapping to the new name of the cell of `tree`, if its name is gone and another cell has its address.
+fn rename_of(context: &Context, tree: &Tree) -> Option<Rebase> {
+    let path = ZkPath::new(&tree.path).ok().filter(|path| place_of(context, path).is_none())?;
+    let old = Cells::path_of(&Cells::cell_of(&path).ok()?);
+    let renames = context.cells.listed().into_iter();
+    renames.map(|name| Rebase::new(old.clone(), Cells::path_of(&name))).find(|rename| {
+        let address = rename.apply(&path).and_then(|path| address_of(context, &path));
+        address.is_some_and(|address| is_address_of(tree, &address))
+    })
+}
+
+/// Returns the connect string of `path`, and where it is on these servers.
+fn address_of(context: &Context, path: &ZkPath) -> Option<(String, String)> {
+    let place = place_of(context, path)?;
+    Some((place.servers, place.server_path?.to_string()))
+}
+
+/// Members are replaced one by one, so one common server is enough.
+fn is_address_of(tree: &Tree, (servers, server_path): &(String, String)) -> bool {
+    *server_path == tree.server_path
+        && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
 }
 
 /// The tree that a cell of a stored change leads to now.
@@ -72,38 +137,47 @@ pub(crate) struct Current {
     /// Whether it has another address than before. A copy of a data directory has the same nodes.
     /// Never true for a replicated cell.
     pub(crate) may_be_copy: bool,
-    /// Its connect string, and where the path of the stored tree is there.
-    pub(crate) address: Option<(String, String)>,
+    /// The stored tree, with its present address.
+    pub(crate) tree: Tree,
 }
 
-/// Compares each tree of `change` with the one that `context` leads to. An error means that the cell is unavailable.
+/// Compares each tree of `change` with the one that `conn` from [`connect`] leads to.
+///
+/// An error means that the cell is unavailable.
 pub(crate) async fn find_trees(
     context: &Context,
+    conn: &dyn Conn,
     change: &Change,
 ) -> Vec<(String, Result<Current, Error>)> {
-    let found: Vec<_> = change.trees.values().map(|tree| find_tree(context, tree)).collect();
+    let nodes = if change.header.is_for_quotas { &*context.conn } else { conn };
+    let found: Vec<_> =
+        change.trees.values().map(|it| find_tree(context, conn, nodes, it)).collect();
     change.trees.keys().cloned().zip(join_all(found).await).collect()
 }
 
-async fn find_tree(context: &Context, tree: &Tree) -> Result<Current, Error> {
-    let conn = &*context.conn;
+async fn find_tree(
+    context: &Context,
+    written: &dyn Conn,
+    nodes: &dyn Conn,
+    tree: &Tree,
+) -> Result<Current, Error> {
     let path = ZkPath::new(&tree.path)?;
     // The pin comes first, so that no write reaches a tree that has taken the place of the compared one.
-    let pin = TreePin::take(conn, &path).await?;
-    let address = place_of(context, &path)
-        .and_then(|place| Some((place.servers, place.server_path?.to_string())));
-    // Members are replaced one by one, so one common server is enough.
-    let has_same_address = address.as_ref().is_some_and(|(servers, server_path)| {
-        *server_path == tree.server_path
-            && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
-    });
-    let recognition = match tree.identity.recognize(conn, &path).await? {
+    let pin = TreePin::take(written, &path).await?;
+    let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
+    let address = address_of(context, renamed.as_ref().unwrap_or(&path));
+    let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
+    let recognition = match tree.identity.recognize(nodes, &path).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
         Recognition::Unknown => Recognition::Other,
         known => known,
     };
     let may_be_copy = !has_same_address && !tree.identity.is_replicated();
-    Ok(Current { pin, recognition, may_be_copy, address })
+    let mut tree = tree.clone();
+    if let Some(address) = address {
+        (tree.servers, tree.server_path) = address;
+    }
+    Ok(Current { pin, recognition, may_be_copy, tree })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

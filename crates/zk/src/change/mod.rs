@@ -1,32 +1,32 @@
 //! The one way in which subcommands change nodes.
 //!
-//! A subcommand gives its edits to a `Planner`. The `executor` then assesses the damage, shows the plan, asks, writes the
-//! journal, writes the nodes and reports, in this order. A small change is a plan that asks nothing.
-//!
-//! Copies of whole trees into one cell are streamed instead (`stream`). `mv` and `quota` have their own protocols
-//! (`unplanned`). All share the journal.
+//! A subcommand gives its edits to a `Planner`. The executor of `zkcells_change` assesses the damage, writes the journal
+//! and writes the nodes. `terminal` shows the plan and asks in between, and reports at the end. A small change is a plan
+//! that asks nothing.
 
 pub(crate) mod data;
 pub(crate) mod deleted;
-pub(crate) mod executor;
+pub(crate) mod guards;
 pub(crate) mod identity;
 mod planner;
 pub(crate) mod report;
-pub(crate) mod stream;
-pub(crate) mod supervisor;
+pub(crate) mod routes;
+mod supervisor;
 pub(crate) mod targets;
+pub(crate) mod terminal;
 pub(crate) mod trees;
-pub(crate) mod unplanned;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use zkcells::Error;
+use zkcells::tree::Entry;
+use zkcells_change::executor::Recording;
 use zkcells_change::fields::check_json;
 use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::Edit;
 
-pub(crate) use self::planner::{Found, MAX_PLAN_BYTES, Parents, Planner};
+pub(crate) use self::planner::{Found, Parents, Planner};
 use crate::input::args::SecretArgs;
 
 const HEADING: &str = "Plans and rollouts";
@@ -52,7 +52,7 @@ pub(crate) struct PlanArgs {
     /// Show the plan and save it for zk apply; change nothing
     #[arg(long, value_name = "FILE", conflicts_with_all = ["dry_run", "yes"], help_heading = HEADING)]
     pub(crate) save: Option<PathBuf>,
-    /// Leave out cells that are down and nodes that cannot take the change; the exit code is then 3
+    /// Leave out cells that are down and nodes that cannot be changed; the exit code is then 3
     #[arg(long, help_heading = HEADING)]
     pub(crate) partial: bool,
     /// Cells per wave, such as 1,5,20; the last number repeats [default: all; 1 with --check or --pause]
@@ -65,14 +65,14 @@ pub(crate) struct PlanArgs {
     /// Wait this long after each wave, before its check
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = HEADING)]
     pause: Option<Duration>,
-    /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, all is rolled back
+    /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, the change is rolled back
     #[arg(long, value_name = "COMMAND", help_heading = HEADING)]
     check: Option<String>,
     /// How long one check may take [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = HEADING)]
     #[arg(requires = "check")]
     check_timeout: Option<Duration>,
-    /// Give up zk undo for this change: keep its data out of the journal
+    /// Keep the data of this change out of the journal; it cannot be undone then
     #[arg(long, help_heading = HEADING)]
     pub(crate) no_undo: bool,
 }
@@ -89,11 +89,14 @@ impl JsonArgs {
     /// Fails if one of `edits` turns valid JSON into invalid JSON, unless that is allowed.
     pub(crate) fn check(self, edits: &[Edit]) -> Result<(), Error> {
         edits.iter().try_for_each(|edit| match edit {
-            Edit::Set { before, data } if !self.allow_invalid_json => {
-                check_json(&before.path, &before.data, data)
-            }
+            Edit::Set { before, data } => self.check_data(before, data),
             _ => Ok(()),
         })
+    }
+
+    /// Fails if `data` is invalid JSON and replaces valid JSON in `node`, unless that is allowed.
+    fn check_data(self, node: &Entry, data: &[u8]) -> Result<(), Error> {
+        if self.allow_invalid_json { Ok(()) } else { check_json(&node.path, &node.data, data) }
     }
 }
 
@@ -108,9 +111,18 @@ impl PlanArgs {
         !self.waves.is_empty() || self.pause.is_some() || self.check.is_some()
     }
 
-    /// Whether a copy needs its whole plan before the first write, so that it cannot be streamed.
+    /// Whether an option says in which order cells are changed.
+    pub(crate) fn orders_cells(&self) -> bool {
+        !self.waves.is_empty() || !self.first.is_empty()
+    }
+
+    /// Whether an option is given that only a change to nodes can follow.
     pub(crate) fn needs_plan(&self) -> bool {
         self.is_rollout() || self.save.is_some() || self.partial || !self.first.is_empty()
+    }
+
+    pub(crate) fn recording(&self) -> Recording {
+        if self.no_undo { Recording::TitleOnly } else { Recording::Whole }
     }
 
     fn schedule(&self) -> Schedule {

@@ -4,31 +4,32 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::Entry;
 use zkcells::unstable::Backoff;
-use zkcells::unstable::tree::TreePin;
-use zkcells::{CellName, Conn, CreateOptions, Error, ErrorKind, ZkPath};
-use zkcells_change::journal::{Change, Header, Kind};
-use zkcells_change::rollout::{Edit, Plan, PlanAge, Rollout, missing_ancestors};
+use zkcells::unstable::tree::{NODES_PER_ROUND_TRIP, TreePin};
+use zkcells::{CellName, Conn, Error, ErrorKind, Node, ZkPath};
+use zkcells_change::executor::{Consent, Proposal};
+use zkcells_change::journal::Change;
+use zkcells_change::rollout::{Edit, Plan, PlanAge, missing_ancestors};
 use zkcells_change::{Depth, Fingerprint};
 
-use super::executor::{self, Consent, Executed, Proposal};
+use super::PlanArgs;
+use super::identity::{self, Pins};
 use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
-use super::{PlanArgs, identity};
+use super::terminal::{self, Approved, Executed};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::address;
 use crate::input::read_ahead::ReadAhead;
-use crate::term::names::with_parent_hint;
+use crate::term::names::{cell_depth, with_parent_hint};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
-/// The most bytes of a whole plan.
-pub(crate) const MAX_PLAN_BYTES: usize = 256 << 20;
+/// The most characters of the arguments in the title of a change.
+const MAX_TITLE_CHARS: usize = 200;
 /// How many nodes or subtrees are read for a plan at the same time.
 const MAX_CONCURRENT_NODES: usize = 512;
 const MAX_CONCURRENT_TREES: usize = 32;
@@ -68,14 +69,14 @@ impl Parents {
 #[derive(Default)]
 struct Draft {
     plan: Plan,
-    bytes: usize,
     /// The cells that were read, with or without edits.
     cells: Vec<String>,
     /// The errors that stop the change, unless it may be partial.
     failures: Vec<Error>,
     reads: Vec<Fingerprint>,
-    /// The nodes that are written, but not shown.
-    hidden: HashSet<ZkPath>,
+    /// How many nodes were read, or `usize::MAX` if subtrees were.
+    read_nodes: usize,
+    view: View,
 }
 
 enum State {
@@ -93,10 +94,12 @@ pub(crate) struct Planner<'a> {
     pub(crate) args: &'a PlanArgs,
     pub(crate) conn: Arc<dyn Conn>,
     pub(crate) consent: Consent,
+    /// Whether `conn` leads to the quotas of the paths.
+    pub(crate) is_for_quotas: bool,
     /// The subcommand's main arguments, for the journal.
     subject: String,
     /// The tree of each cell, as it was before its first read.
-    pins: HashMap<String, TreePin>,
+    pins: Pins,
     draft: Draft,
     state: State,
     conflicts: u32,
@@ -115,6 +118,7 @@ impl<'a> Planner<'a> {
             args,
             conn,
             consent: Consent { always_asks, ..Consent::default() },
+            is_for_quotas: false,
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
@@ -124,6 +128,11 @@ impl<'a> Planner<'a> {
             backoff: Backoff::new(Duration::from_millis(2), Duration::from_millis(200)),
             start: Instant::now(),
         }
+    }
+
+    /// Returns the number of names in the path of a cell. An address has no cells.
+    pub(crate) fn cell_depth(&self) -> usize {
+        if address::is_address(&self.subject) { 0 } else { cell_depth() }
     }
 
     /// Whether the change has yet to be planned, for the first time or after a conflict.
@@ -149,7 +158,7 @@ impl<'a> Planner<'a> {
     pub(crate) fn fail(&mut self, err: Error) {
         let is_known =
             |known: &Error| known.is_unavailable() && cell_of(known.path()) == cell_of(err.path());
-        if !self.draft.failures.iter().any(is_known) {
+        if !err.is_unavailable() || !self.draft.failures.iter().any(is_known) {
             self.draft.failures.push(err);
         }
     }
@@ -164,22 +173,37 @@ impl<'a> Planner<'a> {
         !self.draft.failures.is_empty()
     }
 
-    /// Adds the edits for the node or subtree `path`.
-    pub(crate) fn add(&mut self, path: &ZkPath, edits: Result<Vec<Edit>, Error>) {
-        match edits {
-            Ok(edits) => {
-                let draft = &mut self.draft;
+    /// Notes that `path` was read, or why it could not be. Returns the value of `read`.
+    pub(crate) fn accept<T>(&mut self, path: &ZkPath, read: Result<T, Error>) -> Option<T> {
+        match read {
+            Ok(value) => {
                 let cell = cell_of(path.as_str());
-                if !draft.cells.iter().rev().any(|known| known == cell) {
-                    draft.cells.push(cell.into());
+                if !self.draft.cells.iter().rev().any(|known| known == cell) {
+                    self.draft.cells.push(cell.into());
                 }
-                draft.bytes += edits.iter().map(Edit::size).sum::<usize>();
-                if draft.bytes <= MAX_PLAN_BYTES {
-                    draft.plan.extend(edits);
-                }
+                return Some(value);
             }
             Err(err) if err.path().is_empty() => self.fail(err.at(path)),
             Err(err) => self.fail(err),
+        }
+        None
+    }
+
+    /// Returns the plan so far, for edits whose reads were [accepted](Self::accept).
+    pub(crate) fn plan(&mut self) -> &mut Plan {
+        &mut self.draft.plan
+    }
+
+    /// Adds the edits for the node or subtree `path`.
+    pub(crate) fn add(&mut self, path: &ZkPath, edits: Result<Vec<Edit>, Error>) {
+        let edits = self.accept(path, edits);
+        self.draft.plan.extend(edits.into_iter().flatten());
+    }
+
+    /// Adds `text` to the summary of the change.
+    pub(crate) fn note(&mut self, text: String) {
+        if !self.draft.view.notes.contains(&text) {
+            self.draft.view.notes.push(text);
         }
     }
 
@@ -190,13 +214,15 @@ impl<'a> Planner<'a> {
         read: impl Future<Output = Result<Vec<Edit>, Error>>,
     ) -> Result<(), Error> {
         let edits = self.while_pinning(std::slice::from_ref(path), read).await?;
+        self.accept(path, Ok(()));
+        self.draft.read_nodes = edits.len();
         self.draft.plan = Plan::transaction(edits);
         Ok(())
     }
 
     /// Leaves the edits of `paths` out of all that is shown. They are bookkeeping, which the user has not asked for.
     pub(crate) fn hide(&mut self, paths: impl IntoIterator<Item = ZkPath>) {
-        self.draft.hidden.extend(paths);
+        self.draft.view.hidden.extend(paths);
     }
 
     /// Runs `reads` concurrently, and adds the edits that each returns for its path. They read down to `depth`.
@@ -204,12 +230,40 @@ impl<'a> Planner<'a> {
     where
         F: Future<Output = Result<Vec<Edit>, Error>>,
     {
+        self.read_all(reads, depth, |plan, edits| plan.extend(std::mem::take(edits))).await;
+    }
+
+    /// Runs `reads` concurrently, and returns the values of those that succeed. They read their paths down to `depth`.
+    ///
+    /// `add` moves the edits of each value to the plan at once, so that they do not pile up in memory.
+    pub(crate) async fn read_all<T, F>(
+        &mut self,
+        reads: Vec<(ZkPath, F)>,
+        depth: Depth,
+        mut add: impl FnMut(&mut Plan, &mut T) + Send,
+    ) -> Vec<(ZkPath, T)>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         let (paths, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
         self.depend_on(&paths, depth).await;
-        let results = self.while_pinning(&paths, read_edits(reads, depth)).await;
-        for (path, edits) in paths.iter().zip(results) {
-            self.add(path, edits);
+        let progress = Progress::new("paths planned");
+        progress.add_total(reads.len());
+        let mut plan = std::mem::take(&mut self.draft.plan);
+        let results = stream::iter(reads).buffered(concurrency(depth)).map(|mut result| {
+            progress.add(1);
+            if let Ok(value) = &mut result {
+                add(&mut plan, value);
+            }
+            result
+        });
+        let results: Vec<_> = self.while_pinning(&paths, results.collect()).await;
+        self.draft.plan = plan;
+        let mut values = Vec::new();
+        for (path, result) in paths.into_iter().zip(results) {
+            values.extend(self.accept(&path, result).map(|value| (path, value)));
         }
+        values
     }
 
     /// Reads the nodes `paths` in batches, and adds the edit that `edit_of` returns for each of them and its position.
@@ -222,22 +276,31 @@ impl<'a> Planner<'a> {
         self.depend_on(paths, Depth::Node).await;
         let conn = self.conn.clone();
         let may_be_new = if parents == Parents::Irrelevant { &[] } else { paths };
-        let reads = futures::future::join(
-            read_nodes(conn.clone(), paths, edit_of),
-            missing_ancestors(&*conn, may_be_new),
-        );
-        let (results, mut missing) = self.while_pinning(paths, reads).await;
-        let new = results.iter().flatten().flatten().filter(|edit| missing.contains(edit.path()));
-        let new_parents: HashMap<_, _> =
-            new.map(|edit| (edit.path().clone(), edit.clone())).collect();
-        for (path, result) in paths.iter().zip(results) {
-            let edits = result.and_then(|edit| match edit {
-                Some(create @ Edit::Create(_)) => {
-                    with_ancestors(create, parents, &mut missing, &new_parents)
+        let progress = Progress::new("paths planned");
+        progress.add_total(paths.len());
+        let mut ahead = ReadAhead::new(conn.clone(), paths.to_vec());
+        let first = futures::future::join(ahead.next(), missing_ancestors(&*conn, may_be_new));
+        let (mut read, mut missing) = self.while_pinning(paths, first).await;
+        // A new node must follow the new parents that the same change names, so creates then wait for the end.
+        let names_parents = paths.iter().any(|path| missing.contains(path));
+        let mut creates = Vec::new();
+        for (position, path) in paths.iter().enumerate() {
+            let Some(node) = read else { break };
+            progress.add(1);
+            match found_at(path, node).and_then(|found| edit_of(position, path, found)) {
+                Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
+                Ok(Some(create @ Edit::Create(_))) => {
+                    self.add(path, with_ancestors(create, parents, &mut missing, &HashMap::new()));
                 }
-                edit => Ok(Vec::from_iter(edit)),
-            });
-            self.add(path, edits);
+                edit => self.add(path, edit.map(Vec::from_iter)),
+            }
+            read = ahead.next().await;
+        }
+        let new_parents = creates.iter().filter(|edit| missing.contains(edit.path()));
+        let new_parents = new_parents.map(|edit| (edit.path().clone(), edit.clone())).collect();
+        for create in creates {
+            let path = create.path().clone();
+            self.add(&path, with_ancestors(create, parents, &mut missing, &new_parents));
         }
     }
 
@@ -245,6 +308,8 @@ impl<'a> Planner<'a> {
     ///
     /// With `--check`, the paths in a canary count for unsaved plans, too.
     pub(crate) async fn depend_on(&mut self, paths: &[ZkPath], depth: Depth) {
+        let nodes = if depth == Depth::Node { paths.len() } else { usize::MAX };
+        self.draft.read_nodes = self.draft.read_nodes.saturating_add(nodes);
         let PlanArgs { save, first, check, .. } = self.args;
         let is_canary =
             |path: &ZkPath| check.is_some() && first.iter().any(|it| it == cell_of(path.as_str()));
@@ -261,6 +326,11 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Pins the cells of `paths`. Call it before they are read.
+    pub(crate) async fn pin(&mut self, paths: &[ZkPath]) {
+        self.while_pinning(paths, std::future::ready(())).await;
+    }
+
     /// Pins the cells of `paths` in the same round trip in which `read` begins.
     async fn while_pinning<T>(&mut self, paths: &[ZkPath], read: impl Future<Output = T>) -> T {
         let mut firsts = BTreeMap::new();
@@ -270,7 +340,7 @@ impl<'a> Planner<'a> {
             }
         }
         let pins: Vec<_> = firsts.values().map(|path| TreePin::take(&*self.conn, path)).collect();
-        let (pins, value) = tokio::join!(join_all(pins), read);
+        let (pins, value) = tokio::join!(biased; join_all(pins), read);
         for (cell, pin) in firsts.into_keys().zip(pins) {
             // The reads report a cell that is down.
             self.pins.extend(pin.ok().map(|pin| (cell.to_owned(), pin)));
@@ -280,7 +350,8 @@ impl<'a> Planner<'a> {
 
     /// Whether the plan would change a node that is shown.
     pub(crate) fn has_changes(&self) -> bool {
-        self.draft.plan.edits().any(|edit| !self.draft.hidden.contains(edit.path()))
+        let Draft { plan, view, .. } = &self.draft;
+        plan.cells().iter().any(|cell| !view.counts(cell).is_empty())
     }
 
     /// Executes the plan once. Returns whether the nodes are now as it wants them.
@@ -298,14 +369,14 @@ impl<'a> Planner<'a> {
         let mut draft = std::mem::take(&mut self.draft);
         let left_out = draft.check_failures(context, self.args)?;
         if let Some((plan, err)) = self.last_conflict.take()
-            && plan.edits().eq(draft.plan.edits())
+            && plan.edits().map(Result::ok).eq(draft.plan.edits().map(Result::ok))
         {
             // Nothing has changed, so the cause was not another client.
             return Err(err.into());
         }
-        let proposal = self.propose(context, draft).await?;
-        match executor::execute(context, &self.conn, proposal, self.args).await? {
-            Executed::Applied(plan) => self.state = State::Applied(plan),
+        let (proposal, view) = self.propose(context, draft).await?;
+        match terminal::execute(context, &self.conn, proposal, view, self.args).await? {
+            Executed::Applied(plan, _) => self.state = State::Applied(plan),
             Executed::NotApplied => {}
             Executed::Conflict(_, err)
                 if !left_out.is_empty() || self.start.elapsed() > context.timeout =>
@@ -330,41 +401,63 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    async fn propose(&mut self, context: &Context, draft: Draft) -> Result<Proposal, Stop> {
-        let Draft { mut plan, cells, reads, hidden, .. } = draft;
+    /// Shows the plan and asks, but leaves the writing to the caller. Returns `None` if the plan is only shown.
+    pub(crate) async fn approve(mut self, context: &mut Context) -> Result<Option<Approved>, Stop> {
+        let mut draft = std::mem::take(&mut self.draft);
+        draft.check_failures(context, self.args)?;
+        let (proposal, view) = self.propose(context, draft).await?;
+        terminal::approve(context, &*self.conn, proposal, view, self.args).await
+    }
+
+    async fn propose(&mut self, context: &Context, draft: Draft) -> Result<(Proposal, View), Stop> {
+        let Draft { mut plan, mut cells, reads, mut view, read_nodes, .. } = draft;
         let schedule = self.args.schedule();
-        if let Some(name) = schedule.first.iter().find(|name| !cells.contains(name)) {
+        let planned: HashSet<String> = plan.cells().iter().map(|plan| plan.cell.clone()).collect();
+        let is_unknown = |name: &&String| !cells.contains(name) && !planned.contains(*name);
+        if let Some(name) = schedule.first.iter().find(is_unknown) {
             let err = Error::new("", "--first", ErrorKind::BadArguments);
             return Err(Stop::Usage(
                 err.with_detail(format!("the change is not for a cell named {name}")),
             ));
         }
-        drop_local_duplicates(context, &mut plan);
+        drop_local_duplicates(context, &mut plan)?;
         plan.put_counters_last();
         plan.put_first(&schedule.first);
-        let planned: HashSet<&str> = plan.cells().iter().map(|plan| plan.cell.as_str()).collect();
-        let unchanged = cells.into_iter().filter(|cell| !planned.contains(cell.as_str())).collect();
-        let mut header = Header::new(executor::title(context, &self.subject), Kind::of(&plan));
-        header.schedule = schedule;
-        let mut trees = BTreeMap::new();
-        if !self.args.confirm.dry_run {
-            let firsts = plan.cells().iter().filter_map(|cell| cell.edits.first());
-            let firsts: Vec<_> = firsts.map(|edit| identity::existing_path(edit.path())).collect();
-            self.while_pinning(&firsts, std::future::ready(())).await;
-            let is_stored = self.args.save.is_some() || !self.args.no_undo;
-            let described = is_stored.then(|| {
-                identity::trees_of(context, &*self.conn, &self.subject, &plan, &self.pins)
-            });
-            trees = OptionFuture::from(described).await.transpose()?.unwrap_or_default();
+        let is_planned = |cell: &String| plan.cells().iter().any(|plan| plan.cell == *cell);
+        cells.retain(|cell| !cell.is_empty() && !is_planned(cell) && !planned.contains(""));
+        view.unchanged = cells;
+        let mut firsts = Vec::new();
+        for cell in plan.cells() {
+            firsts.extend(identity::first_paths(cell)?);
         }
-        let mut rollout = Rollout::new(plan);
-        self.pins.iter().for_each(|(cell, pin)| rollout.set_pin(cell, pin.clone()));
-        Ok(Proposal {
-            change: Change { header, trees, reads, rollout },
-            view: View { unchanged, hidden },
-            consent: self.consent,
-            age: PlanAge::JustRead,
-        })
+        self.pin(&firsts).await;
+        let mut change = Change::new(self.title(context), plan);
+        change.header.schedule = schedule;
+        change.header.is_for_quotas = self.is_for_quotas;
+        change.reads = reads;
+        if !self.args.confirm.dry_run && (self.args.save.is_some() || !self.args.no_undo) {
+            change.trees =
+                identity::trees_of(context, &*self.conn, &self.subject, &change, &self.pins)
+                    .await?;
+        }
+        for cell in firsts.iter().map(|path| cell_of(path.as_str())) {
+            change.rollout.set_pin(cell, self.pins.get(cell).cloned().unwrap_or_default());
+        }
+        let mut proposal = Proposal::new(change, self.args.recording());
+        proposal.consent = self.consent;
+        proposal.cell_depth = self.cell_depth();
+        if (1..=NODES_PER_ROUND_TRIP).contains(&read_nodes) {
+            proposal.age = PlanAge::JustRead;
+        }
+        Ok((proposal, view))
+    }
+
+    /// Returns the title of the change in the journal.
+    fn title(&self, context: &Context) -> String {
+        let subject = address::safe_file_name(&self.subject);
+        let start: String = subject.chars().take(MAX_TITLE_CHARS).collect();
+        let end = if start.len() < subject.len() { "…" } else { "" };
+        format!("{} {start}{end}", context.subcommand())
     }
 }
 
@@ -376,13 +469,6 @@ impl Draft {
         args: &PlanArgs,
     ) -> Result<Vec<String>, Stop> {
         let stop = |kind, why: String| Err(Stop::Failed(Error::from(kind).with_detail(why)));
-        if self.bytes > MAX_PLAN_BYTES {
-            let why = format!(
-                "a plan holds at most {} MiB; change fewer nodes at a time",
-                MAX_PLAN_BYTES >> 20
-            );
-            return stop(ErrorKind::TooLarge, why);
-        }
         // The subcommand has reported arguments that it could not use.
         if self.failures.is_empty() && (!context.has_failed() || self.plan.is_empty()) {
             return Ok(Vec::new());
@@ -397,8 +483,10 @@ impl Draft {
         if self.cells.is_empty() && failures.len() == 1 {
             return Err(Stop::Failed(failures.remove(0)));
         }
-        failures.iter().take(MAX_FAILURES).for_each(|err| context.print(err.clone()));
-        if let Some(more) = failures.get(MAX_FAILURES..).filter(|more| !more.is_empty()) {
+        // A dry run is the way to see all that would be left out.
+        let limit = if args.confirm.dry_run && down.is_empty() { usize::MAX } else { MAX_FAILURES };
+        failures.iter().take(limit).for_each(|err| context.print(err.clone()));
+        if let Some(more) = failures.get(limit..).filter(|more| !more.is_empty()) {
             let cells: BTreeSet<_> = more
                 .iter()
                 .map(|err| cell_of(err.path()))
@@ -421,14 +509,15 @@ impl Draft {
             );
         }
         context.count_difference();
-        if !down.is_empty() {
-            let kept = self.plan.cells().iter().filter(|plan| !down.contains(&plan.cell));
-            self.plan = kept.flat_map(|plan| plan.edits.clone()).collect();
-            self.reads.retain(|read| !down.contains(cell_of(&read.path)));
+        // Half of a move must not be dropped.
+        let is_move = self.plan.is_move;
+        for cell in down.iter().filter(|_| !is_move) {
+            self.plan.remove_cell(cell);
         }
+        self.reads.retain(|read| !down.contains(cell_of(&read.path)));
         let mut left_out = Vec::from_iter(down);
         let nodes = failures.iter().filter(|err| !err.is_unavailable()).count();
-        left_out.extend((nodes > 0).then(|| "what has failed above".into()));
+        left_out.extend((nodes > 0).then(|| "the nodes above".into()));
         Ok(left_out)
     }
 }
@@ -437,53 +526,15 @@ fn concurrency(depth: Depth) -> usize {
     if depth == Depth::Node { MAX_CONCURRENT_NODES } else { MAX_CONCURRENT_TREES }
 }
 
-/// Returns the results of `reads` in order. It stops reading when they are too large for a plan.
-async fn read_edits<F>(reads: Vec<F>, depth: Depth) -> Vec<Result<Vec<Edit>, Error>>
-where
-    F: Future<Output = Result<Vec<Edit>, Error>>,
-{
-    let progress = Progress::new("paths planned");
-    progress.add_total(reads.len());
-    let mut pending = stream::iter(reads).buffered(concurrency(depth));
-    let mut results = Vec::new();
-    let mut bytes = 0;
-    while bytes <= MAX_PLAN_BYTES
-        && let Some(edits) = pending.next().await
-    {
-        progress.add(1);
-        bytes += edits.iter().flatten().map(Edit::size).sum::<usize>();
-        results.push(edits);
+fn found_at(path: &ZkPath, read: Result<Node, Error>) -> Result<Found, Error> {
+    let is_cell = path.components().count() == 2;
+    match read {
+        Ok(node) => Ok(Found::Node(Entry::new(path.clone(), node.data, node.stat))),
+        Err(err) if err.kind() == ErrorKind::NoNode => Ok(Found::Missing),
+        Err(err) if err.kind() == ErrorKind::NoCellRoot && is_cell => Ok(Found::Missing),
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Found::Unreadable(err)),
+        Err(err) => Err(err),
     }
-    results
-}
-
-/// Like [`read_edits`], for one edit of each of the nodes `paths`.
-async fn read_nodes(
-    conn: Arc<dyn Conn>,
-    paths: &[ZkPath],
-    edit_of: &mut EditOf<'_>,
-) -> Vec<Result<Option<Edit>, Error>> {
-    let progress = Progress::new("paths planned");
-    progress.add_total(paths.len());
-    let mut ahead = ReadAhead::new(conn, paths.to_vec());
-    let mut results = Vec::new();
-    let mut bytes = 0;
-    for (position, path) in paths.iter().enumerate() {
-        let Some(read) = ahead.next().await.filter(|_| bytes <= MAX_PLAN_BYTES) else { break };
-        progress.add(1);
-        let is_cell = path.components().count() == 2;
-        let found = match read {
-            Ok(node) => Ok(Found::Node(Entry::new(path.clone(), node.data, node.stat))),
-            Err(err) if err.kind() == ErrorKind::NoNode => Ok(Found::Missing),
-            Err(err) if err.kind() == ErrorKind::NoCellRoot && is_cell => Ok(Found::Missing),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Found::Unreadable(err)),
-            Err(err) => Err(err),
-        };
-        let edit = found.and_then(|found| edit_of(position, path, found));
-        bytes += edit.iter().flatten().map(Edit::size).sum::<usize>();
-        results.push(edit);
-    }
-    results
 }
 
 /// Returns `create` after the creates of its `missing` ancestors, which are then no longer missing.
@@ -502,9 +553,7 @@ fn with_ancestors(
     {
         edits.push(match new_parents.get(&ancestor) {
             Some(named) => named.clone(),
-            None if parents == Parents::Created => {
-                Edit::create(ancestor, Bytes::new(), CreateOptions::default())
-            }
+            None if parents == Parents::Created => Edit::create_parent(ancestor),
             None => return Err(with_parent_hint(Error::new("", &path, ErrorKind::NoNode), &path)),
         });
     }
@@ -516,19 +565,23 @@ fn with_ancestors(
 }
 
 /// Drops the edits below `/zk/local` that `plan` also has under the real name of that cell.
-fn drop_local_duplicates(context: &Context, plan: &mut Plan) {
-    let Ok(real) = context.cells.resolve(&CellName::local()) else { return };
-    let edits_of =
-        |cell: &str| plan.cells().iter().find(|plan| plan.cell == cell).map(|plan| &plan.edits);
-    let (Some(real_edits), Some(_), false) =
-        (edits_of(real.as_str()), edits_of("local"), real.is_local())
+fn drop_local_duplicates(context: &Context, plan: &mut Plan) -> Result<(), Error> {
+    let Ok(real) = context.cells.resolve(&CellName::local()) else { return Ok(()) };
+    let cell = |name: &str| plan.cells().iter().find(|plan| plan.cell == name);
+    let (Some(real), Some(_), false) =
+        (cell(real.as_str()), cell("local"), real.is_local() || plan.is_move)
     else {
-        return;
+        return Ok(());
     };
     let key =
         |edit: &Edit| (edit.name(), edit.path().components().skip(2).collect::<Vec<_>>().join("/"));
-    let known: HashSet<_> = real_edits.iter().map(key).collect();
-    let is_duplicate =
-        |edit: &&Edit| cell_of(edit.path().as_str()) == "local" && known.contains(&key(edit));
-    *plan = plan.edits().filter(|edit| !is_duplicate(edit)).cloned().collect();
+    let known: HashSet<_> =
+        real.edits.iter().map(|edit| edit.map(|it| key(&it))).collect::<Result<_, _>>()?;
+    for edit in plan.remove_cell("local").unwrap_or_default().iter() {
+        let edit = edit?;
+        if !known.contains(&key(&edit)) {
+            plan.push(edit);
+        }
+    }
+    Ok(())
 }

@@ -1,11 +1,13 @@
 //! Prints plans, and the results of rollouts.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use zkcells::ZkPath;
+use zkcells::{Error, ZkPath};
 use zkcells_change::journal::Schedule;
 use zkcells_change::plans::{self, Group, Secrets};
-use zkcells_change::rollout::{CellOutcome, CellReport, Edit, Plan, Rollout, RolloutOptions};
+use zkcells_change::rollout::{
+    CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, RolloutOptions,
+};
 use zkcells_data::inspect::item::Item;
 
 use super::targets::cell_of;
@@ -20,8 +22,7 @@ const MAX_GROUPS: usize = 40;
 /// The most cells that one group names above a question.
 const MAX_NAMED_CELLS: usize = 20;
 /// The most problems that are printed for one cell.
-const MAX_PROBLEMS: usize = 10;
-
+const MAX_PRINTED_PROBLEMS: usize = 10;
 /// The most waves that a plan lists.
 const MAX_WAVES: usize = 12;
 
@@ -32,11 +33,32 @@ pub(crate) struct View {
     pub(crate) unchanged: Vec<String>,
     /// The nodes of the record of `zk sync`.
     pub(crate) hidden: HashSet<ZkPath>,
+    /// The end of the summary, such as the zxid of a source.
+    pub(crate) notes: Vec<String>,
+    /// Whether the change has needed no confirmation. With nothing else to say, it then succeeds silently.
+    pub(crate) is_small: bool,
+    /// Whether it is an undo, whose cells are shown as rolled back.
+    pub(crate) is_undo: bool,
+    /// Whether it is the copy of a move whose delete is another change, so that it must not be undone by itself.
+    pub(crate) is_first_half: bool,
 }
 
 impl View {
     fn shows(&self, edit: &Edit) -> bool {
         !self.hidden.contains(edit.path())
+    }
+
+    /// Returns the number of shown edits of each name.
+    pub(super) fn counts(&self, cell: &CellPlan) -> BTreeMap<&'static str, usize> {
+        if self.hidden.is_empty() {
+            return cell.edits.counts().clone();
+        }
+        let mut counts = BTreeMap::new();
+        // The executor reports a plan that cannot be read.
+        for edit in cell.edits.iter().flatten().filter(|edit| self.shows(edit)) {
+            *counts.entry(edit.name()).or_default() += 1;
+        }
+        counts
     }
 }
 
@@ -63,7 +85,7 @@ pub(crate) fn describe(schedule: &Schedule, plan: &Plan) -> Vec<String> {
 }
 
 /// Returns the JSON object for a write. A result adds `outcome`, `change` and `problem` to what a plan has.
-pub(crate) fn item(path: &ZkPath, action: &str) -> Item {
+fn item(path: &ZkPath, action: &str) -> Item {
     let cell = Some(cell_of(path.as_str())).filter(|cell| !cell.is_empty());
     Item::new(path).with("action", action).with("cell", cell)
 }
@@ -93,49 +115,53 @@ pub(super) fn print_plan(
     is_question: bool,
     secrets: Secrets,
 ) -> Result<(), Stop> {
-    let mut cells = plan.cells().to_vec();
-    cells.iter_mut().for_each(|cell| cell.edits.retain(|edit| view.shows(edit)));
     let out = &mut context.out;
     if (out.is_json() || out.is_null_terminated()) && !is_question {
-        for edit in cells.iter().flat_map(|cell| &cell.edits) {
-            let details = || Some(plans::details(edit, secrets)).filter(|lines| !lines.is_empty());
+        for edit in plan.edits() {
+            let Some(edit) = Some(edit?).filter(|edit| view.shows(edit)) else { continue };
+            let details = || Some(plans::details(&edit, secrets)).filter(|lines| !lines.is_empty());
             out.item(|| item(edit.path(), edit.name()).with("details", details()))?;
             // With -0, the reader needs each path by itself.
             out.line(display_name(edit.path()))?;
         }
         return Ok(());
     }
-    let groups = plans::groups(&cells, secrets);
-    let (max_groups, max_cells) =
-        if is_question { (MAX_GROUPS, MAX_NAMED_CELLS) } else { (usize::MAX, usize::MAX) };
-    let mut lines = Vec::new();
-    for group in groups.iter().take(max_groups) {
-        let colour = match group.action {
-            "create" => Colour::Green,
-            "delete" => Colour::Red,
-            _ => Colour::Yellow,
-        };
-        lines.push(format!(
-            "{}{}",
-            out.paint(colour, format!("{:8}", group.action)),
-            name(group, max_cells)
-        ));
-        lines.extend(group.details.iter().map(|line| format!("          {line}")));
+    let max_groups = if is_question { MAX_GROUPS } else { usize::MAX };
+    let max_cells = if is_question { MAX_NAMED_CELLS } else { usize::MAX };
+    let is_shown = |edit: &Edit| view.shows(edit);
+    let mut shown_groups = 0;
+    let mut unshown_edits: usize =
+        plan.cells().iter().flat_map(|cell| view.counts(cell).into_values()).sum();
+    for groups in plans::groups(plan, &is_shown, secrets) {
+        let mut lines = Vec::new();
+        for group in groups?.iter().take(max_groups - shown_groups) {
+            let colour = match group.action {
+                "create" => Colour::Green,
+                "delete" => Colour::Red,
+                _ => Colour::Yellow,
+            };
+            let action = out.paint(colour, format!("{:8}", group.action));
+            lines.push(format!("{action}{}", name(group, max_cells)));
+            lines.extend(group.details.iter().map(|line| format!("          {line}")));
+            shown_groups += 1;
+            unshown_edits = unshown_edits.saturating_sub(group.cells.len());
+        }
+        let is_cut = shown_groups == max_groups && unshown_edits > 0;
+        lines.extend(is_cut.then(|| format!("and {unshown_edits} more; --dry-run lists all")));
+        if is_question && !out.shows_headers() {
+            lines.iter().for_each(print_message);
+        } else {
+            lines.iter().try_for_each(|line| out.line(line))?;
+        }
+        if is_cut {
+            break;
+        }
     }
-    if groups.len() > max_groups {
-        lines.push(format!("and {} more; --dry-run lists all", groups.len() - max_groups));
-    }
-    if is_question && !out.shows_headers() {
-        lines.iter().for_each(print_message);
-        return Ok(());
-    }
-    lines.iter().try_for_each(|line| out.line(line))?;
     out.flush()
 }
 
-/// Returns the number of edits of each kind, and of cells if there are several.
+/// Returns the number of edits of each kind, the number of cells if there are several, and the notes.
 pub(crate) fn summary(plan: &Plan, view: &View) -> String {
-    let edits = || plan.edits().filter(|edit| view.shows(edit));
     let kinds = [
         ("create", "created"),
         ("set", "set"),
@@ -145,17 +171,45 @@ pub(crate) fn summary(plan: &Plan, view: &View) -> String {
         ("delete", "deleted"),
         ("check", "checked"),
     ];
-    let counts =
-        kinds.map(|(name, word)| (edits().filter(|edit| edit.name() == name).count(), word));
-    let counts = counts.iter().filter(|(count, _)| *count > 0);
-    let counts: Vec<_> = counts.map(|(count, word)| format!("{count} {word}")).collect();
-    let changed = plan.cells().iter().filter(|cell| cell.edits.iter().any(|edit| view.shows(edit)));
-    match changed.count() {
+    let cells = plan.cells().iter().map(|cell| view.counts(cell));
+    let cells: Vec<_> = cells.filter(|counts| !counts.is_empty()).collect();
+    let count = |name| cells.iter().filter_map(|counts| counts.get(name)).sum::<usize>();
+    let counts = kinds.iter().filter(|(name, _)| count(name) > 0);
+    let counts: Vec<_> = counts.map(|(name, word)| format!("{} {word}", count(name))).collect();
+    let edits = match cells.len() {
+        0 if plan.is_empty() => "no changes".into(),
         0 => "no changes, except to the record of managed nodes".into(),
         1 => counts.join(", "),
         cells if counts.len() > 1 => format!("{}, in {cells} cells", counts.join(", ")),
         cells => format!("{} in {cells} cells", counts.join(", ")),
+    };
+    [&[edits], &view.notes[..]].concat().join("; ")
+}
+
+/// Prints the first of the `problems` of some nodes.
+pub(crate) fn print_problems(context: &Context, problems: &[Error]) {
+    problems.iter().take(MAX_PRINTED_PROBLEMS).for_each(|err| context.print(err.clone()));
+    if problems.len() > MAX_PRINTED_PROBLEMS {
+        let bound = if problems.len() >= MAX_PROBLEMS { "at least " } else { "" };
+        let more = counted(problems.len() - MAX_PRINTED_PROBLEMS, "more node");
+        print_message(format!("and {bound}{more}; --json lists them"));
     }
+}
+
+/// Prints the `problems` of nodes that a plan leaves as they are, and makes the result partial.
+pub(crate) fn print_left(context: &mut Context, problems: &[Error]) -> Result<(), Stop> {
+    print_problems(context, problems);
+    for err in problems {
+        context.count_difference();
+        if let Ok(path) = ZkPath::new(err.path()) {
+            context.out.item(|| item(&path, "keep").with("problem", problem_text(err)))?;
+        }
+    }
+    Ok(())
+}
+
+fn problem_text(err: &Error) -> String {
+    with_causes(&err.clone().with_op("")).trim().to_owned()
 }
 
 /// Prints the results `cells` of `rollout`, which is the change `id`: the problems, and each edit as JSON or each cell as
@@ -168,38 +222,32 @@ pub(crate) fn print_outcomes(
     id: Option<u64>,
 ) -> Result<(), Stop> {
     for cell in cells {
-        cell.problems.iter().take(MAX_PROBLEMS).for_each(|err| context.print(err.clone()));
-        if cell.problems.len() > MAX_PROBLEMS {
-            let more = counted(cell.problems.len() - MAX_PROBLEMS, "more node");
-            print_message(format!("and {more}; --json lists all"));
-        }
+        print_problems(context, &cell.problems);
     }
     let out = &mut context.out;
     if out.is_json() {
         let problems = cells.iter().flat_map(|cell| &cell.problems);
         let problems: HashMap<_, _> = problems.map(|err| (err.path(), err)).collect();
-        for (edit, outcome) in
-            rollout.outcomes(cells).into_iter().filter(|(edit, _)| view.shows(edit))
-        {
-            let problem = problems
-                .get(edit.path().as_str())
-                .map(|err| with_causes(&(*err).clone().with_op("")));
-            out.item(|| {
+        for outcome in rollout.outcomes(cells) {
+            let (edit, outcome) = outcome?;
+            if view.shows(&edit) {
+                let problem = problems.get(edit.path().as_str()).map(|err| problem_text(err));
                 let item = item(edit.path(), edit.name()).with("outcome", outcome.name());
-                item.with("change", id).with("problem", problem.as_deref().map(str::trim))
-            })?;
+                out.item(|| item.with("change", id).with("problem", problem))?;
+            }
         }
         return out.flush();
     }
     let mut rows = Vec::new();
     for (plan, cell) in rollout.plan().cells().iter().zip(cells) {
-        let is_shown = plan.edits.iter().any(|edit| view.shows(edit));
+        let is_shown = !view.counts(plan).is_empty();
         let outcome = match cell.outcome {
             CellOutcome::Changed if cell.problems.is_empty() && !is_shown => {
                 CellOutcome::Unchanged.name().into()
             }
             CellOutcome::Changed if cell.problems.is_empty() => {
-                out.paint(Colour::Green, cell.outcome.name())
+                let outcome = if view.is_undo { CellOutcome::RolledBack } else { cell.outcome };
+                out.paint(Colour::Green, outcome.name())
             }
             CellOutcome::Changed | CellOutcome::Unknown => {
                 out.paint(Colour::Red, cell.outcome.name())

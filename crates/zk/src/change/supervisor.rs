@@ -1,70 +1,88 @@
-//! What `zk` does during a rollout: it writes the journal, shows progress, pauses, and runs the user's check.
+//! What `zk` does during a rollout: it shows progress, pauses, and runs the user's check.
 
 use std::process::Stdio;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use parking_lot::Mutex;
 use zkcells::conn::plumbing::Reply;
 use zkcells::{Conn, Error, ErrorKind};
-use zkcells_change::Fingerprint;
-use zkcells_change::journal::{JournalFile, Kind, Schedule};
-use zkcells_change::rollout::{CellPlan, RolloutEvent, Supervisor};
+use zkcells_change::executor::Execution;
+use zkcells_change::journal::Schedule;
+use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 
-use super::executor::check_reads;
+use super::identity::first_paths;
+use super::targets::cell_of;
 use crate::sys::command::{self, KillGroupOnDrop};
 use crate::term::describe::counted;
 use crate::term::observed::{ObservedConn, count_children};
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
 
-/// The supervisor of a rollout. If it is dropped before `finish`, as after a signal, it says how to go on.
-pub(crate) struct CommandSupervisor {
-    schedule: Schedule,
-    file: Mutex<Option<JournalFile>>,
-    /// The nodes that must be unchanged after each check, and their connection.
-    pub(super) reads: Option<(Arc<dyn Conn>, Vec<Fingerprint>)>,
+/// A change while it is written. If it is dropped before the end, as after a signal, it says how to go on.
+pub(super) struct Running<'a> {
+    execution: &'a mut Execution,
     progress: Progress,
     is_finished: bool,
 }
 
-impl CommandSupervisor {
-    pub(crate) fn new(schedule: Schedule, file: Option<JournalFile>, cells: &[CellPlan]) -> Self {
+impl Running<'_> {
+    /// Runs `execution`. Also returns the number of confirmed writes.
+    pub(super) async fn run(
+        execution: &mut Execution,
+        conn: &Arc<dyn Conn>,
+    ) -> (RolloutReport, usize) {
         let progress = Progress::new("writes");
-        progress.add_total(cells.iter().map(|cell| cell.edits.len()).sum());
-        CommandSupervisor {
-            schedule,
-            file: Mutex::new(file),
-            reads: None,
-            progress,
-            is_finished: false,
-        }
-    }
-
-    /// Returns `conn` with its writes counted as progress. Nodes that a recursive delete lists add to the total.
-    pub(crate) fn observe(&self, conn: &Arc<dyn Conn>) -> ObservedConn {
+        progress
+            .add_total(execution.change.rollout.remaining().iter().map(|it| it.edits.len()).sum());
+        // Nodes that a recursive delete lists add to the total.
         let count = |progress: &Progress, reply: &Reply| match reply {
             Reply::Done | Reply::Created(..) | Reply::Stat(_) => progress.add(1),
             Reply::Multi(writes) => progress.add(writes.len()),
             reply => progress.add_total(count_children(reply)),
         };
-        ObservedConn { inner: conn.clone(), progress: self.progress.clone(), count }
+        let conn = ObservedConn { inner: conn.clone(), progress: progress.clone(), count };
+        let checker = Checker { schedule: execution.change.header.schedule.clone() };
+        let mut running = Running { execution, progress, is_finished: false };
+        let report = running.execution.run(&conn, &checker).await;
+        running.is_finished = true;
+        (report, running.progress.count())
     }
+}
 
-    /// Returns the number of confirmed writes.
-    pub(crate) fn writes(&self) -> usize {
-        self.progress.count()
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        if self.is_finished {
+            return;
+        }
+        let Execution { change, number, can_be_undone, .. } = &*self.execution;
+        let rolling_back = number.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
+        print_message(match (change.header.undoes.or(rolling_back), number) {
+            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
+            (None, Some(id)) if *can_be_undone => {
+                format!("interrupted; zk apply {id} continues, and zk undo {id} rolls back")
+            }
+            _ => {
+                let writes = counted(self.progress.count(), "write");
+                format!("interrupted after {writes} or more, which cannot be undone")
+            }
+        });
     }
+}
 
-    /// Returns the journal's file, which the caller must end.
-    pub(crate) fn finish(mut self) -> Option<JournalFile> {
-        self.is_finished = true;
-        self.file.get_mut().take()
-    }
+/// Does what the schedule says after each wave.
+struct Checker {
+    schedule: Schedule,
+}
 
+impl Checker {
     async fn pause_and_check(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
         let Schedule { waves, pause, command, .. } = &self.schedule;
-        let cells: Vec<&str> = wave.iter().map(|plan| plan.cell.as_str()).collect();
+        let mut cells = Vec::new();
+        for plan in wave {
+            // The plan of a transaction does not name its cell.
+            let path = if plan.is_atomic { first_paths(plan)?.pop() } else { None };
+            cells.push(path.as_ref().map_or(&*plan.cell, |path| cell_of(path.as_str())).to_owned());
+        }
         let cells = cells.join(" ");
         if !waves.is_empty() && !cells.is_empty() {
             let verb = if wave.iter().all(|plan| plan.edits.is_empty()) {
@@ -84,9 +102,7 @@ impl CommandSupervisor {
         checked.map_err(|why| {
             let place = if cells.is_empty() { String::new() } else { format!(" after {cells}") };
             Error::from(ErrorKind::Cancelled).with_detail(format!("the check{place} {why}"))
-        })?;
-        let Some((conn, reads)) = &self.reads else { return Ok(()) };
-        check_reads(&**conn, reads).await
+        })
     }
 
     async fn run_check(&self, text: &str, cells: &str) -> Result<(), String> {
@@ -117,34 +133,8 @@ impl CommandSupervisor {
     }
 }
 
-impl Supervisor for CommandSupervisor {
-    fn record(&self, event: &RolloutEvent) -> Result<(), Error> {
-        self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))
-    }
-
+impl Supervisor for Checker {
     fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<(), Error>> {
         self.pause_and_check(wave, left).boxed()
-    }
-}
-
-impl Drop for CommandSupervisor {
-    fn drop(&mut self) {
-        match &*self.file.lock() {
-            _ if self.is_finished => {}
-            None | Some(JournalFile { kind: Kind::Irreversible, .. }) => {
-                let writes = counted(self.writes(), "write");
-                print_message(format!(
-                    "interrupted after {writes} or more, which cannot be undone"
-                ));
-            }
-            Some(JournalFile { id, is_rolling_back: true, .. }) => {
-                print_message(format!("interrupted; zk undo {id} rolls back the rest"));
-            }
-            Some(JournalFile { id, .. }) => {
-                print_message(format!(
-                    "interrupted; zk apply {id} continues, and zk undo {id} rolls back"
-                ));
-            }
-        }
     }
 }

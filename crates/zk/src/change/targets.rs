@@ -5,7 +5,7 @@ use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath, wildcard};
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
 
 use crate::context::Context;
-use crate::input::target::{self, NodeTarget};
+use crate::input::target;
 use crate::term::names::cell_depth;
 
 fn has_wildcard(name: &str) -> bool {
@@ -18,12 +18,9 @@ pub(crate) fn has_cell_wildcard(text: &str) -> bool {
     (cell_depth() > 0 || text.starts_with("/zk/")) && text.split('/').take(3).any(has_wildcard)
 }
 
-/// Whether `texts`, which have matched `targets`, may change more than one cell.
-pub(crate) fn spans_cells(texts: &[String], targets: &[NodeTarget]) -> bool {
-    let mut cells = targets.iter().map(|target| cell_of(target.path.as_str()));
-    let first = cells.next();
-    (cell_depth() > 0 && cells.any(|cell| Some(cell) != first))
-        || texts.iter().any(|text| has_cell_wildcard(text))
+/// Returns the node of the cell of `path`, which has `cell_depth` names.
+pub(super) fn cell_top(path: &ZkPath, cell_depth: usize) -> ZkPath {
+    path.components().take(cell_depth).fold(ZkPath::root(), |top, name| top.child(name))
 }
 
 /// Whether the last name of a path may be a wildcard.

@@ -12,7 +12,7 @@ use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
 use zkcells_data::inspect::item::Item;
 
-use crate::change::stream::zxids_text;
+use crate::change::guards::zxids_text;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;

@@ -7,21 +7,21 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree::{self, Consistency, ScanOptions, Source as _};
+use zkcells::tree::{Consistency, ScanOptions, Source as _};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{is_more_open, is_open, is_same_acl_version, no_acls, reveals};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::SyncOptions;
-use zkcells_change::rollout::Edit;
+use zkcells_change::rollout::read_with_acl;
 use zkcells_data::archive::Cut;
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
-use crate::change::data::{self, Put, PutRules};
-use crate::change::stream::{GuardArgs, Request, zxids_text};
+use crate::change::data::{Put, PutRules, Puts};
+use crate::change::guards::{GuardArgs, zxids_text};
 use crate::change::targets::{self, LastName};
 use crate::change::trees::TreeCopy;
-use crate::change::{self, JsonArgs, MAX_PLAN_BYTES, PlanArgs, Planner};
+use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -45,6 +45,8 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 const MAX_CONCURRENT_WRITES: usize = 64;
 /// How many ACLs are read at the same time. ZooKeeper cannot batch these reads.
 const MAX_CONCURRENT_READS: usize = 1024;
+
+const RECURSIVE_ENDPOINTS: &str = "-r copies subtrees to subtrees or directories, and back";
 
 /// The arguments of `zk cp`.
 #[derive(Debug, clap::Args)]
@@ -75,6 +77,8 @@ and nothing is deleted. The destination itself becomes the copy, even if it exis
 
 Files are overwritten in place. Unless the node is world-readable, the file is
 first made private to its owner; a process that has it open can still read it.")]
+#[command(mut_arg("max_steps", |arg| arg.requires("recursive")))]
+#[command(mut_arg("allow_inconsistent", |arg| arg.requires("recursive")))]
 pub(crate) struct CpArgs {
     /// Also copy all descendants: subtrees with their sequence counters, or directories
     #[arg(short, visible_short_alias = 'R', long)]
@@ -128,7 +132,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let destination = Side::open(context, destination, &args.sides.target())?;
     let has_pattern = args.sources.iter().any(|text| is_pattern(text));
     let several = args.sources.len() > 1;
-    let sources = expand(context, &*source.conn, &args.sources).await?;
+    let (sources, failures) = expand(context, &*source.conn, &args.sources).await?;
     let several = several || sources.len() > 1;
     let is_directory = match &to {
         Endpoint::Stream => false,
@@ -145,6 +149,9 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         Endpoint::File(_) => false,
     };
     let mut planner = Planner::new(destination.conn.clone(), &args.plan, &args.destination);
+    for err in failures {
+        if to.path().is_some() { planner.fail(err) } else { context.report(err) }
+    }
     let mut has_matches = false;
     let tops = match node_path(&args.destination).filter(|_| to.path().is_some()) {
         Some(text) => {
@@ -169,20 +176,21 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             Err(err) => context.report(err),
         }
     }
-    // Several copies are one change, with one question and one number, unless the options need streaming.
-    let must_stream = args.plan.confirm.yes && (args.plan.no_undo || args.open_temporarily);
-    let has_several = copies.len() > 1 && to.path().is_some() && !must_stream;
-    if args.recursive && (has_matches || has_several || args.plan.needs_plan()) {
+    if args.recursive && to.path().is_some() {
         for copy in copies {
             plan_tree(context, &mut planner, &source, copy, &args).await?;
         }
         return planner.run(context).await.map(drop);
     }
     if args.recursive {
+        let options = args.sync_options();
         for Order { from, to, .. } in copies {
-            for to in to {
-                copy_tree(context, (&source, from.clone()), (&destination, to), &args).await?;
-            }
+            let (Endpoint::Node(from), [Endpoint::File(to)]) = (from, &to[..]) else {
+                return Err(usage_error("", RECURSIVE_ENDPOINTS));
+            };
+            let from = source.location(context, from);
+            let cut = args.guards.cut(&from, &options).await?;
+            write_directory(context, &cut, to.clone(), &options).await?;
         }
         return Ok(());
     }
@@ -190,11 +198,12 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     if to.path().is_none() {
         return write_files(context, reader, &args).await;
     }
-    let puts = read_puts(context, &mut planner, reader).await?;
     // As in `zk set`, a node that the user has named is written even if it has the data.
     let rules =
         PutRules { writes_equal: !has_matches && !is_directory, ..PutRules::new(args.json_check) };
-    data::put(context, planner, &puts, rules).await
+    let mut puts = Puts::new(planner, rules);
+    read_puts(context, &mut puts, reader).await;
+    puts.write(context).await
 }
 
 /// One source, and where it is copied to.
@@ -232,18 +241,19 @@ fn destinations(
 
 /// Adds the copies of one subtree or directory to `planner`.
 async fn plan_tree(
-    context: &Context,
+    context: &mut Context,
     planner: &mut Planner<'_>,
     source: &Side,
     Order { from, to, .. }: Order,
     args: &CpArgs,
 ) -> Result<(), Stop> {
     let mut options = args.sync_options();
+    // A directory has only the ACLs that it states.
     options.only_restrict = from.path().is_some();
     let tree = match from {
         Endpoint::Node(path) => source.location(context, path),
         Endpoint::File(file) => Location::directory(context, &file)?,
-        Endpoint::Stream => return Err(usage_error("-", "-r copies subtrees or directories")),
+        Endpoint::Stream => return Err(usage_error("", RECURSIVE_ENDPOINTS)),
     };
     let copy = TreeCopy {
         source: &tree,
@@ -255,55 +265,6 @@ async fn plan_tree(
     };
     let paths: Vec<_> = to.iter().filter_map(Endpoint::path).cloned().collect();
     copy.plan(context, planner, &paths).await
-}
-
-/// Streams the copy of a subtree or a directory.
-async fn copy_tree(
-    context: &mut Context,
-    (source, from): (&Side, Endpoint),
-    (destination, to): (&Side, Endpoint),
-    args: &CpArgs,
-) -> Result<(), Stop> {
-    let mut options = args.sync_options();
-    let guards = args.guards;
-    let (from, to) = match (from, to) {
-        (Endpoint::Node(from), Endpoint::Node(to)) => (source.location(context, from), to),
-        (Endpoint::File(from), Endpoint::Node(to)) => {
-            let mut from = Location::directory(context, &from)?;
-            from.select_cell(context, &to);
-            // A directory has only the ACLs that it states.
-            options.only_restrict = false;
-            check_json(&from, &destination.subtree(to.clone()), args.json_check).await?;
-            (from, to)
-        }
-        (Endpoint::Node(from), Endpoint::File(to)) => {
-            let from = source.location(context, from);
-            return write_directory(context, &guards.cut(&from, &options).await?, to, &options)
-                .await;
-        }
-        _ => {
-            return Err(usage_error("", "-r copies subtrees to subtrees or directories, and back"));
-        }
-    };
-    let to = destination.location(context, to);
-    let request =
-        Request { options: &options, guards, args: &args.plan, subject: &args.destination };
-    change::stream::run(context, &from, &to, request).await.map(drop)
-}
-
-/// Fails if a file would replace JSON by something else. The copy itself reports all other problems.
-async fn check_json(
-    files: &Location,
-    target: &tree::Subtree<'_>,
-    json: JsonArgs,
-) -> Result<(), Error> {
-    let mut aspects = tree::Aspects::default();
-    aspects.acl = false;
-    let mut pairs = tree::diff(files, target, aspects);
-    while let Some(pair) = pairs.next().await {
-        json.check(&pair.map(Edit::of_pair).unwrap_or_default())?;
-    }
-    Ok(())
 }
 
 /// Writes the nodes of `source` as files in `top`. Subtrees that fail are skipped.
@@ -381,23 +342,27 @@ fn readers(acl: &[Acl]) -> Readers {
     if !acl.is_empty() && reveals(&Acl::open(), acl) { Readers::Owner } else { Readers::Usual }
 }
 
-/// Returns the sources in the order of the command line, with patterns replaced by their matches.
+/// Returns the sources in the order of the command line, with patterns replaced by their matches, and what could not be searched.
 async fn expand(
     context: &mut Context,
     conn: &dyn Conn,
     texts: &[String],
-) -> Result<Vec<(Endpoint, Missing)>, Error> {
+) -> Result<(Vec<(Endpoint, Missing)>, Vec<Error>), Error> {
     let mut sources = Vec::new();
+    let mut failures = Vec::new();
     for text in texts {
         if let Some(path) = node_path(text) {
             let nodes = PathArgs { force: false, paths: vec![path.into()] };
-            let found = target::resolve_on(context, conn, &nodes).await.into_iter();
-            sources.extend(found.map(|target| (Endpoint::Node(target.path), target.missing)));
+            let (found, failed) = target::resolve_all_on(context, conn, &nodes).await;
+            failures.extend(failed);
+            sources.extend(
+                found.into_iter().map(|target| (Endpoint::Node(target.path), target.missing)),
+            );
         } else {
             sources.push((Endpoint::new(text)?, Missing::Report));
         }
     }
-    Ok(sources)
+    Ok((sources, failures))
 }
 
 fn usage_error(place: &str, why: &str) -> Stop {
@@ -479,9 +444,7 @@ async fn with_protection(
 ) -> Result<Content, Error> {
     let (mut acl, stat) = conn.acl(path).await?;
     if !content.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
-        let options = ScanOptions::default().with_max_depth(0).including_acls();
-        let entry = tree::scan(conn, path, options).next().await;
-        let entry = entry.ok_or_else(|| Error::unexpected_reply("get", path))??;
+        let entry = read_with_acl(conn, path).await?;
         content.data = entry.data;
         acl = entry.acl;
     }
@@ -492,25 +455,18 @@ async fn with_protection(
     Ok(content)
 }
 
-/// Returns the writes that copy all sources of `reader` to nodes. Other copies become failures of `planner`.
-async fn read_puts(
-    context: &mut Context,
-    planner: &mut Planner<'_>,
-    mut reader: SourceReader<'_>,
-) -> Result<Vec<Put>, Error> {
-    let conn = planner.conn.clone();
-    let mut puts = Vec::new();
-    let mut bytes = 0;
+/// Adds the writes that copy all sources of `reader` to `puts`. Other copies become failures of its planner.
+async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: SourceReader<'_>) {
+    let conn = puts.planner.conn.clone();
     loop {
         let batch = reader.next_batch().await;
         if batch.is_empty() {
-            return Ok(puts);
+            return;
         }
         let mut checks = Vec::new();
         for (Order { missing, to, .. }, content) in batch {
             match content {
                 Ok(Content { data, protection, .. }) => {
-                    bytes += data.len();
                     for path in to.iter().filter_map(Endpoint::path) {
                         let acl = protection.clone().unwrap_or_default();
                         checks.push(check_protection(
@@ -522,21 +478,14 @@ async fn read_puts(
                 Err(err) if err.kind() == ErrorKind::NoNode && missing == Missing::Ignore => {
                     context.count_success()
                 }
-                Err(err) => planner.fail(err),
+                Err(err) => puts.planner.fail(err),
             }
-        }
-        if bytes > MAX_PLAN_BYTES {
-            let why = format!(
-                "they have more than {} MiB; use -r, or copy fewer at a time",
-                MAX_PLAN_BYTES >> 20
-            );
-            return Err(Error::new("", "the sources", ErrorKind::TooLarge).with_detail(why));
         }
         let checked: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_READS).collect().await;
         for put in checked {
             match put {
-                Ok(put) => puts.push(put),
-                Err(err) => planner.fail(err),
+                Ok(put) => puts.add(put).await,
+                Err(err) => puts.planner.fail(err),
             }
         }
     }

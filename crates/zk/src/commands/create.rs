@@ -71,9 +71,7 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
             let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {
                 // The first write to a cell creates its root.
                 _ if parent.components().count() <= cell_depth() => Ok(None),
-                (Found::Missing, Parents::Created) => {
-                    Ok(Some(Edit::create(parent.clone(), Bytes::new(), CreateOptions::default())))
-                }
+                (Found::Missing, Parents::Created) => Ok(Some(Edit::create_parent(parent.clone()))),
                 (Found::Missing, _) => Err(explain(Error::new("", &path, ErrorKind::NoNode))),
                 _ => Ok(None),
             };
@@ -93,7 +91,7 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
             stop => stop,
         })?;
     }
-    match planner.applied().and_then(|plan| plan.edits().last()) {
+    match planner.applied().and_then(|plan| plan.edits().last()).transpose()? {
         Some(created) if !is_pattern => context.out.line(display_name(created.path())),
         _ => Ok(()),
     }

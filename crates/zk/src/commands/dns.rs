@@ -4,10 +4,9 @@ use std::ffi::OsString;
 
 use tokio::process::Command;
 use zkcells::naming::{self, Service, ServiceEntry};
-use zkcells::tree::ScanOptions;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::Depth;
-use zkcells_change::rollout::{Edit, plan_removal};
+use zkcells_change::rollout::{Edit, read_with_acl};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::data::{self, PutRules};
@@ -207,24 +206,21 @@ async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Res
 
 /// Returns the edit that deletes `name`. Fails if its node holds something else, which a wildcard easily matches.
 async fn plan_name_removal(conn: &dyn Conn, name: &NodeTarget) -> Result<Vec<Edit>, Error> {
-    let edits = match plan_removal(conn, &name.path, ScanOptions::default().with_max_depth(0)).await
-    {
+    let node = match read_with_acl(conn, &name.path).await {
         Err(err) if err.kind() == ErrorKind::NoNode && name.missing == Missing::Ignore => {
-            Vec::new()
+            return Ok(Vec::new());
         }
-        edits => edits?,
+        node => node?,
     };
-    if let [Edit::Delete(node)] = &edits[..] {
-        let refusal = |kind, why| Err(Error::new("", &node.path, kind).with_detail(why));
-        let (service, bad) = Service::parse(&node.data);
-        if service.entries.is_empty() && !bad.is_empty() {
-            return refusal(ErrorKind::BadData, "it is not a name; zk rm deletes any node");
-        }
-        if node.stat.num_children > 0 {
-            return refusal(ErrorKind::NotEmpty, "it has names or registered entries below it");
-        }
+    let refusal = |kind, why| Err(Error::new("", &node.path, kind).with_detail(why));
+    let (service, bad) = Service::parse(&node.data);
+    if service.entries.is_empty() && !bad.is_empty() {
+        return refusal(ErrorKind::BadData, "it is not a name; zk rm deletes any node");
     }
-    Ok(edits)
+    if node.stat.num_children > 0 {
+        return refusal(ErrorKind::NotEmpty, "it has names or registered entries below it");
+    }
+    Ok(vec![Edit::Delete(node)])
 }
 
 /// Prints the entries of a name. With `shows_path`, each row starts with `path`.

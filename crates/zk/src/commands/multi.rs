@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree::{Entry, ScanOptions};
+use zkcells::tree::Entry;
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
-use zkcells_change::rollout::{Edit, plan_removal};
+use zkcells_change::rollout::{Edit, read_with_acl};
 
 use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::Context;
@@ -96,6 +96,7 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
         planner.execute(context).await.map_err(name_line)?;
     }
     for edit in planner.applied().iter().flat_map(|plan| plan.edits()) {
+        let edit = edit?;
         context.out.line(format_args!("{:8}{}", edit.name(), display_name(edit.path())))?;
     }
     Ok(())
@@ -146,13 +147,7 @@ async fn plan_op(
             (edit, *version)
         }
         MultiOp::Delete { path, version } if is_only_write => {
-            let edits = plan_removal(conn, path, ScanOptions::default().with_max_depth(0)).await;
-            (
-                edits.and_then(|mut edits| {
-                    edits.pop().ok_or_else(|| Error::new("", path, ErrorKind::NoNode))
-                }),
-                *version,
-            )
+            (read_with_acl(conn, path).await.map(Edit::Delete), *version)
         }
         _ => return Ok(Edit::Blind(op.clone())),
     };

@@ -1,28 +1,28 @@
 //! `zk mv`: moves subtrees, within a cell or between ensembles.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
-use futures::stream::StreamExt as _;
-use zkcells::tree::{self, Aspects, Subtree, Versions};
-use zkcells::unstable::tree::Reserved;
+use zkcells::tree::{Pair, Versions};
+use zkcells::unstable::tree::{Reserved, is_one_cell};
 use zkcells::{Error, ErrorKind, ZkPath};
-use zkcells_change::journal::Ending;
-use zkcells_change::{RenameOptions, RenamePhase, Renamed};
-use zkcells_data::inspect::item::Item;
+use zkcells_change::rollout::Plan;
+use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_rename};
 
-use crate::change::ConfirmArgs;
-use crate::change::stream::DEFAULT_MAX_STEPS;
-use crate::change::targets::spans_cells;
-use crate::change::unplanned::{Unplanned, confirm_list};
+use crate::change::guards::StepArgs;
+use crate::change::targets::cell_of;
+use crate::change::terminal::Executed;
+use crate::change::{PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::address;
 use crate::input::args::{AlwaysRecursive, PathArgs};
 use crate::input::endpoint::Endpoint;
 use crate::input::side::{Side, is_pattern, node_path};
-use crate::input::{address, target};
+use crate::input::target::{self, NodeTarget};
 use crate::options::SideOptions;
 use crate::term::describe::counted;
-use crate::term::names::{cell_depth, display_name, is_cell_list};
+use crate::term::names::{display_name, is_cell_list};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
@@ -38,22 +38,18 @@ If there are several sources, or the destination ends with a slash, each source 
 moved into the destination under its own name. The new node must not exist; missing
 parents are created. A source with ephemeral nodes is refused.
 
-Within a cell, a subtree is moved in one transaction if that fits into 512 KiB.
-Otherwise it is copied, compared with its copy, and deleted. If another client writes
-to the source meanwhile, the move stops, and the write is kept. Finish a move that has
-stopped with --resume, before clients write to the destination. zk asks before it
-moves a whole cell, or overwrites other data. zk undo cannot revert a move.
+A move is a plan that creates the copies, and then deletes the originals. Within a
+cell it is one transaction, if that fits into 512 KiB. If another client writes to the
+source meanwhile, its write is kept, and the move is rolled back. Between different
+addresses or credentials, the copy and the delete are two changes, each with its own
+number. If the delete fails, the copy stays. Undo the delete before the copy.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes
 get new times and zxids, and containers and TTL nodes become persistent.")]
+#[command(mut_arg("waves", |arg| arg.hide(true)), mut_arg("first", |arg| arg.hide(true)))]
 pub(crate) struct MvArgs {
-    #[command(flatten)]
-    confirm: ConfirmArgs,
-    /// Finish an interrupted move: the destination may exist, and the source overwrites its nodes
-    #[arg(long)]
-    resume: bool,
-    /// Ignore source ACLs, which is faster; new nodes get their cell's default ACL
+    /// Do not copy ACLs; new nodes get their cell's default ACL
     #[arg(long)]
     no_acl: bool,
     /// Do not keep sequence counters, or the versions that Kafka and ClickHouse use as counters
@@ -62,9 +58,8 @@ pub(crate) struct MvArgs {
     /// Keep the data versions of all nodes
     #[arg(long)]
     versions: bool,
-    /// The most steps by which counters and versions are raised; each is a write
-    #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_STEPS)]
-    max_steps: u64,
+    #[command(flatten)]
+    steps: StepArgs,
     /// Without credentials: leave protected nodes open to all clients while they are written
     #[arg(long)]
     open_temporarily: bool,
@@ -77,106 +72,240 @@ pub(crate) struct MvArgs {
     pub(super) destination: String,
     #[command(flatten)]
     sides: SideOptions,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+impl MvArgs {
+    fn options(&self) -> SyncOptions {
+        let mut options = SyncOptions::default();
+        options.aspects.acl = !self.no_acl;
+        options.aspects.counters = !self.no_counters;
+        options.aspects.versions = match (self.versions, self.no_counters) {
+            (true, _) => Versions::All,
+            (false, true) => Versions::Ignored,
+            (false, false) => Versions::Counters,
+        };
+        options.dry_run = self.plan.confirm.dry_run;
+        options.open_temporarily = self.open_temporarily;
+        options
+    }
+
+    /// Returns the sources for the journal. Only the first keeps its address.
+    fn subject(&self) -> String {
+        let mut sources = self.sources.iter().map(String::as_str);
+        let first = sources.next();
+        first.into_iter().chain(sources.map(address::path)).collect::<Vec<_>>().join(" ")
+    }
+}
+
+fn usage_error(place: impl Into<String>, why: impl Into<String>) -> Stop {
+    Stop::Usage(Error::new("", place.into(), ErrorKind::BadArguments).with_detail(why.into()))
 }
 
 pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop> {
     let mut texts = args.sources.iter().chain([&args.destination]);
     if let Some(file) = texts.find(|text| node_path(text).is_none()) {
-        let err = Error::new("", &**file, ErrorKind::BadArguments);
-        return Err(Stop::Usage(err.with_detail("it is not a node; use zk cp -r for files")));
+        return Err(usage_error(file, "it is not a node; use zk cp -r for files"));
+    }
+    if args.plan.orders_cells() {
+        let why = "a move has its own order of cells, so it does not support --waves or --first";
+        return Err(usage_error("", why));
     }
     let source = Side::open(context, &args.sources, &args.sides.source())?;
     let destination = std::slice::from_ref(&args.destination);
     let destination = Side::open(context, destination, &args.sides.target())?;
+    let paths = args.sources.iter().map(|text| address::path(text).into()).collect();
+    let patterns = PathArgs { force: false, paths };
+    let (found, failures) = target::resolve_all_on(context, &*source.conn, &patterns).await;
+    let paths = pair_with_targets(&source, found, &args).await?;
+    let moves = Moves { args: &args, source: &source, destination: &destination, paths, failures };
+    if Arc::ptr_eq(&source.conn, &destination.conn) {
+        moves.run(context).await
+    } else {
+        moves.run_in_two_changes(context).await
+    }
+}
+
+/// Returns each source with its new path.
+async fn pair_with_targets(
+    source: &Side,
+    found: Vec<NodeTarget>,
+    args: &MvArgs,
+) -> Result<Vec<(ZkPath, ZkPath)>, Stop> {
     let to = target::literal(address::path(&args.destination))?;
     let is_directory = args.destination.ends_with('/')
         || args.sources.len() > 1
         || args.sources.iter().any(|text| is_pattern(text));
-    let versions = match (args.versions, args.no_counters) {
-        (true, _) => Versions::All,
-        (false, true) => Versions::Ignored,
-        (false, false) => Versions::Counters,
-    };
-    let mut options = RenameOptions::default();
-    options.max_steps = Some(args.max_steps);
-    options.aspects.acl = !args.no_acl;
-    options.aspects.counters = !args.no_counters;
-    options.aspects.versions = versions;
-    options.dry_run = args.confirm.dry_run;
-    options.resume = args.resume;
-    options.open_temporarily = args.open_temporarily;
-    let paths = args.sources.iter().map(|text| address::path(text).into()).collect();
-    let sources = PathArgs { force: false, paths };
-    let targets = target::resolve_on(context, &*source.conn, &sources).await;
-    let mut needs_question = spans_cells(&sources.paths, &targets);
+    let sources: HashSet<_> = found.iter().map(|found| found.path.clone()).collect();
     let mut moves = Vec::new();
     let mut taken = HashSet::new();
-    for found in targets {
-        let from = found.path;
-        check_source(&source, &from).await?;
+    for from in found.into_iter().map(|found| found.path) {
+        check_source(source, &from).await?;
         let to = if is_directory { child_for(&to, &from)? } else { to.clone() };
         if !taken.insert(to.clone()) {
             let why = format!("another source is moved to {}, too", display_name(to));
-            return Err(Stop::Usage(
-                Error::new("", from, ErrorKind::BadArguments).with_detail(why),
-            ));
+            return Err(usage_error(from.as_str(), why));
         }
-        if !args.confirm.yes && !options.dry_run {
-            let depth = if args.sources.iter().any(|text| address::is_address(text)) {
-                0
-            } else {
-                cell_depth()
-            };
-            if from.components().count() <= depth {
-                print_message(format!(
-                    "this moves a whole cell or ensemble: {}",
-                    display_name(&from)
-                ));
-                needs_question = true;
-            }
-            if args.resume {
-                needs_question |= warn_about_overwrites(
-                    &source.subtree(from.clone()),
-                    &destination.subtree(to.clone()),
-                )
-                .await?;
-            }
+        if std::iter::successors(from.parent(), ZkPath::parent).any(|path| sources.contains(&path))
+        {
+            return Err(usage_error(from.as_str(), "it is inside another source"));
         }
         moves.push((from, to));
     }
-    if needs_question && !options.dry_run && !moves.is_empty() {
-        confirm_list(context, "move", moves.iter().map(|(from, _)| from), args.confirm).await?;
-    }
-    let subject = format!("{} {}", sources.paths.join(" "), address::path(&args.destination));
-    let mut entry = (!options.dry_run).then(|| Unplanned::begin(context, &subject));
-    let mut not_recorded = None;
-    let ending = entry.as_mut().map_or(&mut not_recorded, |entry| &mut entry.ending);
-    for (from, to) in moves {
-        move_one(context, &source.subtree(from), &destination.subtree(to), &options, ending)
-            .await?;
-    }
-    Ok(())
+    Ok(moves)
 }
 
-/// Whether resuming would overwrite data. The copies of a move that was only interrupted are equal to their originals.
-async fn warn_about_overwrites(source: &Subtree<'_>, target: &Subtree<'_>) -> Result<bool, Error> {
-    let mut aspects = Aspects::default();
-    aspects.acl = false;
-    aspects.counters = false;
-    let mut pairs = tree::diff(source, target, aspects);
-    let mut count = 0;
-    while let Some(pair) = pairs.next().await {
-        match pair {
-            Err(err) if err.is_unavailable() => return Err(err),
-            // The move reports other errors.
-            pair => count += usize::from(pair.is_ok_and(|pair| pair.data_differs())),
+/// The moves of one command.
+struct Moves<'a> {
+    args: &'a MvArgs,
+    source: &'a Side,
+    destination: &'a Side,
+    /// Each source with its new path.
+    paths: Vec<(ZkPath, ZkPath)>,
+    /// The parts of the tree in which sources could not be searched.
+    failures: Vec<Error>,
+}
+
+impl Moves<'_> {
+    fn sources(&self) -> Vec<ZkPath> {
+        self.paths.iter().map(|(from, _)| from.clone()).collect()
+    }
+
+    /// Adds the copies to `planner`, and returns the deletes.
+    async fn plan(&self, context: &mut Context, planner: &mut Planner<'_>) -> Result<Plan, Stop> {
+        let options = &self.args.options();
+        let progress = &Progress::new("nodes read");
+        let reads = self.paths.iter().map(|(from, to)| {
+            let read = async move {
+                let mut count = |_: &Pair| {
+                    progress.add(1);
+                    Ok(())
+                };
+                let source = self.source.subtree(from.clone());
+                let target = self.destination.subtree(to.clone());
+                plan_rename(&source, &target, options, &mut count).await.map_err(explain)
+            };
+            (to.clone(), read)
+        });
+        let reads = reads.collect();
+        let mut deletes = Plan::default();
+        let mut reset_versions = 0;
+        let add = |copies: &mut Plan, planned: &mut PlannedRename| {
+            planned.copy.add_to(copies);
+            deletes.append(std::mem::take(&mut planned.deletes));
+        };
+        self.failures.iter().for_each(|err| planner.fail(err.clone()));
+        for (to, planned) in planner.read_all(reads, Depth::Subtree, add).await {
+            self.args.steps.check(planned.copy.steps, &to, options)?;
+            report::print_left(context, &planned.copy.inexact)?;
+            reset_versions += planned.reset_versions;
         }
+        planner.plan().is_move = true;
+        if reset_versions > 0 {
+            planner.note(format!("versions restart at 0 for {}", counted(reset_versions, "node")));
+        }
+        deletes.is_move = true;
+        Ok(deletes)
     }
-    if count > 0 {
-        let to = display_name(target.scope.top());
-        print_message(format!("this overwrites other data in {} of {to}", counted(count, "node")));
+
+    async fn run(&self, context: &mut Context) -> Result<(), Stop> {
+        let conn = &self.source.conn;
+        let subject = format!("{} {}", self.args.subject(), address::path(&self.args.destination));
+        let mut planner = Planner::new(conn.clone(), &self.args.plan, &subject);
+        let mut may_be_atomic = true;
+        while planner.is_open() {
+            planner.pin(&self.sources()).await;
+            let deletes = self.plan(context, &mut planner).await?;
+            let copies = planner.plan().cells();
+            let is_target = |name: &String| copies.iter().any(|cell| cell.cell == *name);
+            // A cell is written as a whole, so its deletes could precede the copy in a later cell.
+            if copies.len() > 1 && deletes.cells().iter().any(|cell| is_target(&cell.cell)) {
+                return Err(usage_error(
+                    "",
+                    "a cell is both source and target; move one at a time",
+                ));
+            }
+            planner.plan().append(deletes);
+            let mut transaction = as_transaction(planner.plan()).filter(|_| may_be_atomic);
+            if transaction.is_some() && !self.is_one_cell().await? {
+                transaction = None;
+            }
+            let is_atomic = transaction.is_some();
+            if let Some(transaction) = transaction {
+                *planner.plan() = transaction;
+                planner.note("one transaction".into());
+            }
+            match planner.execute(context).await {
+                // The cell has a lower limit than the default, or is behind a gateway.
+                Err(Stop::Failed(err))
+                    if is_atomic
+                        && matches!(err.kind(), ErrorKind::TooLarge | ErrorKind::CrossCell) =>
+                {
+                    may_be_atomic = false;
+                    planner = Planner::new(conn.clone(), &self.args.plan, &subject);
+                }
+                executed => executed?,
+            }
+        }
+        Ok(())
     }
-    Ok(count > 0)
+
+    async fn is_one_cell(&self) -> Result<bool, Error> {
+        let Some((_, first)) = self.paths.first() else { return Ok(false) };
+        let mut cells = HashSet::from([cell_of(first.as_str())]);
+        for path in self.paths.iter().flat_map(|(from, to)| [from, to]) {
+            if cells.insert(cell_of(path.as_str()))
+                && !is_one_cell(&*self.source.conn, first, path).await?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// A change has one connection, so the copy is one change, and the delete is the next. One question covers both.
+    async fn run_in_two_changes(&self, context: &mut Context) -> Result<(), Stop> {
+        let args = self.args;
+        if args.plan.save.is_some() || args.plan.is_rollout() {
+            let why =
+                "--save, --pause and --check need the same address and credentials on both sides";
+            return Err(usage_error("", why));
+        }
+        let mut originals = Planner::new(self.source.conn.clone(), &args.plan, &args.subject());
+        originals.consent.always_asks = true;
+        originals.pin(&self.sources()).await;
+        let mut copies = Planner::new(self.destination.conn.clone(), &args.plan, &args.destination);
+        *originals.plan() = self.plan(context, &mut copies).await?;
+        let destination = address::safe_file_name(&args.destination);
+        originals.note(format!("moved to {}", display_name(&destination)));
+        for from in self.sources() {
+            originals.accept(&from, Ok(()));
+        }
+        let copy = copies.approve(context).await?;
+        let Some((copy, delete)) = copy.zip(originals.approve(context).await?) else {
+            return Ok(());
+        };
+        match copy.into_first_half().commit(context, &self.destination.conn).await? {
+            Executed::Applied(..) => {}
+            Executed::NotApplied => return Ok(()),
+            Executed::Conflict(_, err) => return Err(err.into()),
+        }
+        let deleted = delete.commit(context, &self.source.conn).await;
+        if !matches!(deleted, Ok(Executed::Applied(..))) {
+            print_message(format!("the copy stays in {}", display_name(destination)));
+        }
+        deleted.map(drop)
+    }
+}
+
+fn explain(err: Error) -> Error {
+    match err.kind() {
+        ErrorKind::NodeExists => {
+            err.with_detail("choose another name, or end it with / to move into it")
+        }
+        _ => err,
+    }
 }
 
 fn child_for(directory: &ZkPath, from: &ZkPath) -> Result<ZkPath, Error> {
@@ -191,106 +320,4 @@ async fn check_source(side: &Side, from: &ZkPath) -> Result<(), Stop> {
         return Err(Stop::Usage(Error::new("", from, ErrorKind::BadArguments).with_detail(why)));
     }
     Ok(())
-}
-
-/// Moves one subtree. A move that is left unfinished stops the subcommand; other errors are reported.
-///
-/// It keeps `ending` up to date for the journal.
-async fn move_one(
-    context: &mut Context,
-    source: &Subtree<'_>,
-    target: &Subtree<'_>,
-    options: &RenameOptions,
-    ending: &mut Option<Ending>,
-) -> Result<(), Stop> {
-    let from = source.scope.top();
-    let to = target.scope.top();
-    let mut advice = Advice { from: &from, to: &to, phase: RenamePhase::Checking };
-    let mut progress = Some(Progress::new("nodes checked"));
-    let renamed = zkcells_change::rename(source, target, options, |phase| {
-        if std::mem::replace(&mut advice.phase, phase) != phase {
-            *ending = Some(Ending::Failed);
-            progress.take();
-            progress = Some(Progress::new(match phase {
-                RenamePhase::Copying => "nodes copied",
-                RenamePhase::Deleting => "nodes deleted",
-                _ => "nodes verified",
-            }));
-        }
-        progress.iter().for_each(|progress| progress.add(1));
-    });
-    let renamed = renamed.await;
-    drop(progress);
-    match renamed {
-        Ok(renamed) => {
-            advice.phase = RenamePhase::Checking;
-            *ending = Some(Ending::Done);
-            context.count_success();
-            print_move(context, &from, &to, &renamed, options)
-        }
-        Err(err) if advice.phase != RenamePhase::Checking => Err(err.into()),
-        Err(err) if err.kind() == ErrorKind::NodeExists => {
-            context.report(err.with_detail(
-                "choose another name, or end it with / to move into it; \
-                 --resume finishes an interrupted move",
-            ));
-            Ok(())
-        }
-        Err(err) => {
-            if err.may_have_applied() {
-                *ending = Some(Ending::Failed);
-            }
-            context.report(err);
-            Ok(())
-        }
-    }
-}
-
-fn print_move(
-    context: &mut Context,
-    from: &ZkPath,
-    to: &ZkPath,
-    &Renamed { nodes, is_atomic, reset_versions, .. }: &Renamed,
-    options: &RenameOptions,
-) -> Result<(), Stop> {
-    context.out.item(|| {
-        let item = Item::default().with("source", from.as_str()).with("destination", to.as_str());
-        item.with("nodes", nodes).with("atomic", is_atomic).with("reset_versions", reset_versions)
-    })?;
-    let how = if is_atomic { "in one transaction" } else { "by copying and deleting" };
-    let from = display_name(from);
-    let to = display_name(to);
-    let nodes = counted(nodes, "node");
-    let mut text = format!("{from} to {to}: {nodes} {how}");
-    if reset_versions > 0 {
-        text += &format!("; versions restart at 0 for {}", counted(reset_versions, "node"));
-    }
-    if options.dry_run {
-        return context.out.line(format!("move {text}"));
-    }
-    print_message(format!("moved {text}"));
-    Ok(())
-}
-
-/// Explains an unfinished move on drop, so that an interrupted move does, too.
-struct Advice<'a> {
-    from: &'a ZkPath,
-    to: &'a ZkPath,
-    phase: RenamePhase,
-}
-
-impl Drop for Advice<'_> {
-    fn drop(&mut self) {
-        let from = display_name(self.from);
-        let to = display_name(self.to);
-        let state = match self.phase {
-            RenamePhase::Checking => return,
-            RenamePhase::Copying | RenamePhase::Verifying => {
-                format!("{from} is complete, and {to} may have a partial copy")
-            }
-            RenamePhase::Deleting => format!("{to} has a copy, and {from} may be partly deleted"),
-            _ => format!("{from} may be partly moved to {to}"),
-        };
-        print_message(format!("stopped: {state}; run zk mv with --resume to finish"));
-    }
 }

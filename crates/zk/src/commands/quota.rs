@@ -2,31 +2,30 @@
 //!
 //! Quotas are stored below `/zookeeper/quota`, outside every chroot. `zkcells_wire::quota` describes their nodes.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::HashSet;
 use std::sync::Arc;
 
+use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use zkcells::conn::plumbing::Rebase;
-use zkcells::unstable::{dialer, if_exists};
-use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Node, Read, Version,
-    WithTimeout, ZkPath, tree,
-};
-use zkcells_change::journal::Ending;
+use zkcells::tree::{self, Entry};
+use zkcells::unstable::if_exists;
+use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
+use zkcells_change::Depth;
+use zkcells_change::rollout::{Edit, plan_create, read_with_acl};
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
-use crate::change::ConfirmArgs;
-use crate::change::targets::spans_cells;
-use crate::change::unplanned::{Unplanned, confirm_list};
-use crate::context::Context;
+use crate::change::routes::{Route, Routes, quota_root};
+use crate::change::{PlanArgs, Planner};
+use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
-use crate::term::names::{self, display_name};
+use crate::term::names::display_name;
 use crate::term::output::table;
 
+/// How many paths are searched at the same time. Cells that are down cost one deadline for this many.
+const MAX_CONCURRENT_PATHS: usize = 512;
 /// How many quotas are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
 
@@ -37,6 +36,8 @@ A quota limits the number of nodes in a subtree, and the size of their data. Quo
 cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and only
 with enforceQuota=true. A single transaction can exceed a limit. In-memory cells
 count usage, but do not enforce limits.
+
+A plan shows the nodes in which ZooKeeper stores a quota as if they were below its path.
 
 Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
@@ -58,7 +59,7 @@ Example:
         #[command(flatten)]
         nodes: PathArgs,
         #[command(flatten)]
-        confirm: ConfirmArgs,
+        plan: PlanArgs,
     },
     /// Remove quotas
     #[command(after_help = "\
@@ -68,7 +69,7 @@ Example:
         #[command(flatten)]
         nodes: PathArgs,
         #[command(flatten)]
-        confirm: ConfirmArgs,
+        plan: PlanArgs,
     },
 }
 
@@ -120,49 +121,36 @@ fn changed_limits(old: &[u8], change: &LimitArgs) -> String {
 }
 
 pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(), Stop> {
-    let (nodes, change) = match &action {
-        QuotaCommand::Get(nodes) => (nodes, None),
-        QuotaCommand::Set { nodes, confirm, .. } => (nodes, Some(("quota set", *confirm))),
-        QuotaCommand::Remove { nodes, confirm } => (nodes, Some(("quota remove", *confirm))),
-    };
-    let mut targets = target::resolve(context, nodes).await;
-    if spans_cells(&nodes.paths, &targets) {
-        targets = without_unavailable(context, targets).await;
-    }
-    let mut trees = HashMap::new();
-    let mut confirmed = Ok(true);
-    if let Some((name, args)) = change
-        && (args.dry_run || spans_cells(&nodes.paths, &targets))
-    {
-        for target in std::mem::take(&mut targets) {
-            let checked = check(context, &mut trees, &action, &target.path).await;
-            if context.check(target.missing, checked.map_err(|err| err.at(&target.path))).is_some()
-            {
-                targets.push(target);
-            }
+    match action {
+        QuotaCommand::Get(nodes) => print(context, &nodes).await,
+        QuotaCommand::Set { limits, nodes, plan } => {
+            change(context, &nodes, Some(&limits), &plan).await
         }
-        confirmed = confirm_list(context, name, targets.iter().map(|it| &it.path), args).await;
+        QuotaCommand::Remove { nodes, plan } => change(context, &nodes, None, &plan).await,
     }
-    if !matches!(confirmed, Ok(true)) {
-        targets.clear();
+}
+
+async fn routes_of(context: &Context, targets: &[NodeTarget]) -> Routes {
+    Routes::to_quotas(context, targets.iter().map(|target| target.path.as_str()).collect()).await
+}
+
+const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_bytes", "max_bytes"];
+
+/// A node with a quota, and its `COLUMNS`.
+type Row = (ZkPath, [Option<i64>; 6]);
+
+async fn print(context: &mut Context, nodes: &PathArgs) -> Result<(), Stop> {
+    let targets = target::resolve(context, nodes).await;
+    let routes = routes_of(context, &targets).await;
+    let conn = context.conn.clone();
+    let reads: Vec<_> =
+        targets.iter().map(|target| rows_of(&*conn, &routes, &target.path)).collect();
+    let results: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_PATHS).collect().await;
+    let mut found: Vec<Row> = Vec::new();
+    for (target, rows) in targets.iter().zip(results) {
+        let rows = context.check(target.missing, rows.map_err(|err| err.at(&target.path)));
+        found.extend(rows.into_iter().flatten());
     }
-    let mut found = Vec::new();
-    let is_change = change.is_some() && !targets.is_empty();
-    let mut entry = is_change.then(|| Unplanned::begin(context, &nodes.paths.join(" ")));
-    for target in targets {
-        // A signal may come before the reply.
-        let before = entry.as_mut().and_then(|entry| entry.ending.replace(Ending::Failed));
-        let done = apply(context, &mut trees, &action, &target.path).await;
-        if let Some(entry) = &mut entry {
-            let has_written = done.as_ref().map_or_else(Error::may_have_applied, |_| true);
-            entry.ending = if has_written { Some(Ending::Done) } else { before };
-        }
-        found.extend(context.check(target.missing, done.map_err(|err| err.at(&target.path))));
-    }
-    // A session that cannot be closed expires.
-    futures::future::join_all(trees.values().map(|quotas| quotas.conn.close())).await;
-    confirmed?;
-    let mut found: Vec<Row> = found.into_iter().flatten().collect();
     found.dedup_by(|one, other| one.0 == other.0);
     let titles = COLUMNS.iter().chain(&["path"]).map(|title| title.replace('_', " "));
     let mut rows = vec![titles.collect()];
@@ -172,208 +160,164 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
         let numbers = numbers.map(|number| number.map_or("-".into(), |number| number.to_string()));
         rows.push(numbers.into_iter().chain([display_name(&path)]).collect());
     }
-    if matches!(action, QuotaCommand::Get(_)) && rows.len() > 1 {
-        table(&mut context.out, &rows)?;
+    if rows.len() > 1 { table(&mut context.out, &rows) } else { Ok(()) }
+}
+
+/// Returns the quotas at, above and below `path`. `nodes` is the connection to the cells.
+async fn rows_of(nodes: &dyn Conn, routes: &Routes, path: &ZkPath) -> Result<Vec<Row>, Error> {
+    let route = routes.of(path)?;
+    let directories = related(route, path).await?;
+    // A quota outlives its node.
+    if directories.is_empty() && path != route.rebase.from() {
+        check_exists(nodes, path).await?;
+    }
+    let rows: Vec<_> = directories.iter().map(|directory| row(route, directory)).collect();
+    stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
+}
+
+async fn check_exists(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
+    conn.exists(path).await?.map(drop).ok_or(ErrorKind::NoNode.into())
+}
+
+/// Returns the node whose quota is in `directory`. A quota above the cell maps to the top of the cell.
+fn node_of(route: &Route, directory: &ZkPath) -> ZkPath {
+    route.rebase.inverse().apply(directory).unwrap_or_else(|| route.rebase.from().clone())
+}
+
+/// Returns the directories of the quotas at, above and below `path`.
+async fn related(route: &Route, path: &ZkPath) -> Result<Vec<ZkPath>, Error> {
+    let own = route.rebase.apply(path).ok_or(ErrorKind::BadPath)?;
+    let above = std::iter::successors(own.parent(), ZkPath::parent);
+    let above = above.take_while(|directory| directory.is_in(&quota_root()));
+    let mut limits: Vec<_> = above.map(|directory| directory.child(LIMITS_NODE)).collect();
+    let stats: Vec<_> = limits.iter().map(|path| route.conn.exists(path)).collect();
+    let below = if_exists(tree::walk(&*route.conn, &own).await)?.unwrap_or_default();
+    let mut stats = try_join_all(stats).await?.into_iter();
+    limits.retain(|_| stats.next().flatten().is_some());
+    limits.extend(below.into_iter().filter(|node| node.name() == LIMITS_NODE));
+    Ok(limits.iter().filter_map(ZkPath::parent).collect())
+}
+
+async fn row(route: &Route, directory: &ZkPath) -> Result<Row, Error> {
+    let [limits, usage] =
+        [LIMITS_NODE, STATS_NODE].map(|name| route.conn.get(directory.child(name)));
+    let limits = Fields::parse(&if_exists(limits.await)?.unwrap_or_default().data);
+    let usage = Fields::parse(&if_exists(usage.await)?.unwrap_or_default().data);
+    let numbers = [
+        usage.get("count"),
+        limits.get("count"),
+        limits.get("countHardLimit"),
+        usage.get("bytes"),
+        limits.get("bytes"),
+        limits.get("byteHardLimit"),
+    ];
+    Ok((node_of(route, directory), numbers))
+}
+
+/// Sets the `limits` of `nodes`, or removes their quotas.
+async fn change(
+    context: &mut Context,
+    nodes: &PathArgs,
+    limits: Option<&LimitArgs>,
+    args: &PlanArgs,
+) -> Result<(), Stop> {
+    let (targets, failures) = target::resolve_all(context, nodes).await;
+    let routes = Arc::new(routes_of(context, &targets).await);
+    let conn = context.conn.clone();
+    let action = if limits.is_some() { "set" } else { "remove" };
+    let mut planner =
+        Planner::new(routes.clone(), args, &format!("{action} {}", nodes.paths.join(" ")));
+    planner.is_for_quotas = true;
+    // The directory of a quota is not the node that it is named after.
+    planner.consent.accepts_tops = true;
+    failures.into_iter().for_each(|err| planner.fail(err));
+    let named = targets.iter().map(|target| &target.path).collect();
+    let change = QuotaChange { nodes: &*conn, routes: &routes, named, limits };
+    while planner.is_open() {
+        let reads = targets.iter().map(|target| (target.path.clone(), change.plan(target)));
+        planner.add_all(reads.collect(), Depth::Node).await;
+        planner.execute(context).await?;
     }
     Ok(())
 }
 
-const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_bytes", "max_bytes"];
-
-/// A node with a quota, and its `COLUMNS`.
-type Row = (ZkPath, [Option<i64>; 6]);
-
-/// Returns the quotas of the cell of `path`, which stay open in `trees`, and the quota directory of `path`.
-async fn locate<'a>(
-    context: &Context,
-    trees: &'a mut HashMap<CellName, QuotaTree>,
-    path: &ZkPath,
-) -> Result<(&'a QuotaTree, ZkPath), Error> {
-    let name = if names::cell_depth() == 0 { CellName::local() } else { Cells::cell_of(path)? };
-    let quotas = match trees.entry(name.clone()) {
-        Entry::Occupied(known) => known.into_mut(),
-        Entry::Vacant(new) => new.insert(QuotaTree::open(context, &name).await?),
-    };
-    let quota_dir = quotas.to_quota_dir.apply(path).ok_or(ErrorKind::BadPath)?;
-    Ok((quotas, quota_dir))
+/// Plans the edits on `routes` for one command.
+struct QuotaChange<'a> {
+    /// The connection to the cells.
+    nodes: &'a dyn Conn,
+    routes: &'a Routes,
+    /// All paths of the command.
+    named: HashSet<&'a ZkPath>,
+    /// `None` removes quotas.
+    limits: Option<&'a LimitArgs>,
 }
 
-async fn check_exists(context: &Context, path: &ZkPath) -> Result<(), Error> {
-    context.conn.exists(path).await?.map(drop).ok_or(ErrorKind::NoNode.into())
-}
-
-/// Fails if `apply` would refuse `action`. It writes nothing.
-async fn check(
-    context: &Context,
-    trees: &mut HashMap<CellName, QuotaTree>,
-    action: &QuotaCommand,
-    path: &ZkPath,
-) -> Result<(), Error> {
-    let (quotas, quota_dir) = locate(context, trees, path).await?;
-    match action {
-        QuotaCommand::Get(_) => Ok(()),
-        QuotaCommand::Set { .. } => {
-            check_exists(context, path).await?;
-            quotas.limits_to_replace(&quota_dir).await.map(drop)
-        }
-        QuotaCommand::Remove { .. } => quotas.removal(&quota_dir).await.map(drop),
-    }
-}
-
-async fn apply(
-    context: &Context,
-    trees: &mut HashMap<CellName, QuotaTree>,
-    action: &QuotaCommand,
-    path: &ZkPath,
-) -> Result<Vec<Row>, Error> {
-    let (quotas, quota_dir) = locate(context, trees, path).await?;
-    match action {
-        QuotaCommand::Get(_) => {
-            let quota_dirs = quotas.related(&quota_dir).await?;
-            // A quota outlives its node.
-            if quota_dirs.is_empty() && path != quotas.to_quota_dir.from() {
-                check_exists(context, path).await?;
+impl QuotaChange<'_> {
+    async fn plan(&self, target: &NodeTarget) -> Result<Vec<Edit>, Error> {
+        let edits = match self.limits {
+            Some(limits) => self.set(&target.path, limits).await,
+            None => self.remove(&target.path).await,
+        };
+        match edits {
+            Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
+                Ok(Vec::new())
             }
-            let rows: Vec<_> = quota_dirs.iter().map(|quota_dir| quotas.row(quota_dir)).collect();
-            stream::iter(rows).buffered(MAX_CONCURRENT_READS).try_collect().await
-        }
-        QuotaCommand::Set { limits, .. } => {
-            check_exists(context, path).await?;
-            quotas.set(&quota_dir, limits).await?;
-            Ok(vec![quotas.row(&quota_dir).await?])
-        }
-        QuotaCommand::Remove { .. } => {
-            quotas.remove(&quota_dir).await.map(|()| vec![(path.clone(), [None; 6])])
+            edits => edits.map_err(|err| err.at(&target.path)),
         }
     }
-}
 
-/// Reports and drops the `targets` whose cells are down. It asks all at once, because quotas are handled in turn.
-async fn without_unavailable(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
-    let reads = targets.iter().map(|target| Read::Exists(target.path.clone())).collect();
-    let replies = context.read_all(reads, |_| Some(())).await;
-    let mut available = Vec::new();
-    for (target, reply) in targets.into_iter().zip(replies) {
-        match reply {
-            Err(err) if err.is_unavailable() => context.report(err),
-            _ => available.push(target),
-        }
-    }
-    available
-}
-
-/// Access to the quotas of a cell, through a connection without a chroot.
-struct QuotaTree {
-    conn: WithTimeout<Arc<dyn Conn>>,
-    /// Maps a path as typed to its quota directory: the parent of its limits node and its stats node.
-    to_quota_dir: Rebase,
-}
-
-fn quota_root() -> ZkPath {
-    ZkPath::root().child("zookeeper").child("quota")
-}
-
-impl QuotaTree {
-    async fn open(context: &Context, name: &CellName) -> Result<Self, Error> {
-        let cell = dialer::locate(context.cells.cell(name)?, context.timeout).await?;
-        let (conn, top) = dialer::whole_ensemble(&cell, context.give_up_after)?;
-        let typed = if names::cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(name) };
-        let quota_dir =
-            top.components().fold(quota_root(), |quota_dir, name| quota_dir.child(name));
-        Ok(QuotaTree {
-            conn: WithTimeout::new(conn, context.timeout),
-            to_quota_dir: Rebase::new(typed, quota_dir),
-        })
-    }
-
-    /// Returns the node whose quota is in `quota_dir`. A quota above the cell maps to the top of the cell.
-    fn node(&self, quota_dir: &ZkPath) -> ZkPath {
-        self.to_quota_dir
-            .inverse()
-            .apply(quota_dir)
-            .unwrap_or_else(|| self.to_quota_dir.from().clone())
-    }
-
-    /// Returns the directories of the quotas at, above and below `quota_dir`.
-    async fn related(&self, quota_dir: &ZkPath) -> Result<Vec<ZkPath>, Error> {
-        let nodes = if_exists(tree::walk(&self.conn, quota_root()).await)?.unwrap_or_default();
-        let quota_dirs =
-            nodes.iter().filter(|node| node.name() == LIMITS_NODE).filter_map(ZkPath::parent);
-        Ok(quota_dirs.filter(|other| other.is_in(quota_dir) || quota_dir.is_in(other)).collect())
-    }
-
-    async fn row(&self, quota_dir: &ZkPath) -> Result<Row, Error> {
-        let [limits, usage] =
-            [LIMITS_NODE, STATS_NODE].map(|name| self.conn.get(quota_dir.child(name)));
-        let limits = Fields::parse(&if_exists(limits.await)?.unwrap_or_default().data);
-        let usage = Fields::parse(&if_exists(usage.await)?.unwrap_or_default().data);
-        let numbers = [
-            usage.get("count"),
-            limits.get("count"),
-            limits.get("countHardLimit"),
-            usage.get("bytes"),
-            limits.get("bytes"),
-            limits.get("byteHardLimit"),
-        ];
-        Ok((self.node(quota_dir), numbers))
-    }
-
-    /// Returns the limits node in `quota_dir`, if there is one. Fails if no quota is allowed there.
-    async fn limits_to_replace(&self, quota_dir: &ZkPath) -> Result<Option<Node>, Error> {
+    async fn set(&self, path: &ZkPath, change: &LimitArgs) -> Result<Vec<Edit>, Error> {
         let refused = |why: &str| Err(Error::from(ErrorKind::BadArguments).with_detail(why));
+        let route = self.routes.of(path)?;
+        check_exists(self.nodes, path).await?;
+        let directory = route.rebase.apply(path).ok_or(ErrorKind::BadPath)?;
         let is_reserved =
-            quota_dir.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
-        if is_reserved || matches!(quota_dir.components().nth(2), None | Some("zookeeper")) {
+            directory.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
+        if is_reserved || matches!(directory.components().nth(2), None | Some("zookeeper")) {
             return refused("ZooKeeper allows no quota on its root or its internal nodes");
         }
-        if let Some(old) = if_exists(self.conn.get(quota_dir.child(LIMITS_NODE)).await)? {
-            return Ok(Some(old));
+        let limits = path.child(LIMITS_NODE);
+        if let Some(old) = if_exists(self.routes.get(&limits).await)? {
+            let data = changed_limits(&old.data, change).into();
+            return Ok(vec![Edit::Set { before: Entry::new(limits, old.data, old.stat), data }]);
         }
-        if let Some(other) = self.related(quota_dir).await?.first() {
-            let other = display_name(self.node(other));
+        if let Some(other) = related(route, path).await?.first() {
+            let other = display_name(node_of(route, other));
             return refused(&format!("quotas cannot be nested; remove the quota on {other} first"));
         }
-        Ok(None)
+        if std::iter::successors(path.parent(), ZkPath::parent).any(|it| self.named.contains(&it)) {
+            return refused("quotas cannot be nested, and the command also names a node above it");
+        }
+        let options = CreateOptions::default();
+        let data = changed_limits(b"", change).into();
+        let mut edits = plan_create(self.routes, &limits, data, &options).await?;
+        edits.push(Edit::create(path.child(STATS_NODE), "count=0,bytes=0".into(), options));
+        Ok(edits)
     }
 
-    async fn set(&self, quota_dir: &ZkPath, change: &LimitArgs) -> Result<(), Error> {
-        let limits = quota_dir.child(LIMITS_NODE);
-        if let Some(old) = self.limits_to_replace(quota_dir).await? {
-            let new = changed_limits(&old.data, change);
-            return self.conn.set(limits, new, Version::Exact(old.stat.version)).await.map(drop);
+    async fn remove(&self, path: &ZkPath) -> Result<Vec<Edit>, Error> {
+        let mut edits = Vec::new();
+        for name in [STATS_NODE, LIMITS_NODE] {
+            let node = if_exists(read_with_acl(self.routes, &path.child(name)).await)?;
+            edits.extend(node.map(Edit::Delete));
         }
-        match tree::create_all(&self.conn, quota_dir, "", Mode::Persistent).await {
-            Err(err) if err.kind() != ErrorKind::NodeExists => return Err(err),
-            _ => {}
-        }
-        let multi = Multi::new()
-            .create(limits, changed_limits(b"", change), Mode::Persistent)
-            .create(quota_dir.child(STATS_NODE), "count=0,bytes=0", Mode::Persistent);
-        self.conn.multi(multi).await.map(drop).map_err(|err| err.at_index(None))
-    }
-
-    /// Returns the transaction that deletes the quota in `quota_dir`. Fails if there is none.
-    async fn removal(&self, quota_dir: &ZkPath) -> Result<Multi, Error> {
-        let names = if_exists(self.conn.children(quota_dir).await)?.unwrap_or_default().into_iter();
-        let own = names.filter(|name| [LIMITS_NODE, STATS_NODE].contains(&name.as_str()));
-        let multi = own
-            .fold(Multi::new(), |multi, name| multi.delete(quota_dir.child(&name), Version::Any));
-        if multi.is_empty() {
+        if edits.is_empty() {
             let why = "it has no quota of its own; zk quota get lists those above and below it";
             return Err(Error::from(ErrorKind::NoNode).with_detail(why));
         }
-        Ok(multi)
-    }
-
-    async fn remove(&self, quota_dir: &ZkPath) -> Result<(), Error> {
-        self.conn.multi(self.removal(quota_dir).await?).await.map_err(|err| err.at_index(None))?;
-        let ancestors = std::iter::successors(Some(quota_dir.clone()), ZkPath::parent);
-        for node in ancestors.take_while(|node| *node != quota_root()) {
-            // Other quotas may need the node, and an empty one does no harm.
-            if self.conn.delete(node, Version::Any).await.is_err() {
+        // The directories that become empty go, too.
+        let top = self.routes.of(path)?.rebase.from();
+        let mut deleted_children = edits.len();
+        for path in
+            std::iter::successors(Some(path.clone()), ZkPath::parent).take_while(|it| it != top)
+        {
+            let directory = read_with_acl(self.routes, &path).await?;
+            if directory.stat.num_children.unsigned_abs() as usize > deleted_children {
                 break;
             }
+            edits.push(Edit::Delete(directory));
+            deleted_children = 1;
         }
-        Ok(())
+        Ok(edits)
     }
 }

@@ -1,12 +1,12 @@
 //! `zk rm`: deletes nodes. Whole cells need `--force-top`.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use zkcells::tree::{self, ScanOptions};
+use zkcells::tree;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::Depth;
-use zkcells_change::rollout::{Edit, plan_removal};
+use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 
 use crate::change::{PlanArgs, Planner};
 use crate::context::{Context, Missing};
@@ -28,8 +28,7 @@ in the same way, and / itself is never deleted.
 
 For several cells, more than 100 nodes, or nodes that zk undo cannot restore, rm shows
 a plan and asks; scripts pass --yes. It then deletes nothing if another client has
-changed these nodes since. For a subtree that is busy, unreadable or larger than
-128 MiB, add --no-undo.
+changed these nodes since. For a subtree that is busy or unreadable, add --no-undo.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted
@@ -60,6 +59,13 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     failures.into_iter().for_each(|err| planner.fail(err));
     // The number of targets below each node.
     let mut children: HashMap<ZkPath, i32> = HashMap::new();
+    let named: HashSet<ZkPath> = targets.iter().map(|target| target.path.clone()).collect();
+    let mut seen = HashSet::new();
+    targets.retain(|target| {
+        let mut ancestors = std::iter::successors(target.path.parent(), ZkPath::parent);
+        let is_included = args.recursive && ancestors.any(|path| named.contains(&path));
+        !is_included && seen.insert(target.path.clone())
+    });
     if !args.recursive {
         targets.sort_by_key(|target| Reverse(target.path.components().count()));
         for parent in targets.iter().filter_map(|target| target.path.parent()) {
@@ -72,7 +78,9 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         let removal = Removal { conn: &conn, args: &args, children: &children, is_busy };
         let reads = targets.iter().map(|target| (target.path.clone(), removal.plan(target)));
         let depth = if args.recursive { Depth::Subtree } else { Depth::Node };
-        planner.add_all(reads.collect(), depth).await;
+        planner
+            .read_all(reads.collect(), depth, |plan, one| plan.append(std::mem::take(one)))
+            .await;
         drop(conn);
         planner.execute(context).await?;
     }
@@ -89,54 +97,49 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    async fn plan(&self, target: &NodeTarget) -> Result<Vec<Edit>, Error> {
+    async fn plan(&self, target: &NodeTarget) -> Result<Plan, Error> {
         let path = &target.path;
-        let plan = &self.args.plan;
-        let edits = if !self.args.recursive {
-            self.plan_node(path).await
-        } else if plan.no_undo && !plan.is_rollout() {
-            self.plan_without_undo(path).await
+        let args = &self.args.plan;
+        let plan = if !self.args.recursive {
+            self.plan_node(path).await.map(|edit| Plan::from_iter([edit]))
+        } else if args.no_undo && !args.is_rollout() {
+            self.plan_without_undo(path).await.map(|edit| Plan::from_iter([edit]))
         } else {
-            plan_removal(self.conn, path, ScanOptions::default()).await.map_err(|err| {
-                match err.kind() {
-                    ErrorKind::NoAuth | ErrorKind::TooLarge => err.with_detail(
-                        "it cannot be saved for zk undo; add --no-undo to delete it anyway",
-                    ),
-                    _ => err,
-                }
+            plan_removal(self.conn, path).await.map_err(|err| match err.kind() {
+                ErrorKind::NoAuth => err.with_detail(
+                    "it cannot be saved for zk undo; add --no-undo to delete it anyway",
+                ),
+                _ => err,
             })
         };
-        match edits {
+        match plan {
             Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
-                Ok(Vec::new())
+                Ok(Plan::default())
             }
-            edits => edits,
+            plan => plan,
         }
     }
 
     /// Fails if the node has children that are not deleted with it.
-    async fn plan_node(&self, path: &ZkPath) -> Result<Vec<Edit>, Error> {
-        let blind =
-            || Ok(vec![Edit::Blind(MultiOp::Delete { path: path.clone(), version: Version::Any })]);
-        let edits =
-            match plan_removal(self.conn, path, ScanOptions::default().with_max_depth(0)).await {
-                // The permission to delete a node belongs to its parent.
-                Err(err) if err.kind() == ErrorKind::NoAuth => return blind(),
-                edits => edits?,
-            };
+    async fn plan_node(&self, path: &ZkPath) -> Result<Edit, Error> {
+        let blind = Edit::Blind(MultiOp::Delete { path: path.clone(), version: Version::Any });
+        let node = match read_with_acl(self.conn, path).await {
+            // The permission to delete a node belongs to its parent.
+            Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(blind),
+            node => node?,
+        };
         if names::is_cell_list(path) {
             let why = "it is a virtual node whose children are the cells";
             return Err(Error::new("", path, ErrorKind::ReadOnly).with_detail(why));
         }
-        let deleted_children = self.children.get(path).copied().unwrap_or(0);
-        if matches!(&edits[..], [Edit::Delete(node)] if node.stat.num_children > deleted_children) {
+        if node.stat.num_children > self.children.get(path).copied().unwrap_or(0) {
             return Err(Error::new("", path, ErrorKind::NotEmpty).with_detail(RECURSIVE_HINT));
         }
-        if self.is_busy { blind() } else { Ok(edits) }
+        Ok(if self.is_busy { blind } else { Edit::Delete(node) })
     }
 
     /// Returns the edit that deletes whatever is there. The nodes are counted only for a question.
-    async fn plan_without_undo(&self, path: &ZkPath) -> Result<Vec<Edit>, Error> {
+    async fn plan_without_undo(&self, path: &ZkPath) -> Result<Edit, Error> {
         let confirm = self.args.plan.confirm;
         let nodes = if confirm.yes && !confirm.dry_run {
             let stat = self.conn.exists(path).await;
@@ -152,7 +155,7 @@ impl Removal<'_> {
         // A node that may not be listed is deleted only if it has no children.
         let nodes = nodes
             .or_else(|err| if err.kind() == ErrorKind::NoAuth { Ok(Some(1)) } else { Err(err) })?;
-        Ok(vec![Edit::DeleteAll { path: path.clone(), nodes }])
+        Ok(Edit::DeleteAll { path: path.clone(), nodes })
     }
 }
 

@@ -12,10 +12,10 @@ use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::SnapshotOptions;
 
-use crate::change::stream::{self, GuardArgs};
+use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
-use crate::change::{ConfirmArgs, JsonArgs, PlanArgs, Planner, deleted};
+use crate::change::{JsonArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::{
@@ -28,6 +28,8 @@ use crate::term::describe::{printable, time};
 use crate::term::names::{display_name, is_node};
 use crate::term::output::print_message;
 use crate::term::{prompt, snapshot_report};
+
+const TOP_ADVICE: &str = "name a node below it, or use --keep or --force-top";
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -49,9 +51,9 @@ busy for that, or its servers are older than 3.6, nothing is changed.
 
 Copies data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use
 as counters. Ephemeral nodes are left alone. Nodes
-that exist only in the target are deleted at the end. If a subtree cannot be read,
-nothing is deleted, and the exit code is 3. With --no-acl, new nodes get their
-cell's default ACL.
+that exist only in the target are deleted at the end. If a subtree cannot be read or
+copied, nothing is changed; --partial copies the rest, deletes nothing, and exits
+with 3. With --no-acl, new nodes get their cell's default ACL.
 
 A copy never grants more permissions than its source. To write below protected
 nodes, zk may need to authenticate as any user (--auth), or else --open-temporarily.
@@ -60,7 +62,7 @@ If the command is interrupted, run it again.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
-    /// From a directory: also delete the nodes that it has never had
+    /// From a directory: also delete the nodes that it does not manage
     #[arg(long, conflicts_with = "keep")]
     prune: bool,
     /// From a directory without files: delete nodes all the same
@@ -92,8 +94,9 @@ as they are, unless they were created again without data.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
-not in the backup are deleted, unless the backup is partial. With --no-acl, new nodes
-get their cell's default ACL. A backup without ACLs needs that option.
+not in the backup are deleted. A partial backup needs --partial, and deletes nothing.
+With --no-acl, new nodes get their cell's default ACL. A backup without ACLs needs
+that option.
 
 The plan says where and when the backup was made. If the saved paths now have another
 chroot or root, PATH is required. Otherwise the missing root of a cell is created.
@@ -117,11 +120,13 @@ pub(crate) struct RestoreArgs {
     /// Undo a deletion at or below PATH, from a data directory; ZXID chooses one of several
     #[arg(long, value_name = "ZXID", require_equals = true, value_parser = parse_zxid, requires = "target")]
     #[arg(conflicts_with_all = ["data_dir", "only", "exclude", "no_acl", "no_counters"])]
+    #[arg(conflicts_with_all = ["container", "version_of", "versions", "max_steps", "open_temporarily"])]
     deleted: Option<Option<i64>>,
     /// Write a snapshot into this empty directory, from which new servers start
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
     #[arg(conflicts_with_all = ["dry_run", "save", "partial", "waves", "first", "pause", "check"])]
+    #[arg(conflicts_with_all = ["max_steps", "no_undo"])]
     pub(super) data_dir: Option<PathBuf>,
     /// A file written by zk backup, a server's data directory, or - for standard input
     pub(super) file: String,
@@ -161,7 +166,10 @@ impl SyncFlags {
         let mut options = SyncOptions::default();
         options.aspects = aspects;
         options.keep_extra = self.keep;
-        options.dry_run = !self.plan.confirm.yes || self.plan.confirm.dry_run;
+        let PlanArgs { confirm, save, .. } = &self.plan;
+        // Without a terminal, the plan is only shown, too.
+        options.dry_run =
+            confirm.dry_run || !(confirm.yes || save.is_some() || prompt::is_possible());
         options.containers = self.container.clone();
         options.versions_of = self.version_of.clone();
         options.open_temporarily = self.open_temporarily;
@@ -180,84 +188,46 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     if !is_pattern(&args.target) {
         source.exclude_target(&target).await?;
     }
-    if let Some(matches) =
-        planned_targets(context, &source, &target, &args.target, &args.flags).await?
-    {
-        let options = args.flags.options(args.flags.filter.apply(&mut source)?);
-        let copy = TreeCopy {
-            source: &source,
-            options: &options,
-            guards: args.flags.guards,
-            json: args.json_check,
-            prune: args.prune,
-            allows_empty: args.allow_empty,
-        };
-        return apply_by_plan(context, copy, (&target, &args.target), matches, &args.flags).await;
-    }
-    let aspects = args.flags.filter.apply(&mut source)?;
-    check_top(context, &source, &target, &args.flags).await?;
-    if !address::is_address(&args.target) {
-        check_overlap(context, &source, &target)?;
-    }
-    apply(context, source, (target, &args.target), aspects, args.flags).await
+    let options = args.flags.options(args.flags.filter.apply(&mut source)?);
+    let copy = TreeCopy {
+        source: &source,
+        options: &options,
+        guards: args.flags.guards,
+        json: args.json_check,
+        prune: args.prune,
+        allows_empty: args.allow_empty,
+    };
+    apply(context, copy, &target, &args.target, &args.flags).await
 }
 
-/// Returns the targets of a copy that needs a plan. Other copies are streamed, in bounded memory.
-async fn planned_targets(
-    context: &Context,
-    source: &Location,
+/// Plans `copy` to `target`, or to the matches of its `text`, and executes that.
+async fn apply(
+    context: &mut Context,
+    copy: TreeCopy<'_>,
     target: &Location,
     text: &str,
     flags: &SyncFlags,
-) -> Result<Option<Matches>, Stop> {
-    let conn = target.conn().ok_or_else(|| not_a_node(text))?;
-    let matches = targets::expand(context, conn, address::path(text), LastName::MayMatch).await?;
-    let ConfirmArgs { dry_run, yes, .. } = flags.plan.confirm;
-    // The answer must be about the plan that is run. Whole cells and temporary ACLs are only streamed.
-    let can_ask = prompt::is_possible()
-        && !yes
-        && !dry_run
-        && !flags.open_temporarily
-        && !is_top(&target.scope().top());
-    let needs_plan = source.as_directory().is_some() || flags.plan.needs_plan() || can_ask;
-    Ok(matches.or_else(|| needs_plan.then(|| Matches::of(target.scope().top()))))
-}
-
-async fn apply_by_plan(
-    context: &mut Context,
-    copy: TreeCopy<'_>,
-    (target, text): (&Location, &str),
-    matches: Matches,
-    flags: &SyncFlags,
 ) -> Result<(), Stop> {
     let conn = target.shared_conn().ok_or_else(|| not_a_node(text))?;
+    let matches =
+        targets::expand(context, &**conn, address::path(text), LastName::MayMatch).await?;
+    let is_one_tree = matches.is_none() && copy.source.as_directory().is_none();
     let mut planner = Planner::new(conn.clone(), &flags.plan, text);
     planner.consent.always_asks = true;
     planner.consent.accepts_tops = flags.force_top;
-    let paths = planner.paths_of(matches);
-    if !address::is_address(text) {
-        for path in &paths {
-            check_overlap(
-                context,
-                copy.source,
-                &Location::on_conn(conn.clone(), Scope::new([path.clone()])),
-            )?;
-        }
-    }
-    if let Some(top) =
-        paths.iter().find(|path| is_top(path)).filter(|_| !flags.keep && !flags.force_top)
+    let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(target.scope().top())));
+    if is_one_tree {
+        check_top(context, copy.source, target, flags).await?;
+    } else if let Some(top) =
+        paths.iter().find(|path| is_top(path) && !flags.keep && !flags.force_top)
     {
         let from = display_name(copy.source.scope().top());
-        let why = format!(
-            "{from} would replace all of it; name a node below it, or use --keep or --force-top"
-        );
-        return Err(refusal(top, why));
+        return Err(refusal(top, format!("{from} would replace all of it; {TOP_ADVICE}")));
     }
-    let mut options = copy.options.clone();
-    // An inconsistent source is only allowed if nothing can follow the plan.
-    options.dry_run &=
-        flags.plan.confirm.dry_run || !(prompt::is_possible() || flags.plan.save.is_some());
-    TreeCopy { options: &options, ..copy }.plan(context, &mut planner, &paths).await?;
+    for path in paths.iter().filter(|_| !address::is_address(text)) {
+        check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
+    }
+    copy.plan(context, &mut planner, &paths).await?;
     if flags.plan.confirm.dry_run && planner.has_changes() {
         context.count_difference();
     }
@@ -305,26 +275,21 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
     };
     let text = args.target.clone().unwrap_or_else(|| display_name(target.scope().top()));
     if !args.target.as_deref().is_some_and(|text| address::is_address(text) || is_pattern(text)) {
-        check_overlap(context, &source, &target)?;
+        check_overlap(context, &source, target.scope())?;
         let lost = cells_with_lost_roots(context, &source, &target).await?;
         if !lost.is_empty() {
             target = Location::on_conn(context.connect_new_cells(lost)?, target.scope().clone());
         }
     }
-    if let Some(matches) = planned_targets(context, &source, &target, &text, &args.flags).await? {
-        let options = args.flags.options(aspects);
-        let copy = TreeCopy {
-            source: &source,
-            options: &options,
-            guards: args.flags.guards,
-            json: JsonArgs::default(),
-            prune: false,
-            allows_empty: false,
-        };
-        return apply_by_plan(context, copy, (&target, &text), matches, &args.flags).await;
-    }
-    check_top(context, &source, &target, &args.flags).await?;
-    apply(context, source, (target, &text), aspects, args.flags).await
+    let copy = TreeCopy {
+        source: &source,
+        options: &args.flags.options(aspects),
+        guards: args.flags.guards,
+        json: JsonArgs::default(),
+        prune: false,
+        allows_empty: false,
+    };
+    apply(context, copy, &target, &text, &args.flags).await
 }
 
 fn refusal(path: &ZkPath, why: String) -> Stop {
@@ -402,11 +367,11 @@ async fn cells_with_lost_roots(
 }
 
 /// Fails if the configuration leads to one node by two paths of the target, which would both be written.
-fn check_overlap(context: &Context, source: &Location, target: &Location) -> Result<(), Stop> {
+fn check_overlap(context: &Context, source: &Location, target: &Scope) -> Result<(), Stop> {
     if context.is_single_ensemble {
         return Ok(());
     }
-    let scope = compared_scope(source, target.scope());
+    let scope = compared_scope(source, target);
     // The subtrees on each server, by their paths there.
     let mut subtrees = BTreeMap::<_, Vec<ZkPath>>::new();
     for place in places_of(context, &scope) {
@@ -530,7 +495,6 @@ async fn check_top(
     let refuse = |to: &ZkPath, what: &str, advice: &str| {
         Err(refusal(to, format!("{what} would replace all of it; {advice}")))
     };
-    let advice = "name a node below it, or use --keep or --force-top";
     let from = source.scope().top();
     let to = target.scope().top();
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
@@ -542,7 +506,7 @@ async fn check_top(
             let advice = format!("to restore only this cell, use --only {to}");
             return refuse(&to, &display_name(from), &advice);
         }
-        return refuse(&to, &display_name(from), advice);
+        return refuse(&to, &display_name(from), TOP_ADVICE);
     }
     let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
@@ -557,7 +521,7 @@ async fn check_top(
             || (has_nodes? && !has_server_nodes(source, &from).await?)
         {
             let what = "it is a whole ensemble, and a source that is not known to be one";
-            return refuse(top, what, advice);
+            return refuse(top, what, TOP_ADVICE);
         }
     }
     Ok(())
@@ -583,25 +547,6 @@ fn check_target(text: &str) -> Result<(), Stop> {
     } else {
         Err(not_a_node(text))
     }
-}
-
-async fn apply(
-    context: &mut Context,
-    source: Location,
-    (target, subject): (Location, &str),
-    aspects: Aspects,
-    flags: SyncFlags,
-) -> Result<(), Stop> {
-    let options = flags.options(aspects);
-    let request =
-        stream::Request { options: &options, guards: flags.guards, args: &flags.plan, subject };
-    let changes = stream::run(context, &source, &target, request).await?;
-    if changes > 0 && flags.plan.confirm.dry_run {
-        context.count_difference();
-    } else if changes > 0 && options.dry_run {
-        return Err(Error::from(ErrorKind::Cancelled).with_detail(prompt::ADD_YES).into());
-    }
-    Ok(())
 }
 
 /// Whether `path` is a whole ensemble, all cells, or one cell.

@@ -1,33 +1,27 @@
 //! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved or an interrupted plan.
 
-use std::collections::HashMap;
 use std::path::Path;
 
-use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use zkcells::unstable::tree::{Recognition, TreePin};
-use zkcells::{Error, ErrorKind};
-use zkcells_change::journal::{
-    self, Change, Ending, Header, Journal, JournalFile, Kind, Listed, Schedule,
-};
+use zkcells::unstable::tree::Recognition;
+use zkcells::{Conn, Error, ErrorKind};
+use zkcells_change::Fingerprint;
+use zkcells_change::executor::{Execution, Proposal};
+use zkcells_change::journal::{Change, Ending, Header, Journal, Kind, Listed, Schedule, Tree};
 use zkcells_change::rollout::{
-    CellOutcome, CellPlan, EditState, Evidence, Plan, PlanAge, Rollout, RolloutEvent, Supervisor,
-    Unsupervised,
+    Evidence, Plan, Reversal, RolloutEvent, Unsupervised, may_become_readable,
 };
 use zkcells_data::inspect::item::Item;
 
-use crate::change::executor::{self, Consent, Proposal, Run};
+use crate::change::identity::{self, Pins};
 use crate::change::report::{self, View};
-use crate::change::supervisor::CommandSupervisor;
-use crate::change::{ConfirmArgs, PlanArgs, identity};
+use crate::change::terminal::{self, Executed};
+use crate::change::{ConfirmArgs, PlanArgs};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::describe::{counted, printable, time};
+use crate::term::names::cell_depth;
 use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
-
-/// The most nodes that are named above a plan as staying.
-const MAX_LEFT: usize = 10;
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -35,11 +29,11 @@ const MAX_LEFT: usize = 10;
 Each write prints the number of its change. Deleted nodes are restored with their data,
 ACLs and sequence counters. Nodes that another client has written since stay as they
 are, and the exit code is then 3; if it has only changed other fields, yours are
-reverted. An undo is a change, too, and can be undone. mv and quota cannot be undone.
+reverted. An undo is a change, too, and can be undone.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
-changes, 512 MiB or 30 days, in ~/.local/state/zkcells/journal. Set ZK_JOURNAL to
-another directory, or to `off`.
+changes, 512 MiB or 30 days, and 8 GiB of the last day, in
+~/.local/state/zkcells/journal. Set ZK_JOURNAL to another directory, or to `off`.
 
 Examples:
   zk undo             the last change that is still in place, after a question
@@ -79,7 +73,7 @@ Examples:
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Give up zk undo for a saved plan: keep its data out of the journal
+    /// Keep the data of a saved plan out of the journal; it cannot be undone then
     #[arg(long)]
     no_undo: bool,
     /// A file written by --save, or the number of an interrupted change
@@ -158,13 +152,15 @@ fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
     Ok(listed)
 }
 
-/// The pin of each cell that an undo writes to.
-type Pins = HashMap<String, TreePin>;
-
-/// Ties the rollback of `change` to the trees that `context` leads to. Fails if one of them may be another tree.
-async fn attach(context: &Context, change: &mut Change, args: &UndoArgs) -> Result<Pins, Error> {
+/// Ties the rollback of `change` to the trees that `conn` leads to. Fails if one of them may be another tree.
+async fn attach(
+    context: &Context,
+    conn: &dyn Conn,
+    change: &mut Change,
+    args: &UndoArgs,
+) -> Result<Pins, Error> {
     let mut pins = Pins::new();
-    for (cell, found) in identity::find_trees(context, change).await {
+    for (cell, found) in identity::find_trees(context, conn, change).await {
         let current = match found {
             Ok(current) => current,
             Err(err) => {
@@ -182,50 +178,34 @@ async fn attach(context: &Context, change: &mut Change, args: &UndoArgs) -> Resu
             _ => change.rollout.set_evidence(&cell, Evidence::Content),
         }
         change.rollout.set_pin(&cell, current.pin.clone());
+        change.trees.insert(cell.clone(), current.tree);
         pins.insert(cell, current.pin);
     }
     Ok(pins)
 }
 
-/// Records a rollback in the file of its change, and its writes also in the file of the undo.
-struct UndoSupervisor {
-    original: CommandSupervisor,
-    undo: Mutex<Option<JournalFile>>,
-}
-
-impl Supervisor for UndoSupervisor {
-    fn record(&self, event: &RolloutEvent) -> Result<(), Error> {
-        let recorded = self.original.record(event);
-        match (event, &mut *self.undo.lock()) {
-            (RolloutEvent::Wrote(_), Some(file)) => recorded.and(file.add_event(event)),
-            _ => recorded,
+/// Returns the change that applies `plan` to undo `original`, which has the number `id`.
+async fn inverse_of(
+    context: &Context,
+    conn: &dyn Conn,
+    (id, original): (u64, &Change),
+    plan: Plan,
+    pins: &Pins,
+) -> Result<Change, Error> {
+    let mut change = Change::new(format!("undo {id}"), plan);
+    change.header.undoes = Some(id);
+    change.header.is_for_quotas = original.header.is_for_quotas;
+    change.trees = identity::trees_of(context, conn, "", &change, pins).await?;
+    for (cell, tree) in &mut change.trees {
+        // Only the original knows the address of a cell that has been renamed.
+        if let Some(known) = original.trees.get(cell) {
+            *tree = Tree { identity: tree.identity.clone(), ..known.clone() };
         }
     }
-
-    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<(), Error>> {
-        Unsupervised.check(wave, left)
+    for (cell, pin) in pins {
+        change.rollout.set_pin(cell, pin.clone());
     }
-}
-
-/// Stores `plan`, which undoes the change `listed`, as a change whose writes are on their way.
-async fn begin_undo(
-    context: &Context,
-    listed: &Listed,
-    plan: &Plan,
-    pins: &Pins,
-) -> Result<Option<JournalFile>, Error> {
-    if plan.is_empty() {
-        return Ok(None);
-    }
-    let mut header = Header::new(format!("undo {}", listed.id), Kind::of(plan));
-    header.undoes = Some(listed.id);
-    let trees = identity::trees_of(context, &*context.conn, "", plan, pins).await?;
-    let change = Change { header, trees, reads: Vec::new(), rollout: Rollout::new(plan.clone()) };
-    let Some(mut file) = executor::begin(&change)? else { return Ok(None) };
-    journal::events_for_all(plan, EditState::InDoubt)
-        .iter()
-        .try_for_each(|event| file.add_event(event))?;
-    Ok(Some(file))
+    Ok(change)
 }
 
 pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), Stop> {
@@ -244,81 +224,101 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if listed.ending == Some(Ending::RolledBack) {
         return Err(refusal("it has already been rolled back").into());
     }
-    let (mut change, file) = journal.load(listed.id)?;
-    let pins = attach(context, &mut change, &args).await?;
-    let conn = context.conn.clone();
-    let reversal = change.rollout.reversal(&*conn).await;
-    let is_shown = !args.confirm.yes || args.confirm.dry_run;
-    if !reversal.unreachable.is_empty() && !args.partial {
-        reversal.unreachable.into_iter().for_each(|err| context.print(err));
-        let why = "nothing was changed; add --partial to roll back the other cells";
-        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+    if roll_back(context, &journal, &listed, &args, Round::First).await? == Round::Second {
+        roll_back(context, &journal, &listed, &args, Round::Second).await?;
     }
-    let plan = &reversal.plan;
-    // Otherwise the result names them.
-    if is_shown && (args.confirm.dry_run || !plan.is_empty()) {
-        let problems = reversal.unreachable.iter().chain(&reversal.left);
-        problems.take(MAX_LEFT).for_each(|err| context.print(err.clone()));
-    }
-    context.count_success();
-    let view = View::default();
-    if (args.confirm.dry_run || !plan.is_empty())
-        && !executor::confirm(context, plan, &view, args.confirm).await?
-    {
-        return Ok(());
-    }
-    // Even an empty plan needs a question if the rollback ends an interrupted change, or may reach a cell that recovers.
-    if is_shown && plan.is_empty() && (listed.ending.is_none() || !reversal.unreachable.is_empty())
-    {
-        prompt::confirm_plan("roll this change back?").await?;
-    }
-    let mut rollout = change.rollout;
-    if is_shown && !plan.is_empty() && !rollout.reversal(&*conn).await.plan.edits().eq(plan.edits())
-    {
-        let why = "nodes have changed since the plan was shown, so nothing was written; try again";
-        return Err(Error::from(ErrorKind::BadVersion).with_detail(why).into());
-    }
-    let undo = if args.no_undo { None } else { begin_undo(context, &listed, plan, &pins).await? };
-    let undo = Mutex::new(undo);
-    let original = CommandSupervisor::new(Schedule::default(), Some(file), plan.cells());
-    let observed = original.observe(&conn);
-    let supervisor = UndoSupervisor { original, undo };
-    let reports = rollout.roll_back(&observed, &supervisor).await;
-    drop(observed);
-    let ending = Ending::after_rolling_back(&reports);
-    supervisor.original.finish().into_iter().for_each(|file| file.end(ending));
-    let id = supervisor.undo.into_inner().map(|file| end_undo(file, plan, ending));
-    report::print_outcomes(context, &rollout, &reports, &view, id)?;
-    if reports
-        .iter()
-        .any(|cell| matches!(cell.outcome, CellOutcome::Changed | CellOutcome::Unknown))
-    {
-        context.count_difference();
-    }
-    let redo = id.map(|id| format!("; zk undo {id} reverts this undo")).unwrap_or_default();
-    print_message(match ending {
-        Ending::Unfinished => {
-            format!(
-                "not all was rolled back; fix the errors above, and run zk undo {} again",
-                listed.id
-            )
-        }
-        Ending::PartlyRolledBack if plan.is_empty() => "nothing could be rolled back".into(),
-        Ending::PartlyRolledBack => format!("rolled back, except for the nodes above{redo}"),
-        _ if plan.is_empty() => "there was nothing to roll back".into(),
-        _ => format!("rolled back: {}{redo}", report::summary(plan, &view)),
-    });
     Ok(())
 }
 
-/// Ends the `file` of the undo `plan`, whose original has the `ending`. Returns its number.
-fn end_undo(mut file: JournalFile, plan: &Plan, ending: Ending) -> u64 {
-    let id = file.id;
-    let applied = journal::events_for_all(plan, EditState::Applied);
-    let is_done =
-        ending != Ending::Unfinished && applied.iter().all(|event| file.add_event(event).is_ok());
-    file.end(if is_done { Ending::Done } else { Ending::Failed });
-    id
+/// An undo takes a second round for nodes that are readable only under their old ACLs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    First,
+    Second,
+    None,
+}
+
+/// Plans and executes one `round` of the undo of the change `listed`. Returns the next round.
+async fn roll_back(
+    context: &mut Context,
+    journal: &Journal,
+    listed: &Listed,
+    args: &UndoArgs,
+    round: Round,
+) -> Result<Round, Stop> {
+    let id = listed.id;
+    let (mut original, mut file) = journal.load(id)?;
+    let conn = identity::connect(context, &original).await;
+    let pins = attach(context, &*conn, &mut original, args).await?;
+    let Reversal { plan, mut left, unreachable, mut finished, .. } =
+        original.rollout.reversal(&*conn).await;
+    if !unreachable.is_empty() && !args.partial {
+        unreachable.into_iter().for_each(|err| context.print(err));
+        let why = "nothing was changed; add --partial to roll back the other cells";
+        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+    }
+    // Even an empty plan needs a question if it ends an interrupted change, or if a cell may recover.
+    let is_open = listed.ending.is_none() || !unreachable.is_empty();
+    let goes_on =
+        round == Round::First && !args.confirm.dry_run && may_become_readable(&plan, &left);
+    left.splice(0..0, unreachable);
+    if !goes_on {
+        report::print_left(context, &left)?;
+    }
+    context.count_success();
+    let mut run = None;
+    if !plan.is_empty() || args.confirm.dry_run {
+        let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
+        let change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
+        let mut proposal = Proposal::new(change, plan_args.recording());
+        proposal.consent.always_asks = true;
+        proposal.cell_depth = cell_depth();
+        let approved = terminal::approve(context, &*conn, proposal, View::default(), &plan_args);
+        let Some(approved) = approved.await? else { return Ok(Round::None) };
+        run = Some(approved.begin(&*conn).await?);
+    } else if is_open && !args.confirm.yes {
+        prompt::confirm_plan("roll this change back?").await?;
+    }
+    drop(original);
+    // On a full disk, the undo must work all the same. The next attempt goes by the nodes.
+    let _ = file.add_event(&RolloutEvent::RollingBack);
+    let has_plan = run.is_some();
+    if let Some((execution, view)) = run {
+        match terminal::write(context, &conn, execution, &view).await {
+            Ok(Executed::Applied(_, skipped)) if skipped.is_empty() => {}
+            Ok(Executed::Applied(_, skipped)) => {
+                context.count_difference();
+                left.extend(skipped);
+                // The next attempt must look at all nodes again.
+                finished.clear();
+            }
+            failed => {
+                file.end(Ending::Unfinished);
+                failed?;
+                print_message(unfinished(id));
+                return Ok(Round::None);
+            }
+        }
+    }
+    // As above.
+    let _ = finished.iter().try_for_each(|event| file.add_event(event));
+    let ending = Ending::after_rolling_back(&left);
+    file.end(ending);
+    match ending {
+        _ if goes_on => return Ok(Round::Second),
+        Ending::Unfinished => print_message(unfinished(id)),
+        Ending::PartlyRolledBack if has_plan => {
+            print_message(format!("not rolled back: {}", counted(left.len(), "node")))
+        }
+        Ending::PartlyRolledBack => print_message("nothing could be rolled back"),
+        _ if !has_plan && round == Round::First => print_message("there was nothing to roll back"),
+        _ => {}
+    }
+    Ok(Round::None)
+}
+
+fn unfinished(id: u64) -> String {
+    format!("the rollback is incomplete; fix the errors above, and run zk undo {id} again")
 }
 
 /// Where a plan comes from.
@@ -328,16 +328,16 @@ enum Origin {
     Journal,
 }
 
-/// Fails unless the rest of `change` can be applied to the trees that `context` leads to, and ties it to them.
+/// Ties `change` to the trees that `conn` leads to. Fails if they are other trees, or if a node that it has read has changed.
 ///
 /// A saved plan may be applied to a copy of its tree, but an interrupted change must not be continued there.
-async fn check_applicable(
+async fn check_trees(
     context: &Context,
+    conn: &dyn Conn,
     change: &mut Change,
     origin: Origin,
 ) -> Result<(), Error> {
-    let conn = &*context.conn;
-    for (cell, found) in identity::find_trees(context, change).await {
+    for (cell, found) in identity::find_trees(context, conn, change).await {
         let current = found?;
         if current.recognition == Recognition::Other
             || (origin == Origin::Journal && current.may_be_copy)
@@ -355,45 +355,52 @@ async fn check_applicable(
             ));
         }
         // The journal must say where the change was made.
-        if let Some((tree, address)) = change.trees.get_mut(&cell).zip(current.address) {
-            (tree.servers, tree.server_path) = address;
-        }
+        change.trees.insert(cell.clone(), current.tree);
         change.rollout.set_pin(&cell, current.pin);
     }
-    executor::check_reads(conn, &change.reads).await?;
-    change.rollout.compare(conn, &Unsupervised).await
+    Fingerprint::check_all(conn, &change.reads).await
+}
+
+/// Returns the error for a plan that does not start because of `err`.
+fn cancelled(context: &Context, err: Error, advice: &str) -> Stop {
+    if err.kind() == ErrorKind::WrongEnsemble {
+        return err.into();
+    }
+    context.print(err);
+    Error::from(ErrorKind::Cancelled).with_detail(format!("nothing was changed; {advice}")).into()
 }
 
 pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), Stop> {
     if let Ok(id) = args.plan.parse() {
+        if args.no_undo {
+            return Err(Stop::Usage(refusal(
+                "--no-undo is for saved plans; this change is already in the journal",
+            )));
+        }
         return resume(context, id, args.confirm).await;
     }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
-    if let Err(err) = check_applicable(context, &mut change, Origin::Saved).await {
-        if err.kind() == ErrorKind::WrongEnsemble {
-            return Err(err.into());
-        }
-        context.print(err);
-        return Err(Error::from(ErrorKind::Cancelled)
-            .with_detail("nothing was changed; make the plan again")
-            .into());
-    }
-    let schedule = Schedule { directory: std::env::current_dir().ok(), ..change.header.schedule };
-    change.header = Header::new(change.header.title, change.header.kind);
-    change.header.schedule = schedule;
-    let consent = Consent { always_asks: true, ..Consent::default() };
-    let proposal = Proposal { change, view: View::default(), consent, age: PlanAge::Unknown };
+    let conn = identity::connect(context, &change).await;
+    let stale = |err| cancelled(context, err, "make the plan again");
+    check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
+    change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
+    let Header { title, kind, schedule, is_for_quotas, .. } = change.header;
+    change.header = Header::new(title, kind);
+    change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
+    change.header.is_for_quotas = is_for_quotas;
     let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
-    let conn = context.conn.clone();
-    executor::execute(context, &conn, proposal, &plan_args).await.map(drop)
+    let mut proposal = Proposal::new(change, plan_args.recording());
+    proposal.consent.always_asks = true;
+    proposal.cell_depth = cell_depth();
+    terminal::execute(context, &conn, proposal, View::default(), &plan_args).await.map(drop)
 }
 
 /// Continues the interrupted change `id`.
 async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(), Stop> {
     let journal = open_journal()?;
     let listed = select(&journal, Some(id))?;
-    if listed.ending.is_some() {
+    if listed.ending.is_some_and(|ending| ending != Ending::Unfinished) {
         return Err(
             refusal(format!("it was not interrupted; its state is: {}", state(&listed))).into()
         );
@@ -401,8 +408,8 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     if let Some(original) = listed.header.undoes {
         return Err(refusal(format!("it is an undo; zk undo {original} finishes it")).into());
     }
-    let (mut change, mut file) = journal.load(id)?;
-    if file.is_rolling_back {
+    let (mut change, file) = journal.load(id)?;
+    if change.rollout.is_rolling_back() {
         return Err(refusal(format!("it was being rolled back; zk undo {id} finishes that")).into());
     }
     if !matches!(listed.header.kind, Kind::Plan { .. }) || change.rollout.plan().is_empty() {
@@ -422,26 +429,24 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     }
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
-    if let Err(err) = check_applicable(context, &mut change, Origin::Journal).await {
-        if err.kind() == ErrorKind::WrongEnsemble {
-            return Err(err.into());
-        }
-        context.print(err);
-        let why = format!("nothing was changed; zk undo {id} rolls back what has been written");
-        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
-    }
-    let Change { rollout, reads, .. } = change;
-    let pending = rollout.pending();
+    let advice = format!("zk undo {id} rolls back what has been written");
+    let conn = identity::connect(context, &change).await;
+    let stale = |err| cancelled(context, err, &advice);
+    check_trees(context, &*conn, &mut change, Origin::Journal).await.map_err(stale)?;
+    let mut execution = Execution::resume(change, Some(file));
+    execution.compare(&*conn).await.map_err(stale)?;
+    let rollout = &execution.change.rollout;
+    let pending = rollout.pending()?;
     let total = rollout.plan().cells().len();
     let checked = total - rollout.remaining().len();
     print_message(format!(
         "{} of {} written, {checked} checked",
-        total - pending.cells().len(),
+        total.saturating_sub(pending.cells().len()),
         counted(total, "cell")
     ));
     let view = View::default();
     if !pending.is_empty() {
-        executor::confirm(context, &pending, &view, args).await?;
+        terminal::confirm(context, &pending, &view, args).await?;
     } else if !args.yes && !args.dry_run {
         // A check that fails would roll the change back.
         prompt::confirm_plan("finish this change?").await?;
@@ -449,17 +454,5 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     if args.dry_run {
         return Ok(());
     }
-    // The comparison has found out which writes had arrived.
-    rollout.progress_events().iter().try_for_each(|event| file.add_event(event))?;
-    let run = Run {
-        rollout,
-        schedule,
-        reads,
-        file: Some(file),
-        view,
-        age: PlanAge::Unknown,
-        is_small: false,
-    };
-    let conn = context.conn.clone();
-    executor::write(context, &conn, run).await.map(drop)
+    terminal::write(context, &conn, execution, &view).await.map(drop)
 }

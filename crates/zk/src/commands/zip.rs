@@ -14,8 +14,8 @@ use zkcells::unstable::tree::{
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
 
-use crate::change::data::{self, Put, PutRules};
-use crate::change::{JsonArgs, MAX_PLAN_BYTES, PlanArgs, Planner};
+use crate::change::data::{Put, PutRules, Puts};
+use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::{AlwaysRecursive, PathArgs};
@@ -61,8 +61,7 @@ Examples:
   zk unzip vt.zip /zk/sjc/old     write /zk/nyc/vt/a to /zk/sjc/old/zk/nyc/vt/a
 
 Existing data is overwritten, and nothing is deleted. Archives have no ACLs, so an
-archive in which zk zip has marked protected nodes is refused without --no-acl. The
-archive must fit into a plan of 256 MiB.")]
+archive in which zk zip has marked protected nodes is refused without --no-acl.")]
 pub(crate) struct UnzipArgs {
     /// Also write protected nodes; new nodes get their cell's default ACL
     #[arg(long)]
@@ -153,34 +152,28 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     };
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);
     let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
-    let mut puts = Vec::new();
-    let mut bytes = 0;
-    for index in 0..archive.len() {
+    let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+    // Like a backup, an archive has data that was on servers.
+    let mut puts = Puts::new(planner, PutRules::new(JsonArgs { allow_invalid_json: true }));
+    let mut parents_first: Vec<_> = (0..archive.len()).collect();
+    parents_first.sort_by_cached_key(|index| {
+        Some(archive.name_for_index(*index)?.ok()?.trim_start_matches('/').to_owned())
+    });
+    for index in parents_first {
         let Some((path, data)) =
             read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
         else {
             continue;
         };
-        let file = archive.by_index(index).map_err(|err| failed(err.into()))?;
-        if !args.no_acl && file.comment() == PROTECTED_COMMENT {
+        let is_protected = archive.by_index(index).map(|file| file.comment() == PROTECTED_COMMENT);
+        if is_protected.map_err(|err| failed(err.into()))? && !args.no_acl {
             let why = "it is protected, but the archive lacks its ACL; use zk backup and zk restore, \
                        or allow the default ACL with --no-acl";
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why).into());
         }
-        bytes += path.as_str().len() + data.len();
-        if bytes > MAX_PLAN_BYTES {
-            let why = format!(
-                "it has more than {} MiB; use zk backup and zk restore",
-                MAX_PLAN_BYTES >> 20
-            );
-            return Err(failed(io::Error::other(why)).into());
-        }
-        puts.push(Put::new(path, data.into()));
+        puts.add(Put::new(path, data.into())).await;
     }
-    let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
-    // Like a backup, an archive has data that was on servers.
-    let rules = PutRules::new(JsonArgs { allow_invalid_json: true });
-    data::put(context, planner, &puts, rules).await
+    puts.write(context).await
 }
 
 /// Returns the path and the data of a file in `archive`, or `None` for a directory.

@@ -115,13 +115,22 @@ pub(crate) async fn resolve_all(
     nodes: &PathArgs,
 ) -> (Vec<NodeTarget>, Vec<Error>) {
     let conn = context.conn.clone();
+    resolve_all_on(context, &*conn, nodes).await
+}
+
+/// Like [`resolve_all`], on `conn`.
+pub(crate) async fn resolve_all_on(
+    context: &mut Context,
+    conn: &dyn Conn,
+    nodes: &PathArgs,
+) -> (Vec<NodeTarget>, Vec<Error>) {
     let mut failures: Vec<Error> = Vec::new();
     let add = |_: &mut Context, _: &Pattern, failed: Failed| {
         if !failures.iter().any(|known| known.path() == failed.prefix.as_str()) {
             failures.push(failed.error.at(&failed.prefix));
         }
     };
-    let targets = resolve_with(context, &*conn, nodes, add).await;
+    let targets = resolve_with(context, conn, nodes, add).await;
     (targets, failures)
 }
 

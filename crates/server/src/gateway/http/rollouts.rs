@@ -12,11 +12,11 @@ use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
+use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::fields::{self, MissingFields};
+use zkcells_change::journal::Change;
 use zkcells_change::plans;
-use zkcells_change::rollout::{
-    CellOutcome, Edit, Plan, Rollout, RolloutOptions, RolloutReport, Unsupervised, plan_change,
-};
+use zkcells_change::rollout::{CellOutcome, Plan, RolloutReport, Unsupervised, plan_change};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
@@ -42,7 +42,7 @@ pub(super) struct RolloutRequest {
     partial: bool,
 }
 
-/// A plan, and the cells that are not in it.
+/// A plan, and the cells that are not in it. It has one edit for each cell, so it is in memory and can always be read.
 #[derive(Default)]
 struct Planned {
     plan: Plan,
@@ -53,9 +53,9 @@ struct Planned {
 impl Planned {
     fn digest(&self) -> String {
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        for edit in self.plan.edits() {
+        for edit in self.plan.edits().flatten() {
             // An edit has only strings and numbers, so it always converts.
-            digest.update(&serde_json::to_vec(edit).unwrap_or_default());
+            digest.update(&serde_json::to_vec(&edit).unwrap_or_default());
         }
         digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -116,9 +116,13 @@ pub(super) async fn plan_or_apply(
 ) -> Reply<Json<Value>> {
     let planned = plan(&app, &source, &request).await.map_err(|err| error_reply(&err))?;
     let digest = planned.digest();
+    let groups: Vec<_> = plans::groups(&planned.plan, &|_| true, plans::Secrets::Masked)
+        .flatten()
+        .flatten()
+        .collect();
     let mut reply = json!({
         "plan": digest,
-        "groups": plans::groups(planned.plan.cells(), plans::Secrets::Masked),
+        "groups": groups,
         "unchanged": planned.unchanged,
         "failures": texts(&planned.failures),
     });
@@ -132,8 +136,9 @@ pub(super) async fn plan_or_apply(
             &Error::new("rollout", request.path, ErrorKind::BadVersion).with_detail(why),
         ));
     }
+    let execution = begin(&source, planned.plan).await.map_err(|err| error_reply(&err))?;
     // In a task of its own, so that a client that disconnects does not leave the cells half changed.
-    let task = tokio::spawn(apply(app, user, source, planned.plan));
+    let task = tokio::spawn(apply(app, user, source, execution));
     let report = task.await.map_err(|_| error_reply(&ErrorKind::OutcomeUnknown.into()))?;
     let cells = report.cells.iter().map(|cell| {
         json!({ "cell": cell.cell, "outcome": cell.outcome.name(), "problems": texts(&cell.problems) })
@@ -145,20 +150,25 @@ pub(super) async fn plan_or_apply(
     Ok(Json(reply))
 }
 
+async fn begin(source: &HttpSource, plan: Plan) -> Result<Execution, Error> {
+    let mut change = Change::new("rollout".into(), plan);
+    // One cell first, which finds most mistakes, such as missing permissions.
+    change.header.schedule.waves = vec![1, 16];
+    let conn = &*source.uncached;
+    let assessed = Proposal::new(change, Recording::Off).assess(conn).await?;
+    assessed.begin(conn, Approval::AfterReview).await
+}
+
 async fn apply(
     app: AppState,
     user: HttpUser,
     source: Arc<HttpSource>,
-    plan: Plan,
+    mut execution: Execution,
 ) -> RolloutReport {
-    let mut options = RolloutOptions::default();
-    // One cell first, which finds most mistakes, such as missing permissions.
-    options.waves = vec![1, 16];
-    let mut rollout = Rollout::new(plan);
-    let report = rollout.run(&Reorderable(source.uncached.clone()), &options, &Unsupervised).await;
+    let report = execution.run(&Reorderable(source.uncached.clone()), &Unsupervised).await;
     let writer = Writer { app: &app, user: &user, source: &source };
-    for (plan, cell) in rollout.plan().cells().iter().zip(&report.cells) {
-        let paths: Vec<ZkPath> = plan.edits.iter().map(Edit::path).cloned().collect();
+    for (plan, cell) in execution.change.rollout.plan().cells().iter().zip(&report.cells) {
+        let paths: Vec<_> = plan.edits.iter().flatten().map(|edit| edit.path().clone()).collect();
         let (writes, result) = match cell.outcome {
             CellOutcome::Unchanged => continue,
             CellOutcome::Changed => (1, Ok(())),

@@ -1,0 +1,273 @@
+//! Executes a change. Each write of `zk` and each rollout of the web UI takes these steps, in this order:
+//!
+//! 1. [`Proposal::assess`] finds out what the plan would destroy, and whether the user must confirm that.
+//! 2. The caller shows the plan and asks, as its medium allows.
+//! 3. [`Assessed::begin`] stores the change in the journal.
+//! 4. [`Execution::run`] writes the nodes, rolls them back after a failure, and returns the report.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+//! use zkcells_change::executor::{Approval, Proposal, Recording};
+//! use zkcells_change::journal::Change;
+//! use zkcells_change::rollout::{Unsupervised, plan_removal};
+//! let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
+//! let plan = plan_removal(&conn, &"/app".parse()?).await?;
+//! let proposal = Proposal::new(Change::new("rm /app".into(), plan), Recording::Off);
+//! let assessed = proposal.assess(&conn).await?;
+//! assert!(assessed.needs_confirmation, "it deletes a top node");
+//! let mut execution = assessed.begin(&conn, Approval::InAdvance).await?;
+//! assert!(execution.run(&conn, &Unsupervised).await.failure.is_none());
+//! # Ok(()) }
+//! ```
+
+use futures::future::{BoxFuture, FutureExt as _};
+use parking_lot::Mutex;
+use zkcells::{Conn, Error, ErrorKind, Result};
+
+use crate::Fingerprint;
+use crate::damage::{Cases, Damage};
+use crate::journal::{Change, Ending, Journal, JournalFile, Kind};
+use crate::rollout::{
+    CellOutcome, CellPlan, Plan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
+    Unsupervised, cell_name,
+};
+
+/// How many nodes of one cell may be deleted or overwritten without a confirmation.
+const MAX_UNCONFIRMED_NODES: usize = 100;
+
+/// What the user has said about the damage of a change.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Consent {
+    /// Whether the change reaches nodes or cells that the user has not named, so that any plan is shown.
+    pub always_asks: bool,
+    /// Whether whole cells and the nodes directly below them may be deleted.
+    pub accepts_tops: bool,
+    /// Whether an ACL may lock this client out.
+    pub accepts_lockouts: bool,
+    /// Whether edits that cannot be undone need only a warning.
+    pub accepts_irreversible: bool,
+}
+
+/// What the journal gets of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recording {
+    /// The plan and its progress, unless the journal is [turned off](Journal::from_env).
+    Whole,
+    /// Only the title, so that an undo does not pass over the change.
+    TitleOnly,
+    /// Nothing.
+    Off,
+}
+
+/// Whether the user has confirmed a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Approval {
+    /// No.
+    None,
+    /// Without having seen it, as by `--yes`.
+    InAdvance,
+    /// After having seen it. Its nodes may have changed meanwhile.
+    AfterReview,
+}
+
+/// A change that has been planned.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Proposal {
+    /// The plan, its waves and its trees.
+    pub change: Change,
+    /// Default: none.
+    pub consent: Consent,
+    /// Default: unknown.
+    pub age: PlanAge,
+    /// The number of names in the path of a cell. Default: 2, as in `/zk/nyc`. It is 0 on a single ensemble.
+    pub cell_depth: usize,
+    recording: Recording,
+}
+
+impl Proposal {
+    /// Returns the proposal to make `change`.
+    pub fn new(change: Change, recording: Recording) -> Proposal {
+        Proposal {
+            change,
+            consent: Consent::default(),
+            age: PlanAge::Unknown,
+            cell_depth: 2,
+            recording,
+        }
+    }
+
+    /// Assesses the damage. For the errors, see [`Damage::of`].
+    pub async fn assess(self, conn: &dyn Conn) -> Result<Assessed> {
+        let Proposal { change, consent, recording, .. } = &self;
+        let plan = change.rollout.plan();
+        let mut damage = Damage::of(conn, plan, self.cell_depth).await?;
+        let is_final = damage.final_edits == plan.len();
+        let wants_undo = *recording == Recording::Whole && !matches!(Journal::from_env(), Ok(None));
+        // A rollout may have to be rolled back even without a journal.
+        if !wants_undo && change.header.schedule.waves.is_empty() {
+            damage.irreversible = Cases::default();
+        }
+        if consent.accepts_tops {
+            damage.tops = Cases::default();
+        }
+        if consent.accepts_lockouts {
+            damage.lockouts = Cases::default();
+        }
+        // On a single ensemble, the children of /zk are plain nodes.
+        let spans_cells = plan.cells().len() > 1 && self.cell_depth > 0;
+        let needs_confirmation = consent.always_asks
+            || damage.tops.count + damage.lockouts.count > 0
+            || (damage.irreversible.count > 0 && wants_undo && !consent.accepts_irreversible)
+            || damage.nodes > if spans_cells { 0 } else { MAX_UNCONFIRMED_NODES };
+        Ok(Assessed { damage, needs_confirmation, is_final, proposal: self })
+    }
+}
+
+/// A change whose damage is known.
+#[derive(Debug)]
+pub struct Assessed {
+    /// The damage to warn about.
+    pub damage: Damage,
+    /// Whether the user must confirm the plan.
+    pub needs_confirmation: bool,
+    is_final: bool,
+    proposal: Proposal,
+}
+
+impl Assessed {
+    /// Returns the change, to show or to save it.
+    pub fn change(&self) -> &Change {
+        &self.proposal.change
+    }
+
+    /// Stores the change in the journal. Nothing is written to the servers yet.
+    ///
+    /// # Errors
+    ///
+    /// `Cancelled` if the plan lacks its confirmation, `BadVersion` if a node that it has read has changed during the
+    /// review, and `Io` if the journal cannot be written.
+    pub async fn begin(self, conn: &dyn Conn, approval: Approval) -> Result<Execution> {
+        let Proposal { mut change, mut age, recording, .. } = self.proposal;
+        if self.needs_confirmation && approval == Approval::None {
+            return Err(Error::from(ErrorKind::Cancelled).with_detail("the plan was not confirmed"));
+        }
+        if approval == Approval::AfterReview {
+            age = PlanAge::Unknown;
+            Fingerprint::check_all(conn, &change.reads).await?;
+        }
+        // Fingerprints hold only until the first write, except in a canary without edits.
+        let canaries = change.rollout.plan().cells().iter().filter(|cell| cell.edits.is_empty());
+        let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
+        change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_name(&read.path)));
+        let file = match recording {
+            Recording::Whole => store(&change)?,
+            Recording::TitleOnly => {
+                let mut entry = Change::new(change.header.title.clone(), Plan::default());
+                entry.header.kind = Kind::Irreversible;
+                // Such a change loses nothing with the journal.
+                store(&entry).ok().flatten()
+            }
+            Recording::Off => None,
+        };
+        if let Some(file) = file.as_ref().filter(|_| self.needs_confirmation) {
+            file.sync()?;
+        }
+        let mut execution = Execution::resume(change, file);
+        execution.can_be_undone &= !self.is_final;
+        execution.age = age;
+        Ok(execution)
+    }
+}
+
+fn store(change: &Change) -> Result<Option<JournalFile>> {
+    let stored = Journal::from_env().and_then(|it| it.map(|it| it.begin(change)).transpose());
+    stored.map_err(|err| {
+        let why = err.detail().unwrap_or_default().to_owned();
+        err.with_detail(format!(
+            "{why}; nothing was changed, because zk undo needs this journal; \
+             set ZK_JOURNAL to another directory, or add --no-undo"
+        ))
+    })
+}
+
+/// A change that is in the journal.
+#[derive(Debug)]
+pub struct Execution {
+    /// The change and its progress.
+    pub change: Change,
+    /// Its number in the journal. A change that ends without a write loses it.
+    pub number: Option<u64>,
+    /// Whether the journal has what is needed to undo at least a part of it.
+    pub can_be_undone: bool,
+    file: Mutex<Option<JournalFile>>,
+    age: PlanAge,
+}
+
+impl Execution {
+    /// Returns the execution of a `change` that was [loaded](Journal::load) with its `file`.
+    pub fn resume(change: Change, file: Option<JournalFile>) -> Execution {
+        Execution {
+            change,
+            number: file.as_ref().map(|file| file.id),
+            can_be_undone: file.as_ref().is_some_and(|file| file.kind != Kind::Irreversible),
+            file: Mutex::new(file),
+            age: PlanAge::Unknown,
+        }
+    }
+
+    /// Finds out what became of the writes in flight, and records that. See [`Rollout::compare`](crate::rollout::Rollout::compare).
+    pub async fn compare(&mut self, conn: &dyn Conn) -> Result<()> {
+        let recorder = Recorder { file: &self.file, conn, reads: &[], checker: &Unsupervised };
+        self.change.rollout.compare(conn, &recorder).await
+    }
+
+    /// Writes the nodes, and ends the entry in the journal. `checker` decides after each wave whether to go on.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the journal shows the change as interrupted. It can then be continued or undone.
+    pub async fn run(&mut self, conn: &dyn Conn, checker: &dyn Supervisor) -> RolloutReport {
+        let Change { header, reads, rollout, .. } = &mut self.change;
+        let is_undo = header.undoes.is_some();
+        let waves = header.schedule.waves.clone();
+        let options = RolloutOptions { waves, age: self.age, is_undo };
+        let recorder = Recorder { file: &self.file, conn, reads, checker };
+        let report = rollout.run(conn, &options, &recorder).await;
+        let Some(file) = self.file.get_mut().take() else { return report };
+        if report.cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged) {
+            self.number = None;
+            file.discard();
+        } else if report.failure.is_none() {
+            file.end(Ending::Done);
+        } else if rollout.is_rolling_back() {
+            file.end(Ending::after_rolling_back(report.cells.iter().flat_map(|it| &it.problems)));
+        } else {
+            file.end(if is_undo { Ending::Failed } else { Ending::Unfinished });
+        }
+        report
+    }
+}
+
+/// Writes the events of a rollout to the journal.
+struct Recorder<'a> {
+    file: &'a Mutex<Option<JournalFile>>,
+    conn: &'a dyn Conn,
+    /// The nodes that must be unchanged after each check.
+    reads: &'a [Fingerprint],
+    checker: &'a dyn Supervisor,
+}
+
+impl Supervisor for Recorder<'_> {
+    fn record(&self, event: &RolloutEvent) -> Result<()> {
+        self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))
+    }
+
+    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>> {
+        let check = async move {
+            self.checker.check(wave, left).await?;
+            Fingerprint::check_all(self.conn, self.reads).await
+        };
+        check.boxed()
+    }
+}

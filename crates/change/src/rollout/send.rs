@@ -1,0 +1,326 @@
+//! Turns edits into requests, and sends them.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use futures::future::{OptionFuture, join_all};
+use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
+use zkcells::tree::{Entry, ensure_path, remove_all};
+use zkcells::unstable::if_exists;
+use zkcells::unstable::tree::{
+    Batch, TreePin, attribute_error, counter_step, get_all, send_batch, send_one,
+};
+use zkcells::{
+    Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
+    Result, Version, ZkPath,
+};
+
+use super::progress::{is_half_created, is_stored_acl};
+use super::{Edit, OPERATION, Receipt, read_with_acl};
+
+/// How many transactions of one cell are sent without waiting for a reply.
+pub(super) const MAX_PIPELINED: usize = 16;
+/// How many ACLs are read or written at the same time. ZooKeeper cannot batch these requests.
+pub(super) const MAX_CONCURRENT_ACLS: usize = 256;
+/// How many subtrees are deleted at the same time.
+const MAX_CONCURRENT_TREES: usize = 4;
+/// How many counters and versions are raised together.
+const MAX_RAISED_NODES: usize = 1000;
+
+/// The most bytes of steps of a version in one request.
+const MAX_VERSION_STEP_BYTES: usize = 100_000;
+/// Room for what a chroot or a mount adds to a path.
+const MOUNT_MARGIN: usize = 128;
+
+/// The result of an edit.
+pub(super) type Sent = Result<Option<Receipt>>;
+
+/// Returns how many of the first `edits` are a group: a transaction, some ACLs, counters or subtrees, or one other edit.
+fn group_length(edits: &[&Edit]) -> usize {
+    let count = |limit, is_alike: fn(&Edit) -> bool| {
+        edits.iter().take(limit).take_while(|edit| is_alike(edit)).count()
+    };
+    let mut batch = Batch::default();
+    for op in edits.iter().take_while(|it| it.is_conditional()).map_while(|edit| operation(edit)) {
+        if !batch.can_add(std::slice::from_ref(&op)) {
+            break;
+        }
+        batch.extend([op]);
+    }
+    // After two lost ACLs of one node, it would not show whether the first was applied.
+    let mut paths = HashSet::new();
+    let is_other_acl =
+        |edit: &&&Edit| matches!(edit, Edit::SetAcl { .. }) && paths.insert(edit.path().clone());
+    let acls = edits.iter().take(MAX_CONCURRENT_ACLS).take_while(is_other_acl).count();
+    let trees = count(MAX_CONCURRENT_TREES, |edit| matches!(edit, Edit::DeleteAll { .. }));
+    let counters = count(MAX_RAISED_NODES, Edit::is_raise);
+    batch.ops.len().max(acls).max(trees).max(counters).max(edits.len().min(1))
+}
+
+/// Returns the lengths of up to `limit` groups at the start of `edits` that need not wait for each other.
+///
+/// These are transactions that only delete, or that only create and set. So nothing is deleted before all earlier writes
+/// are confirmed. A transaction that needs the nodes of an earlier one fails without them.
+pub(super) fn next_run(mut edits: &[&Edit], limit: usize) -> Vec<usize> {
+    let is_delete = |edit: &&Edit| matches!(edit, Edit::Delete(_));
+    let is_small_write = |edit: &&Edit| match edit {
+        Edit::Create(Entry { data, .. }) | Edit::Set { data, .. } => data.len() <= MAX_REQUEST / 2,
+        _ => false,
+    };
+    let deletes = edits.first().is_some_and(is_delete);
+    let is_alike = |edit: &&Edit| if deletes { is_delete(edit) } else { is_small_write(edit) };
+    let mut lengths = Vec::new();
+    while !edits.is_empty() && lengths.len() < limit {
+        let (group, rest) = edits.split_at(group_length(edits));
+        if !group.iter().all(is_alike) {
+            return if lengths.is_empty() { vec![group.len()] } else { lengths };
+        }
+        lengths.push(group.len());
+        edits = rest;
+    }
+    lengths
+}
+
+/// Returns `edit` as one operation of a transaction, if it is one.
+fn operation(edit: &Edit) -> Option<MultiOp> {
+    let path = edit.path().clone();
+    match edit {
+        Edit::Create(node) => {
+            Some(MultiOp::Create { path, data: node.data.clone(), options: create_options(node) })
+        }
+        Edit::Set { before, data } => Some(set(&path, data.clone(), before.stat.version)),
+        Edit::Delete(node) => {
+            Some(MultiOp::Delete { path, version: Version::Exact(node.stat.version) })
+        }
+        Edit::Blind(op) => Some(op.clone()),
+        _ => None,
+    }
+}
+
+/// Returns the operations of `edit` in a transaction. The counters of a node are raised as planned, without a read.
+pub(crate) fn operations(edit: &Edit) -> impl Iterator<Item = MultiOp> {
+    operation(edit).into_iter().chain(steps(edit, planned_start(edit)).flatten())
+}
+
+fn set(path: &ZkPath, data: Bytes, version: i32) -> MultiOp {
+    MultiOp::Set { path: path.clone(), data, version: Version::Exact(version) }
+}
+
+fn create_options(node: &Entry) -> CreateOptions {
+    let mode =
+        if node.stat.is_container() { Mode::Container } else { node.mode.unwrap_or_default() };
+    CreateOptions::from(mode).with_acl(node.acl.clone())
+}
+
+pub(super) fn is_cell(path: &ZkPath) -> bool {
+    path.parent().is_some_and(|parent| parent == Cells::PREFIX)
+}
+
+/// Sends `edits` in groups of these `lengths`, all at once and in order. Returns the result of each edit.
+pub(super) async fn send_run(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    edits: &[&Edit],
+    lengths: &[usize],
+) -> Vec<Sent> {
+    if let Some(MultiOp::Create { path, .. }) = edits.first().and_then(|edit| operation(edit))
+        && let Err(err) = create_cell_root(conn, &path).await
+    {
+        return vec![Err(err); edits.len()];
+    }
+    let mut rest = edits;
+    let mut groups = Vec::new();
+    for length in lengths {
+        let (group, later) = rest.split_at(*length);
+        groups.push(send_group(conn, pin, group));
+        rest = later;
+    }
+    join_all(groups).await.into_iter().flatten().collect()
+}
+
+/// Creates the node of a cell that has never been written, if `path` is directly below it. Plans leave it out, and also
+/// `/zk`, which is a plain node on a single ensemble.
+async fn create_cell_root(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+    match path.parent().filter(|parent| is_cell(parent) || is_cell(path)) {
+        Some(parent) if conn.exists(&parent).await?.is_none() => ensure_path(conn, parent).await,
+        _ => Ok(()),
+    }
+}
+
+async fn send_group(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Vec<Sent> {
+    let results = if group.iter().all(|edit| edit.is_raise()) {
+        raise(conn, pin, group).await
+    } else if matches!(group, [Edit::SetAcl { .. } | Edit::DeleteAll { .. }, ..])
+        || matches!(group, [only] if only.name() != "check")
+    {
+        let writes: Vec<_> = group.iter().map(|edit| send_alone(conn, pin, edit)).collect();
+        return join_all(writes).await;
+    } else {
+        send_transaction(conn, pin, group).await
+    };
+    match results {
+        Ok(receipts) => receipts.into_iter().map(Ok).collect(),
+        Err(err) => vec![Err(err); group.len()],
+    }
+}
+
+async fn send_transaction(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    group: &[&Edit],
+) -> Result<Vec<Option<Receipt>>> {
+    let mut ops = Vec::new();
+    // The position of the last operation of each edit.
+    let mut last_ops = Vec::new();
+    for edit in group {
+        ops.extend(operations(edit));
+        last_ops.push(ops.len().saturating_sub(1));
+    }
+    let sent = send_batch(conn, pin, ops.clone());
+    // All nodes that one transaction creates have the same `czxid`, which its reply may lack.
+    let created = group.iter().find(|edit| matches!(edit, Edit::Create(_)));
+    let created = created.map(|edit| conn.exists(edit.path()));
+    let replies = match sent.await {
+        Ok(Reply::Multi(replies)) if replies.len() == ops.len() => replies,
+        Ok(_) => return Err(Error::unexpected_reply(OPERATION, "").after_write()),
+        Err(err) => {
+            let index = err.index();
+            return Err(attribute_error(err, &ops, OPERATION).at_index(index));
+        }
+    };
+    let created = OptionFuture::from(created).await.and_then(|stat| stat.ok().flatten());
+    let czxid = created.map_or(0, |stat| stat.czxid);
+    let receipt = |(edit, last_op): (&&Edit, usize)| match replies.get(last_op)? {
+        MultiReply::Created { path, stat } => {
+            Some(Receipt::of_data(path, stat.map_or(czxid, |stat| stat.czxid), 0))
+        }
+        MultiReply::Set(stat) => Receipt::of_result(edit, stat),
+        _ => None,
+    };
+    Ok(group.iter().zip(last_ops).map(receipt).collect())
+}
+
+async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
+    let sent = match (edit, operation(edit)) {
+        (_, Some(op)) => send_one(conn, pin, op),
+        (Edit::SetAcl { before, acl }, _) => {
+            let op = Op::SetAcl { acl: acl.clone(), version: Version::Exact(before.stat.aversion) };
+            pin.send(conn, Request::new(op, before.path.clone()))
+        }
+        (Edit::DeleteAll { path, .. }, _) => {
+            pin.sync(conn, path).await?;
+            return if_exists(remove_all(conn, path).await).map(|_| None);
+        }
+        _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
+    };
+    match (sent.await, edit) {
+        (Ok(Reply::Created(path, stat)), _) => Ok(Some(Receipt::of_data(&path, stat.czxid, 0))),
+        (Ok(Reply::Stat(stat)), _) => Ok(Receipt::of_result(edit, &stat)),
+        (Ok(_), _) => Ok(None),
+        (Err(err), Edit::Create(node)) if err.kind() == ErrorKind::TooLarge => {
+            create_in_two_writes(conn, pin, node).await
+        }
+        (Err(err), _) => Err(err),
+    }
+}
+
+/// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL. Or finishes that.
+async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> Sent {
+    let path = node.path.clone();
+    let is_own = |existing: Entry| {
+        is_half_created(node, &existing)
+            && (node.acl.is_empty() || is_stored_acl(&node.acl, &existing.acl))
+    };
+    if !if_exists(read_with_acl(conn, &path).await)?.is_some_and(is_own) {
+        let options = create_options(node);
+        let create = MultiOp::Create { path: path.clone(), data: Bytes::new(), options };
+        send_one(conn, pin, create).await?;
+    }
+    match send_one(conn, pin, set(&path, node.data.clone(), 0)).await {
+        Ok(Reply::Stat(stat)) => Ok(Some(Receipt::of_data(&path, stat.czxid, stat.version))),
+        Ok(_) => Err(Error::unexpected_reply(OPERATION, path).after_write()),
+        Err(err) if err.kind() == ErrorKind::TooLarge => {
+            let delete = MultiOp::Delete { path, version: Version::Exact(0) };
+            send_one(conn, pin, delete).await.map_err(Error::after_write).and(Err(err))
+        }
+        Err(err) => Err(err.after_write()),
+    }
+}
+
+/// Raises counters and versions from their present values. Each request waits for the last, so that none is too high.
+async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Option<Receipt>>> {
+    let paths: Vec<_> = group.iter().map(|edit| edit.path().clone()).collect();
+    let send_steps = async |Batch { ops, .. }, has_written: bool| {
+        let sent = send_ops(conn, pin, ops.clone()).await;
+        sent.map_err(|err| attribute_error(err, &ops, OPERATION).after_write_if(has_written))
+    };
+    let mut has_written = false;
+    let mut batch = Batch::default();
+    let mut receipts = Vec::new();
+    for (edit, node) in group.iter().zip(get_all(conn, &paths).await) {
+        let mut receipt = None;
+        let start = match (edit, node) {
+            (Edit::RaiseVersion(wanted), Ok(node)) if wanted.data == node.data => {
+                let version = node.stat.version.cast_unsigned();
+                if version <= wanted.stat.version.cast_unsigned() {
+                    let Entry { path, stat, .. } = &node;
+                    receipt = Some(Receipt::of_data(path, stat.czxid, wanted.stat.version));
+                }
+                version
+            }
+            // Another client has written it.
+            (Edit::RaiseVersion(_), Ok(_)) => u32::MAX,
+            (_, Ok(node)) => node.stat.next_sequence(),
+            (_, Err(err)) if err.kind() == ErrorKind::NoAuth => planned_start(edit),
+            (_, Err(err)) => return Err(err),
+        };
+        for ops in steps(edit, start) {
+            if !batch.can_add(&ops) {
+                send_steps(std::mem::take(&mut batch), has_written).await?;
+                has_written = true;
+            }
+            batch.extend(ops);
+        }
+        receipts.push(receipt);
+    }
+    send_steps(batch, has_written).await.map(|_| receipts)
+}
+
+/// Sends `ops` as one request. A single operation is sent as it is, because it may be too large for a `multi`.
+pub(crate) fn send_ops(conn: &dyn Conn, pin: &TreePin, ops: Vec<MultiOp>) -> Pending<Reply> {
+    match &ops[..] {
+        [op] => send_one(conn, pin, op.clone()),
+        _ => send_batch(conn, pin, ops),
+    }
+}
+
+/// Returns the value from which the plan expects `edit` to raise its counter, or the version of a new node.
+fn planned_start(edit: &Edit) -> u32 {
+    if let Edit::RaiseCounter { to, by, .. } = edit { to.saturating_sub(*by) } else { 0 }
+}
+
+/// Returns the writes that raise the counter or the version of `edit` from `start`. Each list must be in one request.
+fn steps(edit: &Edit, start: u32) -> Box<dyn Iterator<Item = Vec<MultiOp>> + Send + '_> {
+    match edit {
+        Edit::RaiseCounter { path, to, .. } => {
+            Box::new((start..*to).map(|_| counter_step(path).to_vec()))
+        }
+        Edit::RaiseVersion(Entry { path, data, stat, .. }) => {
+            let end = stat.version.cast_unsigned();
+            let size = |data| set(path, data, 0).wire_size() + MOUNT_MARGIN;
+            let room = MAX_REQUEST.saturating_sub(size(data.clone())).min(MAX_VERSION_STEP_BYTES);
+            let length = 1 + room / size(Bytes::new());
+            // Other clients never see the empty data, because each list ends with the real data.
+            Box::new((start..end).step_by(length).map(move |first| {
+                let mut versions = (first..end).take(length).peekable();
+                let mut ops = Vec::new();
+                while let Some(version) = versions.next() {
+                    let data = if versions.peek().is_some() { Bytes::new() } else { data.clone() };
+                    ops.push(set(path, data, version.cast_signed()));
+                }
+                ops
+            }))
+        }
+        _ => Box::new(std::iter::empty()),
+    }
+}

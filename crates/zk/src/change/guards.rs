@@ -1,0 +1,135 @@
+//! Refuses a copy whose source is inconsistent, or whose counters would take too many writes.
+
+use std::time::Duration;
+
+use indicatif::DecimalBytes;
+use zkcells::tree::{self, Consistency, Source as _};
+use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::SyncOptions;
+use zkcells_data::archive::{Cut, CutOptions};
+
+use crate::input::location::Location;
+use crate::term::names::display_name;
+use crate::term::output::print_message;
+use crate::term::progress::Progress;
+
+/// The most steps of counters and versions that a copy writes, unless the user allows more.
+const DEFAULT_MAX_STEPS: u64 = 1_000_000;
+/// What one step of a sequence counter cost a ZooKeeper server, as measured over 200,000 steps.
+const STEP_CPU: Duration = Duration::from_micros(28);
+const STEP_LOG_BYTES: u64 = 95;
+/// The most cells whose zxids a message lists.
+const MAX_NAMED_ZXIDS: usize = 5;
+
+/// The options that allow a copy that would otherwise be refused.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct GuardArgs {
+    /// Copy a tree even if it could not be read as it was at one zxid
+    #[arg(long)]
+    allow_inconsistent: bool,
+    #[command(flatten)]
+    pub(super) steps: StepArgs,
+}
+
+/// The option that limits the writes for counters and versions.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct StepArgs {
+    /// The most steps by which counters and versions are raised; each is a write
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_STEPS)]
+    max_steps: u64,
+}
+
+impl GuardArgs {
+    /// Reads `source` as a consistent cut. Without one, only a plan may continue, unless the user allows more.
+    pub(crate) async fn cut<'a>(
+        self,
+        source: &'a Location,
+        options: &SyncOptions,
+    ) -> Result<Cut<'a>, Error> {
+        let progress = Progress::new("nodes read");
+        let cut_options = CutOptions { no_acl: !options.aspects.acl, base: None };
+        let cut = Cut::take(source, cut_options, || progress.add(1)).await?;
+        drop(progress);
+        if cut.is_interrupted() && !self.allow_inconsistent {
+            let err = Error::new("", cut.scope().top(), ErrorKind::ConnectionLoss);
+            return Err(err.with_detail(
+                "each read of the source was interrupted; nothing was changed; run the command again",
+            ));
+        }
+        self.check_consistency(&cut, options).map(|()| cut)
+    }
+
+    /// Fails if `source` is inconsistent, unless this is a plan or the user allows it.
+    pub(crate) fn check_consistency(
+        self,
+        source: &dyn tree::Source,
+        options: &SyncOptions,
+    ) -> Result<(), Error> {
+        let Consistency::Inconsistent(why) = source.consistency() else { return Ok(()) };
+        if self.allow_inconsistent {
+            print_message(format!("the source is inconsistent: {why}"));
+        } else if options.dry_run {
+            print_message(format!(
+                "the source is inconsistent: {why}; a copy needs --allow-inconsistent"
+            ));
+        } else {
+            let err = Error::new("", source.scope().top(), ErrorKind::BadData);
+            return Err(err.with_detail(format!(
+                "the source is inconsistent: {why}; nothing was changed; add --allow-inconsistent to copy it anyway"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl StepArgs {
+    /// Fails if the copy to `target` has too many `steps`. A plan that is only shown states their cost instead.
+    pub(crate) fn check(
+        self,
+        steps: u64,
+        target: &ZkPath,
+        options: &SyncOptions,
+    ) -> Result<(), Error> {
+        let is_allowed = steps <= self.max_steps;
+        match (options.dry_run, is_allowed) {
+            (true, true) if steps > 0 => print_message(cost(steps)),
+            (_, true) => {}
+            (true, false) => print_message(format!("{}; {}", cost(steps), advice_for(steps))),
+            (false, false) => {
+                let why = format!("{}; nothing was changed; {}", cost(steps), advice_for(steps));
+                return Err(Error::new("", target, ErrorKind::TooLarge).with_detail(why));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn cost(steps: u64) -> String {
+    let cpu = Duration::from_micros((STEP_CPU.as_micros() as u64).saturating_mul(steps));
+    let cpu = match cpu.as_secs() {
+        0 => "less than 1s".into(),
+        seconds => format!("about {}", humantime::format_duration(Duration::from_secs(seconds))),
+    };
+    let log = DecimalBytes(steps.saturating_mul(STEP_LOG_BYTES));
+    format!(
+        "steps of counters and versions: {steps}, which cost each server {cpu} of CPU time and about {log} of log"
+    )
+}
+
+fn advice_for(steps: u64) -> String {
+    format!(
+        "zk restore --data-dir sets them at no cost on new servers; or allow the steps with --max-steps {steps}"
+    )
+}
+
+/// Returns the zxids of a cut for a message, with their roots if there are several.
+pub(crate) fn zxids_text(zxids: &[(ZkPath, i64)]) -> String {
+    if zxids.len() > MAX_NAMED_ZXIDS {
+        return format!("one zxid in each of {} cells", zxids.len());
+    }
+    let texts = zxids.iter().map(|(root, zxid)| match zxids.len() {
+        1 => format!("{zxid:#x}"),
+        _ => format!("{zxid:#x} in {}", display_name(root)),
+    });
+    format!("zxid {}", texts.collect::<Vec<_>>().join(", "))
+}

@@ -1,0 +1,253 @@
+//! Takes a change through the executor on a terminal: warns, shows the plan, asks, and reports.
+
+use std::io::BufWriter;
+use std::path::Path;
+use std::sync::Arc;
+
+use zkcells::{Conn, Error, ErrorKind};
+use zkcells_change::damage::{Cases, Damage};
+use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
+use zkcells_change::journal::{Change, Journal, Listed};
+use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport};
+
+use super::report::{self, View};
+use super::supervisor::Running;
+use super::{ConfirmArgs, PlanArgs};
+use crate::context::Context;
+use crate::exit::{FAILED, Stop};
+use crate::input::new_file::NewFile;
+use crate::term::describe::{counted, printable};
+use crate::term::names::{display_name, shell_quoted};
+use crate::term::output::print_message;
+use crate::term::prompt;
+
+/// The result of a change that has not ended the subcommand with an error.
+pub(crate) enum Executed {
+    /// The nodes are as this plan wants them, except for those that an undo has skipped.
+    Applied(Plan, Vec<Error>),
+    /// The plan was only shown, or has failed. That was reported.
+    NotApplied,
+    /// Nothing was shown, written or reported, and another client may be the cause of this error.
+    Conflict(Plan, Error),
+}
+
+/// A change that may be written.
+pub(crate) struct Approved {
+    assessed: Assessed,
+    approval: Approval,
+    view: View,
+}
+
+/// Executes `proposal`, as `args` say.
+pub(crate) async fn execute(
+    context: &mut Context,
+    conn: &Arc<dyn Conn>,
+    proposal: Proposal,
+    view: View,
+    args: &PlanArgs,
+) -> Result<Executed, Stop> {
+    match approve(context, &**conn, proposal, view, args).await? {
+        Some(approved) => approved.commit(context, conn).await,
+        None => Ok(Executed::NotApplied),
+    }
+}
+
+/// Warns about the damage of `proposal`, and shows it and asks if that is needed. Returns `None` if it is only shown.
+pub(crate) async fn approve(
+    context: &mut Context,
+    conn: &dyn Conn,
+    proposal: Proposal,
+    mut view: View,
+    args: &PlanArgs,
+) -> Result<Option<Approved>, Stop> {
+    let assessed = proposal.assess(conn).await?;
+    warn_about(&assessed.damage);
+    context.count_success();
+    let is_only_shown = args.confirm.dry_run || args.save.is_some();
+    view.is_small = !assessed.needs_confirmation && !is_only_shown;
+    if view.is_small {
+        return Ok(Some(Approved { assessed, approval: Approval::None, view }));
+    }
+    let Change { header, rollout, .. } = assessed.change();
+    view.is_undo = header.undoes.is_some();
+    if !view.is_undo {
+        mention_interrupted_change();
+    }
+    if !args.confirm.yes || is_only_shown {
+        report::describe(&header.schedule, rollout.plan()).iter().for_each(print_message);
+    }
+    let confirm_args = ConfirmArgs { dry_run: is_only_shown, ..args.confirm };
+    confirm(context, rollout.plan(), &view, confirm_args).await?;
+    if let Some(file) = &args.save {
+        save(assessed.change(), file)?;
+    }
+    if is_only_shown {
+        return Ok(None);
+    }
+    let approval = if args.confirm.yes { Approval::InAdvance } else { Approval::AfterReview };
+    Ok(Some(Approved { assessed, approval, view }))
+}
+
+impl Approved {
+    /// See [`View::is_first_half`].
+    pub(crate) fn into_first_half(mut self) -> Self {
+        self.view.is_first_half = true;
+        self
+    }
+
+    /// Stores the change in the journal.
+    pub(crate) async fn begin(self, conn: &dyn Conn) -> Result<(Execution, View), Error> {
+        Ok((self.assessed.begin(conn, self.approval).await?, self.view))
+    }
+
+    /// Stores the change in the journal, writes it, and reports.
+    pub(crate) async fn commit(
+        self,
+        context: &mut Context,
+        conn: &Arc<dyn Conn>,
+    ) -> Result<Executed, Stop> {
+        let rollout = &self.assessed.change().rollout;
+        if rollout.plan().is_empty() {
+            if !self.view.is_small {
+                report::print_outcomes(context, rollout, &[], &self.view, None)?;
+            } else if !self.view.notes.is_empty() {
+                print_message(format!("done: {}", report::summary(rollout.plan(), &self.view)));
+            }
+            return Ok(Executed::Applied(Plan::default(), Vec::new()));
+        }
+        let (execution, view) = self.begin(&**conn).await?;
+        write(context, conn, execution, &view).await
+    }
+}
+
+fn warn_about(damage: &Damage) {
+    warn(&damage.tops, |path| format!("this deletes a top node: {}", display_name(path)));
+    warn(&damage.lockouts, |path| {
+        let path = display_name(path);
+        format!("this may lock you out of {path}: you are not an administrator in its new ACL")
+    });
+    warn(&damage.irreversible, |why| {
+        let path = display_name(why.path());
+        format!("this cannot be undone: {path}: {}", why.detail().unwrap_or_default())
+    });
+}
+
+fn warn<T>(cases: &Cases<T>, line: fn(&T) -> String) {
+    cases.first.iter().map(line).for_each(print_message);
+    if cases.count > cases.first.len() {
+        let more = counted(cases.count - cases.first.len(), "more node");
+        print_message(format!("and {more}"));
+    }
+}
+
+fn mention_interrupted_change() {
+    let journal = Journal::from_env().ok().flatten();
+    if let Some(Listed { id, header, .. }) = journal.and_then(|it| it.last_interrupted()) {
+        let title = printable(&header.title);
+        print_message(format!(
+            "change {id} ({title}) was interrupted; see zk apply {id} and zk undo {id}"
+        ));
+    }
+}
+
+/// Shows `plan` and asks, as `args` say. Fails unless the user agrees, or there is nothing to agree to.
+pub(crate) async fn confirm(
+    context: &mut Context,
+    plan: &Plan,
+    view: &View,
+    args: ConfirmArgs,
+) -> Result<(), Stop> {
+    if args.yes && !args.dry_run {
+        if plan.is_empty() {
+            print_message(format!("done: {}", report::summary(plan, view)));
+        }
+        return Ok(());
+    }
+    let asks = !args.dry_run && !plan.is_empty();
+    report::print_plan(context, plan, view, asks && prompt::is_possible(), args.shown.secrets())?;
+    print_message(format!("plan: {}", report::summary(plan, view)));
+    if asks {
+        prompt::confirm_plan("apply this plan?").await?;
+    }
+    Ok(())
+}
+
+fn save(change: &Change, name: &Path) -> Result<(), Stop> {
+    if name == Path::new("-") {
+        let err = Error::new("", "--save", ErrorKind::BadArguments);
+        return Err(Stop::Usage(
+            err.with_detail("standard output is for the readable plan; name a file"),
+        ));
+    }
+    let output = NewFile::create(name)?;
+    change.write_to(&mut BufWriter::new(&output.file)).map_err(|err| output.error(err))?;
+    output.finish()?;
+    // A number would name a change in the journal.
+    let name = name.to_string_lossy();
+    let prefix = if name.parse::<u64>().is_ok() { "./" } else { "" };
+    print_message(format!("saved; zk apply {prefix}{} applies it", shell_quoted(&name)));
+    Ok(())
+}
+
+/// Writes the nodes, and reports the result.
+pub(crate) async fn write(
+    context: &mut Context,
+    conn: &Arc<dyn Conn>,
+    mut execution: Execution,
+    view: &View,
+) -> Result<Executed, Stop> {
+    let (RolloutReport { failure, cells, .. }, writes) = Running::run(&mut execution, conn).await;
+    let Execution { change: Change { rollout, .. }, number, can_be_undone, .. } = execution;
+    let is_undo = view.is_undo;
+    let Some(failure) = failure else {
+        if !view.is_small || context.out.is_json() {
+            report::print_outcomes(context, &rollout, &cells, view, number)?;
+        }
+        let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
+        let hint = number.map(|id| match (can_be_undone, is_undo) {
+            (true, _) if view.is_first_half => format!("; this is change {id}"),
+            (true, true) => format!("; zk undo {id} reverts this undo"),
+            (true, false) => format!("; zk undo {id} reverts it"),
+            (false, _) => format!("; change {id} cannot be undone"),
+        });
+        let summary = report::summary(rollout.plan(), view);
+        let text = match (is_undo, problems.is_empty()) {
+            (false, _) => format!("done: {summary}"),
+            (true, true) => format!("rolled back: {summary}"),
+            (true, false) => "rolled back, except for the nodes above".into(),
+        };
+        if !view.is_small || hint.is_some() || !view.notes.is_empty() {
+            print_message(text + &hint.unwrap_or_default());
+        }
+        return Ok(Executed::Applied(rollout.into_plan(), problems));
+    };
+    if matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]) {
+        use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty};
+        if view.is_small && matches!(failure.kind(), BadVersion | NoNode | NodeExists | NotEmpty) {
+            return Ok(Executed::Conflict(rollout.into_plan(), failure));
+        }
+        return Err(failure.into());
+    }
+    context.print(failure.at_index(None));
+    context.exit_with(FAILED);
+    report::print_outcomes(context, &rollout, &cells, view, number)?;
+    let any = |outcome| cells.iter().any(|cell| cell.outcome == outcome);
+    let change = number.map(|id| format!("change {id} ")).unwrap_or_default();
+    let extent = if rollout.plan().is_atomic() { "applied as a whole" } else { "partly applied" };
+    let is_in_doubt = any(CellOutcome::Unknown);
+    print_message(match number.filter(|_| can_be_undone && !is_undo) {
+        Some(id) if is_in_doubt => {
+            format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
+        }
+        _ if is_in_doubt || (is_undo && any(CellOutcome::Changed)) => {
+            let writes = counted(writes, "write");
+            format!("{change}failed after {writes} or more, and may be {extent}")
+        }
+        _ if any(CellOutcome::Changed) => {
+            format!("{change}failed, and was rolled back except for the nodes above")
+        }
+        _ if any(CellOutcome::RolledBack) => format!("{change}failed, and was rolled back"),
+        _ => "failed, and nothing was changed".into(),
+    });
+    Ok(Executed::NotApplied)
+}
