@@ -366,6 +366,6 @@ async fn command_uses_one_ensemble_without_a_file() {
     let copy = format!("{secure}/copy");
     ok(&["sync", "--yes", "--target-tls-ca", &ca, &conf, &copy]);
     ok(&["diff", "--source-tls-ca", &ca, &copy, &conf]);
-    ok(&["mv", "--source-tls-ca", &ca, &copy, &format!("{plain}/moved")]);
+    ok(&["mv", "--yes", "--source-tls-ca", &ca, &copy, &format!("{plain}/moved")]);
     assert_eq!(ok(&["--server", &below, "ls", "/"]), "conf\nmoved\n");
 }
