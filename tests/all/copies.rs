@@ -390,3 +390,17 @@ async fn no_temporary_acl_stays_after_a_rollback_that_was_interrupted() {
         assert_eq!(ann.get("/b/old").await.unwrap().data, "2");
     }
 }
+
+#[tokio::test]
+async fn a_protected_node_that_is_too_large_for_a_create_is_copied_with_its_data() {
+    let ensemble = MemoryEnsemble::new();
+    let [ann, bob] = ["ann", "bob"].map(|user| {
+        ensemble.connect_with(SessionOptions::default().with_auth(Auth::digest(user, "word")))
+    });
+    let options = CreateOptions::default().with_acl(vec![Acl::digest(Perms::ALL, "ann", "word")]);
+    ann.create("/old", "", options).await.unwrap();
+    let data = vec![7; zkcells::conn::plumbing::MAX_REQUEST - 50];
+    ann.set("/old", data.clone(), Version::Any).await.unwrap();
+    assert!(sync((&ann, "/old"), (&bob, "/new")).await.unwrap().is_empty());
+    assert!(ann.get("/new").await.unwrap().data == data);
+}

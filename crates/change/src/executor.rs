@@ -108,7 +108,8 @@ impl Proposal {
         if !wants_undo && change.header.schedule.waves.is_empty() {
             damage.irreversible = Cases::default();
         }
-        if consent.accepts_tops {
+        // The directory of a quota is not the node that it is named after.
+        if consent.accepts_tops || change.header.is_for_quotas {
             damage.tops = Cases::default();
         }
         if consent.accepts_lockouts {

@@ -8,6 +8,7 @@ use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 use zkcells::{Acl, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
+use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
 use crate::fields::{compare, fields_of};
 use crate::rollout::{Edit, Page, Plan, key_of};
@@ -161,7 +162,11 @@ fn shown(lines: &[Line]) -> Vec<String> {
 
 fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
     let acl_text = |acl: &[Acl]| secrets.acl_entries(acl).join(",");
+    let is_quota = edit.path().name() == LIMITS_NODE;
     match edit {
+        Edit::Create(node) if is_quota => limit_changes(b"", &node.data),
+        Edit::Set { before, data } if is_quota => limit_changes(&before.data, data),
+        Edit::Delete(node) if is_quota => limit_changes(&node.data, b""),
         Edit::Set { before, data } => data_changes(&before.path, &before.data, data, secrets),
         Edit::SetAcl { before, acl } => {
             vec![Line::new(
@@ -186,10 +191,7 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         }
         Edit::DeleteAll { nodes: Some(nodes), .. } => {
             vec![Line::new(
-                format!(
-                    "with all its descendants, of which it has {} now",
-                    nodes.saturating_sub(1)
-                ),
+                format!("with all its descendants (now {})", nodes.saturating_sub(1)),
                 (),
             )]
         }
@@ -201,6 +203,23 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         }
         Edit::Delete(_) | Edit::Blind(_) => Vec::new(),
     }
+}
+
+/// Returns a line for each limit that differs between the quotas `old` and `new`.
+fn limit_changes(old: &[u8], new: &[u8]) -> Vec<Line> {
+    let limits = [
+        ("count", "warn nodes"),
+        ("countHardLimit", "max nodes"),
+        ("bytes", "warn bytes"),
+        ("byteHardLimit", "max bytes"),
+    ];
+    let quotas = [old, new].map(Fields::parse);
+    let line = |(field, name)| {
+        let text = |quota: &Fields| quota.get(field).map_or("(none)".into(), |it| it.to_string());
+        let [old, new] = quotas.each_ref().map(text);
+        (old != new).then(|| Line::new(format!("{name}: {old} -> {new}"), ()))
+    };
+    limits.into_iter().filter_map(line).collect()
 }
 
 fn value_line(path: &ZkPath, data: &[u8], secrets: Secrets) -> Line {

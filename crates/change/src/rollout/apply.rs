@@ -21,8 +21,9 @@ use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{TreePin, get_all};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
-use super::left::stays;
-use super::progress::{CellProgress, is_as_planned, is_half_created, is_in_place, is_result_of};
+use super::progress::{
+    CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
+};
 use super::send::{MAX_CONCURRENT_ACLS, MAX_PIPELINED, is_cell, next_run, send_run};
 use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, Receipt, Supervisor};
 
@@ -158,7 +159,8 @@ async fn compare_page(
     for ((index, edit), node) in open.into_iter().zip(nodes) {
         let is_in_doubt = is_in_doubt(index);
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
-        if is_in_doubt && is_hidden && creates_without(edit, Perms::READ) {
+        let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
+        if is_in_doubt && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
             applied.push(index);
             receipts.push(Receipt::of_data(edit.path(), 0, 0));
             continue;
@@ -353,12 +355,13 @@ impl CellWriter<'_> {
                 is_just_read = true;
             }
             self.check_samples().await?;
+            self.skip_forbidden(page)?;
             let open = open_edits(page, self.progress);
             let Some(&(first_index, first)) = open.first() else { return Ok(()) };
             let limit = if self.identify_tree().await { MAX_PIPELINED } else { 1 };
             let lengths = self.next_run(&open, limit);
             let run: Vec<_> = open.iter().take(lengths.iter().sum()).copied().collect();
-            if self.skip_unfit(&run, std::mem::take(&mut is_just_read)).await? {
+            if !std::mem::take(&mut is_just_read) && self.skip_changed(&run).await? {
                 continue;
             }
             let written = self.write_run(&run, &lengths).await;
@@ -403,33 +406,36 @@ impl CellWriter<'_> {
         if self.plan.is_atomic { vec![edits.len()] } else { next_run(&edits, limit) }
     }
 
-    /// Skips the edits of `run` that must not be sent, and returns whether there were any. Fails if it may not skip them.
-    ///
-    /// Unless the nodes were just read, it reads those that are replaced, because a version alone misses a new node.
-    async fn skip_unfit(&mut self, run: &[(usize, &Edit)], is_just_read: bool) -> Result<bool> {
-        let progress = &mut *self.progress;
-        let mut unfit = Vec::new();
-        for &(index, edit) in run {
-            let objection = progress.left.as_ref().and_then(|left| left.objection(edit));
-            unfit.extend(objection.map(|why| (index, edit, stays(edit, why))));
-        }
-        if unfit.is_empty() && !is_just_read {
-            let replaces = |(_, edit): &(usize, &Edit)| {
-                matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
-            };
-            let (indices, edits): (Vec<_>, Vec<_>) = run.iter().copied().filter(replaces).unzip();
-            let nodes = read(self.conn, &progress.pin, &edits).await?;
-            for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
-                // An earlier edit may have taken away the permission to read.
-                let Ok(node) = node else { continue };
-                if node.is_none() && is_ephemeral_delete(edit) {
-                    progress.advance(vec![index], EditState::Applied, self.supervisor)?;
-                } else if !progress.may_apply(edit, node.as_ref()) {
-                    unfit.push((index, edit, changed_since_plan(edit, node.as_ref())));
-                }
+    /// Skips the edits of `page` that must not be sent, because of the nodes that have stayed so far.
+    fn skip_forbidden(&mut self, page: &Page) -> Result<()> {
+        for (index, edit) in open_edits(page, self.progress) {
+            let Some(left) = &self.progress.left else { break };
+            if let Some(why) = left.objection(edit) {
+                self.progress.skip(index, edit, why)?;
             }
         }
-        unfit.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))?;
+        Ok(())
+    }
+
+    /// Reads the nodes that `run` replaces, because a version alone misses a node that was created again.
+    ///
+    /// Skips the edits whose nodes have changed, and returns whether there were any. Only an undo or a rollback may skip.
+    async fn skip_changed(&mut self, run: &[(usize, &Edit)]) -> Result<bool> {
+        let progress = &mut *self.progress;
+        let replaces = |(_, edit): &(usize, &Edit)| {
+            matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
+        };
+        let (indices, edits): (Vec<_>, Vec<_>) = run.iter().copied().filter(replaces).unzip();
+        let nodes = read(self.conn, &progress.pin, &edits).await?;
+        for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
+            // An earlier edit may have taken away the permission to read.
+            let Ok(node) = node else { continue };
+            if node.is_none() && is_ephemeral_delete(edit) {
+                progress.advance(vec![index], EditState::Applied, self.supervisor)?;
+            } else if !progress.may_apply(edit, node.as_ref()) {
+                progress.skip(index, edit, changed_since_plan(edit, node.as_ref()))?;
+            }
+        }
         let is_settled =
             |index| matches!(progress.state(index), EditState::Applied | EditState::Skipped);
         Ok(run.iter().any(|(index, _)| is_settled(*index)))

@@ -1,6 +1,6 @@
 //! `Left`: the nodes that a rollback or an undo leaves as they are, and what follows from that for later writes.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use zkcells::unstable::tree::reveals;
 use zkcells::{Error, ErrorKind, ZkPath};
@@ -31,7 +31,7 @@ impl Copies {
     }
 }
 
-/// The nodes of one cell that stay. Its sets have [`key_of`] each path.
+/// The nodes of one cell that stay. Its sets store the [`key_of`] hash of each path.
 #[derive(Debug, Default)]
 pub(super) struct Left {
     pub(super) errors: Vec<Error>,
@@ -39,6 +39,10 @@ pub(super) struct Left {
     paths: HashSet<u64>,
     /// The nodes whose old ACL is not restored.
     with_other_acl: HashSet<u64>,
+    /// The nodes that keep fields which other clients have written.
+    with_other_data: HashSet<u64>,
+    /// Why the children of a node cannot be written, by the key of its path and of the name of the edit.
+    refusals: HashMap<u64, (ErrorKind, &'static str)>,
     pub(super) copies: Copies,
 }
 
@@ -49,12 +53,42 @@ impl Left {
 
     /// Notes that `edit`, or its inverse, is not written.
     pub(super) fn add(&mut self, edit: &Edit, why: Error) {
-        let key = key_of(edit.path());
-        self.paths.insert(key);
+        self.paths.insert(key_of(edit.path()));
         if matches!(edit, Edit::SetAcl { .. }) {
-            self.with_other_acl.insert(key);
+            self.note_other_acl(edit.path());
         }
         self.add_error(why);
+    }
+
+    /// Notes that the write `inverse` was skipped, and which later writes need not be tried because of that.
+    pub(super) fn skip(&mut self, inverse: &Edit, why: Error) {
+        let path = inverse.path();
+        if matches!(inverse, Edit::Create(_)) {
+            self.miss_original();
+            self.note_other_acl(path);
+            if why.kind() != ErrorKind::NodeExists {
+                let refusal = (ErrorKind::NoNode, "its parent is not restored");
+                self.refusals.insert(key_of((path, inverse.name())), refusal);
+            }
+        }
+        // These two need a permission on the parent.
+        if let (Edit::Create(_) | Edit::Delete(_), ErrorKind::NoAuth, Some(parent)) =
+            (inverse, why.kind(), path.parent())
+        {
+            let refusal = (ErrorKind::NoAuth, "the ACL of its parent forbids this");
+            self.refusals.insert(key_of((&parent, inverse.name())), refusal);
+        }
+        self.add(inverse, why.at(path));
+    }
+
+    /// Notes that the node `path` may not get its old ACL.
+    pub(super) fn note_other_acl(&mut self, path: &ZkPath) {
+        self.with_other_acl.insert(key_of(path));
+    }
+
+    /// Notes that the node `path` keeps data of other clients.
+    pub(super) fn note_other_data(&mut self, path: &ZkPath) {
+        self.with_other_data.insert(key_of(path));
     }
 
     fn add_error(&mut self, why: Error) {
@@ -88,19 +122,28 @@ impl Left {
     }
 
     /// Returns why the `inverse` of an edit must not be written, given what has stayed so far.
-    pub(super) fn objection(&self, inverse: &Edit) -> Option<&'static str> {
-        match inverse {
+    pub(super) fn objection(&self, inverse: &Edit) -> Option<Error> {
+        let path = inverse.path();
+        let has_other_acl = || self.with_other_acl.contains(&key_of(path));
+        let has_new_data = || self.contains(path) || self.with_other_data.contains(&key_of(path));
+        let why = match inverse {
             Edit::Delete(_) if self.copies == Copies::Needed => {
-                Some("an original of the move is missing")
+                "an original of the move is missing or cannot be read"
             }
-            Edit::Set { before, .. } => {
-                self.with_other_acl.contains(&key_of(&before.path)).then_some(OTHER_ACL)
+            Edit::Set { .. } if has_other_acl() => OTHER_ACL,
+            Edit::SetAcl { .. } if inverse.is_later_acl() && has_other_acl() => {
+                "an earlier write to it was skipped"
             }
-            Edit::SetAcl { before, acl } if self.contains(&before.path) => {
-                reveals(acl, &before.acl).then_some("its old ACL would reveal its new data")
+            Edit::SetAcl { before, acl } if has_new_data() && reveals(acl, &before.acl) => {
+                "its old ACL would reveal its new data"
             }
-            _ => None,
-        }
+            _ if self.refusals.is_empty() => return None,
+            _ => {
+                let (kind, why) = self.refusals.get(&key_of((&path.parent()?, inverse.name())))?;
+                return Some(Error::new(OPERATION, path, *kind).with_detail(*why));
+            }
+        };
+        Some(stays(inverse, why))
     }
 }
 

@@ -75,7 +75,7 @@ pub use self::planning::{
 };
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
-pub use self::reverse::{Reversal, may_become_readable};
+pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};
 
 const OPERATION: &str = "rollout";
@@ -377,9 +377,13 @@ impl Rollout {
             self.compare(conn, supervisor).await?;
         }
         let age = if total == 1 { options.age } else { PlanAge::Unknown };
+        let has_deletes = |cell: &CellPlan| cell.edits.counts().contains_key("delete");
+        // A move has no deletes if a separate change deletes the originals.
+        let first_deleting = self.remaining().iter().position(has_deletes);
+        let last_copying = first_deleting.map_or(total.saturating_sub(1), |it| self.checked + it);
         for wave in waves {
             if self.plan.is_move && !self.plan.is_atomic() {
-                self.copy(conn, wave.clone(), supervisor).await?;
+                self.copy(conn, wave.clone(), last_copying, supervisor).await?;
             }
             self.each_cell(conn, wave.clone(), Stage::Write(Part::All(age)), supervisor).await?;
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
@@ -393,19 +397,16 @@ impl Rollout {
         Ok(())
     }
 
-    /// Writes the copies of a move in `wave`. Before the first delete, checks that all copies and originals are as planned.
+    /// Writes the copies of a move in `wave`. After those of the cell `last`, checks that all copies and originals are as planned.
     async fn copy(
         &mut self,
         conn: &dyn Conn,
         wave: Range<usize>,
+        last: usize,
         supervisor: &dyn Supervisor,
     ) -> Result<()> {
         self.each_cell(conn, wave.clone(), Stage::Write(Part::BeforeDeletes), supervisor).await?;
-        let mut cells = self.plan.cells().iter().take(wave.end).skip(wave.start);
-        // The last wave has no deletes if they are another change.
-        if cells.any(|cell| cell.edits.counts().contains_key("delete"))
-            || wave.end == self.progress.len()
-        {
+        if wave.contains(&last) {
             self.compare(conn, supervisor).await?;
         }
         let copies = self.progress.iter().filter_map(|it| Some(it.left.as_ref()?.copies)).max();

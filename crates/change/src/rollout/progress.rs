@@ -126,7 +126,7 @@ pub(super) struct CellProgress {
     pub(super) names: Vec<(usize, String)>,
     pub(super) pin: TreePin,
     pub(super) evidence: Evidence,
-    /// If set, an edit that cannot be written is noted here and skipped. Otherwise it fails the rollout.
+    /// Set in an undo or a rollback, which notes and skips an edit that cannot be written. Other rollouts fail then.
     pub(super) left: Option<Left>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
@@ -172,10 +172,7 @@ impl CellProgress {
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.
     pub(super) fn skip(&mut self, position: usize, edit: &Edit, why: Error) -> Result<()> {
         let Some(left) = &mut self.left else { return Err(why) };
-        if matches!(edit, Edit::Create(_)) {
-            left.miss_original();
-        }
-        left.add(edit, why.at(edit.path()));
+        left.skip(edit, why);
         self.set_states(&[position], EditState::Skipped);
         Ok(())
     }
@@ -273,7 +270,12 @@ pub(super) fn has_data(node: &Entry, data: &[u8]) -> bool {
 
 /// Whether `node` is what remains if the create of the large node `new` stops after the first of its two writes.
 pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
-    new.data.len() > MAX_REQUEST / 2 && is_placeholder(node)
+    is_large(new) && is_placeholder(node)
+}
+
+/// Whether the create of `new` may take two writes.
+pub(super) fn is_large(new: &Entry) -> bool {
+    new.data.len() > MAX_REQUEST / 2
 }
 
 /// Whether `node` was created without data, and has not been set.
@@ -321,8 +323,7 @@ pub(super) fn is_result_of(edit: &Edit, node: Option<&Entry>) -> bool {
     match edit {
         Edit::Create(new) => {
             // A large node takes two writes, and a transaction may raise the version of a new node.
-            let is_large = new.data.len() > MAX_REQUEST / 2;
-            [0, i32::from(is_large), new.stat.version].contains(&stat.version)
+            [0, i32::from(is_large(new)), new.stat.version].contains(&stat.version)
                 && !stat.is_ephemeral()
                 && has_data(node, &new.data)
                 && (new.acl.is_empty() || node.acl.is_empty() || is_stored_acl(&new.acl, &node.acl))

@@ -43,10 +43,12 @@ pub(super) struct CellReversal {
     pub(super) left: Left,
     /// Whether an edit may have been applied although the node does not show it.
     has_doubt: bool,
+    /// Whether some writes of `plan` were skipped.
+    has_skipped: bool,
     /// The counters to raise, after the children have been created.
     counters: Plan,
-    /// The edits that replace the temporary ACLs which `plan` sets so far. They come last, unless the node is deleted
-    /// or gets its old ACL before.
+    /// The edits that replace the temporary ACLs that `plan` has set so far. They come last, unless the node is
+    /// deleted or gets its old ACL earlier.
     last_acls: BTreeMap<ZkPath, Edit>,
     /// How many children of each node `plan` deletes, and how many it creates.
     deleted_children: HashMap<u64, i32>,
@@ -159,8 +161,8 @@ impl CellReversal {
     ) -> Result<()> {
         let checks_originals = self.left.copies == Copies::Redundant;
         let is_needed = |(edit, state): &(&Edit, EditState)| match state {
-            EditState::Pending => checks_originals && matches!(edit, Edit::Delete(_)),
-            state => matches!(state, EditState::InDoubt | EditState::Applied),
+            EditState::InDoubt | EditState::Applied => true,
+            _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
         let needed = page.numbered().rev().map(|(index, edit)| (edit, progress.state(index)));
         let needed: Vec<_> = needed.filter(is_needed).collect();
@@ -174,9 +176,14 @@ impl CellReversal {
         add_acls_of_new_nodes(conn, &needed, &mut nodes, progress.evidence).await;
         for ((edit, state), node) in needed.into_iter().zip(nodes) {
             let is_there = match (edit, node) {
-                // Another client may have deleted an original that the move has not.
-                (Edit::Delete(original), node) if state == EditState::Pending => {
-                    node.ok().flatten().is_some_and(|node| node.stat.czxid == original.stat.czxid)
+                // Another client may have deleted an original that the move has left, or that has been restored.
+                (Edit::Delete(original), node)
+                    if !matches!(state, EditState::InDoubt | EditState::Applied) =>
+                {
+                    node.ok().flatten().is_some_and(|node| {
+                        node.stat.czxid == original.stat.czxid
+                            || (state == EditState::RolledBack && node.data == original.data)
+                    })
                 }
                 (_, node) => {
                     self.add(edit, state, node, progress);
@@ -257,6 +264,9 @@ impl CellReversal {
                     return;
                 }
                 let is_same_node = node.stat.czxid == before.stat.czxid || by_content;
+                if !is_own {
+                    self.left.note_other_data(path);
+                }
                 // A client that has written the same data again wants it to stay.
                 let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
                 let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
@@ -278,11 +288,15 @@ impl CellReversal {
                     self.plan.push(Edit::SetAcl { before: node, acl: temporary });
                 } else if is_own {
                     self.restore_acl(edit, Edit::SetAcl { before: node, acl: before.acl.clone() });
-                } else if has_receipt
+                } else if (has_receipt && edit.is_later_acl())
                     || is_stored_acl(&before.acl, &node.acl)
                     || temporary_acl_of(edit).is_some_and(|acl| is_stored_acl(&acl, &node.acl))
                 {
                     self.resume_temporary_acl(edit, Some(node));
+                    // The first step of this ACL is reversed after the data, so it would object too late.
+                    if edit.is_later_acl() && !self.last_acls.contains_key(path) {
+                        self.left.note_other_acl(path);
+                    }
                 } else {
                     self.leave(edit, state, "its ACL has been changed since");
                 }
@@ -337,12 +351,12 @@ impl CellReversal {
 
     /// Adds the `inverse` of `edit`, unless what has stayed so far forbids that. Returns whether it was added.
     fn push(&mut self, edit: &Edit, inverse: Edit) -> bool {
-        let objection = self.left.objection(&inverse);
-        match objection {
-            Some(why) => self.leave(edit, EditState::Applied, why),
-            None => self.plan.push(inverse),
+        if let Some(why) = self.left.objection(&inverse) {
+            self.left.add(edit, why);
+            return false;
         }
-        objection.is_none()
+        self.plan.push(inverse);
+        true
     }
 
     /// Notes that the node `path` has the ACL `temporary` at `aversion`, and must end with `acl` if it stays.
@@ -471,10 +485,13 @@ pub(super) async fn roll_back(
     let reversal = loop {
         round += 1;
         match attempt(conn, cell, progress, supervisor, copies).await {
-            Ok(done) if round == 1 && may_become_readable(&done.plan, &done.left.errors) => {
+            Ok(done)
+                if round == 1
+                    && needs_second_round(&done.plan, &done.left.errors, done.has_skipped) =>
+            {
                 was_changed = true;
             }
-            // After a timeout, the cell has had its time.
+            // A timeout is not retried, because the deadline has passed.
             Err(err)
                 if round < MAX_ROUNDS
                     && err.is_transient()
@@ -502,9 +519,11 @@ pub(super) async fn roll_back(
     (report(outcome, left.errors), left.copies)
 }
 
-/// Whether nodes that are `left` may be readable after the reversal `plan`, because it restores ACLs.
-pub fn may_become_readable(plan: &Plan, left: &[Error]) -> bool {
-    left.iter().any(|err| err.kind() == ErrorKind::NoAuth)
+/// Whether a reversal must be planned again after `plan`, because that changes ACLs.
+///
+/// Nodes that are `left` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
+pub fn needs_second_round(plan: &Plan, left: &[Error], has_skipped: bool) -> bool {
+    (has_skipped || left.iter().any(|err| err.kind() == ErrorKind::NoAuth))
         && plan.cells().iter().any(|cell| cell.edits.counts().contains_key("acl"))
 }
 
@@ -525,7 +544,9 @@ async fn attempt(
         let written =
             apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
                 .await;
-        reversal.left.merge(writing.left.take().unwrap_or_default());
+        let skipped = writing.left.take().unwrap_or_default();
+        reversal.has_skipped |= !skipped.is_empty();
+        reversal.left.merge(skipped);
         progress.adopt(writing);
         written?;
     }

@@ -498,3 +498,143 @@ fn the_last_size_of_a_wave_repeats() {
     assert_eq!(waves(&[1, 3], 8, 4), [4..7, 7..8]);
     assert_eq!(waves(&[], 8, 0).len(), 1);
 }
+
+async fn run(conn: &dyn Conn, edits: impl IntoIterator<Item = Edit>) -> Rollout {
+    let mut rollout = Rollout::new(Plan::from_iter(edits));
+    let report = rollout.run(conn, &RolloutOptions::default(), &Unsupervised).await;
+    assert!(report.failure.is_none(), "{report:?}");
+    rollout
+}
+
+async fn run_as_undo(conn: &dyn Conn, edits: impl IntoIterator<Item = Edit>) -> CellReport {
+    let options = RolloutOptions { is_undo: true, ..RolloutOptions::default() };
+    Rollout::new(Plan::from_iter(edits)).run(conn, &options, &Unsupervised).await.cells.remove(0)
+}
+
+fn create(path: ZkPath, acl: Vec<Acl>) -> Edit {
+    Edit::create(path, "data".into(), CreateOptions::default().with_acl(acl))
+}
+
+async fn set(conn: &dyn Conn, path: &ZkPath, data: &'static str) -> Edit {
+    plan_change(conn, path, |_| Ok(Some(data))).await.unwrap().remove(0)
+}
+
+/// Returns one of several different ACLs that allow everything.
+fn numbered_acl(number: u8) -> Vec<Acl> {
+    vec![Acl::world(Perms::ALL), Acl::new(Perms::READ, "ip", format!("10.0.0.{number}"))]
+}
+
+/// Returns the move of `jobs` in each of `cells` to the cell `a`.
+async fn move_of_jobs(conn: &dyn Conn, cells: &[&str]) -> Rollout {
+    let copies = cells.iter().map(|cell| create(path("a", cell), Acl::open()));
+    let mut plan = Plan::from_iter(copies);
+    for cell in cells {
+        plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
+    }
+    plan.is_move = true;
+    Rollout::new(plan)
+}
+
+#[tokio::test]
+async fn copies_stay_if_a_restored_original_is_deleted_again() {
+    let conn = fleet().await;
+    let mut rollout = move_of_jobs(&conn, &["b"]).await;
+    assert!(rollout.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_none());
+    conn.create(path("b", "jobs"), "other", Mode::Persistent).await.unwrap();
+    rollout.roll_back(&conn, &Unsupervised).await;
+    tree::remove_all(&conn, path("b", "jobs")).await.unwrap();
+    rollout.roll_back(&conn, &Unsupervised).await;
+    assert!(conn.exists(path("a", "b")).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_source_that_is_created_again_does_not_stop_a_move() {
+    let conn = fleet().await;
+    let mut rollout = move_of_jobs(&conn, &["b", "c"]).await;
+    let other = conn.ensemble().connect();
+    let conn = Intercept::new(Arc::new(conn)).on(move |_| {
+        drop(other.create(path("b", "jobs"), "", Mode::Persistent));
+        None
+    });
+    let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
+    assert!(report.failure.is_none(), "{report:?}");
+}
+
+#[tokio::test]
+async fn old_data_does_not_return_under_an_acl_that_a_later_undo_has_restored() {
+    for has_two_steps in [false, true] {
+        let conn = fleet().await;
+        let node = path("a", "config");
+        let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+        let acl = Edit::SetAcl { before, acl: numbered_acl(1) };
+        let data = set(&conn, &node, "public").await;
+        let later = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+        let edits =
+            if has_two_steps { vec![acl.clone(), data, later] } else { vec![data, acl.clone()] };
+        let mut rollout = run(&conn, edits).await;
+        let stat = conn.set_acl(&node, numbered_acl(3), Version::Any).await.unwrap();
+        rollout.accept(&[Receipt::of_result(&acl, &stat).unwrap()]);
+        rollout.roll_back(&conn, &Unsupervised).await;
+        assert_eq!(conn.get(&node).await.unwrap().data, "public", "{has_two_steps}");
+    }
+}
+
+#[tokio::test]
+async fn an_old_acl_does_not_reveal_a_field_that_a_colleague_has_added() {
+    let stranger = fleet().await;
+    let ann = zkcells::SessionOptions::default().with_auth(zkcells::Auth::digest("ann", "word"));
+    let conn = stranger.ensemble().connect_with(ann);
+    let node = path("a", "config");
+    conn.set(&node, "a=1", Version::Any).await.unwrap();
+    let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+    let protect = Edit::SetAcl { before, acl: vec![Acl::digest(Perms::ALL, "ann", "word")] };
+    let mut rollout = run(&conn, [protect, set(&conn, &node, "a=2").await]).await;
+    conn.set(&node, "a=2\npassword=x", Version::Any).await.unwrap();
+    rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(conn.get(&node).await.unwrap().data, "a=1\npassword=x");
+    assert_eq!(stranger.get(&node).await.unwrap_err().kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test]
+async fn an_undo_that_skips_a_create_leaves_the_acl_of_that_node() {
+    let conn = fleet().await;
+    let node = path("a", "config");
+    let later = Edit::later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
+    run_as_undo(&conn, [create(node.clone(), numbered_acl(1)), later]).await;
+    assert_eq!(conn.acl(&node).await.unwrap().0, Acl::open());
+}
+
+#[tokio::test]
+async fn an_undo_does_not_try_each_sibling_and_descendant_of_a_refused_node() {
+    let conn = fleet().await;
+    let names = (0..100).flat_map(|n| [format!("jobs/kept/{n}"), format!("jobs/kept/{n}/leaf")]);
+    let names = names.chain(["allowed".into()]);
+    let (sent, writes) = std::sync::mpsc::channel();
+    let conn = Intercept::new(Arc::new(conn)).on(move |request| {
+        sent.send(request.op.is_write()).unwrap();
+        None
+    });
+    conn.set_acl(path("a", "jobs/kept"), vec![Acl::world(Perms::READ)], Version::Any)
+        .await
+        .unwrap();
+    let report = run_as_undo(&conn, names.map(|name| create(path("a", &name), Acl::open()))).await;
+    assert_eq!((report.outcome, report.problems.len()), (CellOutcome::Changed, 200));
+    assert!(writes.try_iter().filter(|is_write| *is_write).count() < 20);
+}
+
+#[tokio::test]
+async fn a_node_whose_delete_is_skipped_does_not_keep_its_temporary_acl() {
+    let conn = fleet().await;
+    let node = path("a", "new");
+    let later = Edit::later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
+    let mut rollout = run(&conn, [create(node.clone(), numbered_acl(1)), later]).await;
+    let other = conn.ensemble().connect();
+    let conn = Intercept::new(Arc::new(conn)).on(move |request| {
+        if request.op.is_write() {
+            drop(other.create(path("a", "new/child"), "", Mode::Persistent));
+        }
+        None
+    });
+    rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(conn.acl(&node).await.unwrap().0, numbered_acl(2));
+}

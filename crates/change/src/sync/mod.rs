@@ -312,7 +312,10 @@ impl Pass<'_> {
             }
         }
         let counter = source.stat.next_sequence();
-        let needs = Needs { children: counter > 0, write: data_differs || version_steps > 0 };
+        // A node that is too large for a create gets its data in a second write.
+        let is_set =
+            data_differs || (target.is_none() && source.data.len() >= probe::SURELY_FITTING_BYTES);
+        let needs = Needs { children: counter > 0, write: is_set || version_steps > 0 };
         let raise = (version_steps > 0).then(|| Edit::RaiseVersion(source.clone()));
         let mut open = OpenNode { path, counter, counter_lag, last_acl: None };
         let skip = match target {
@@ -525,6 +528,6 @@ fn conflicting_acl(path: &ZkPath) -> Error {
 fn needs_credentials(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::NoAuth).with_detail(
         "without credentials, this protected node would be open to all clients \
-         while it is written; use any credentials (--auth), or allow that (--open-temporarily)",
+         while it is written; log in as any user (--auth), or allow that (--open-temporarily)",
     )
 }

@@ -17,7 +17,7 @@ use crate::rollout::send_ops;
 /// The most ACLs whose results are remembered.
 const MAX_ACLS: usize = 1000;
 /// Data that is shorter than this fits into a request with any usual path.
-const SURELY_FITTING_BYTES: usize = MAX_REQUEST - 4096;
+pub(super) const SURELY_FITTING_BYTES: usize = MAX_REQUEST - 4096;
 
 /// What is written to a node while it has an ACL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

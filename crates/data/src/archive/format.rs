@@ -314,7 +314,7 @@ impl<'a> BackupReader<'a> {
         let entry = match line.unreadable.take() {
             None => Ok(line.into_entry(path.clone(), &self.header)?),
             Some(why) => Err(Error::new("restore", &path, ErrorKind::NoAuth).with_detail(format!(
-                "the backup is partial, because this could not be read ({why})"
+                "the backup is partial: this could not be read when it was made ({why})"
             ))),
         };
         Ok(Some((path, entry)))

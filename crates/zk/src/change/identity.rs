@@ -132,7 +132,7 @@ fn is_address_of(tree: &Tree, (servers, server_path): &(String, String)) -> bool
 /// The tree that a cell of a stored change leads to now.
 pub(crate) struct Current {
     pub(crate) pin: TreePin,
-    /// Never `Unknown`: without nodes to go by, the address decides.
+    /// Never `Unknown`: if no node identifies the tree, the address decides.
     pub(crate) recognition: Recognition,
     /// Whether it has another address than before. A copy of a data directory has the same nodes.
     /// Never true for a replicated cell.

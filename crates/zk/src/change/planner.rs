@@ -24,6 +24,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::address;
 use crate::input::read_ahead::ReadAhead;
+use crate::term::describe::counted;
 use crate::term::names::{cell_depth, with_parent_hint};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
@@ -417,7 +418,7 @@ impl<'a> Planner<'a> {
         if let Some(name) = schedule.first.iter().find(is_unknown) {
             let err = Error::new("", "--first", ErrorKind::BadArguments);
             return Err(Stop::Usage(
-                err.with_detail(format!("the change is not for a cell named {name}")),
+                err.with_detail(format!("{name} is not among the cells of this change")),
             ));
         }
         drop_local_duplicates(context, &mut plan)?;
@@ -517,7 +518,7 @@ impl Draft {
         self.reads.retain(|read| !down.contains(cell_of(&read.path)));
         let mut left_out = Vec::from_iter(down);
         let nodes = failures.iter().filter(|err| !err.is_unavailable()).count();
-        left_out.extend((nodes > 0).then(|| "the nodes above".into()));
+        left_out.extend((nodes > 0).then(|| counted(nodes, "node")));
         Ok(left_out)
     }
 }

@@ -9,6 +9,7 @@ use zkcells_change::rollout::{
     CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, RolloutOptions,
 };
 use zkcells_data::inspect::item::Item;
+use zkcells_wire::quota::LIMITS_NODE;
 
 use super::targets::cell_of;
 use crate::context::Context;
@@ -39,6 +40,8 @@ pub(crate) struct View {
     pub(crate) is_small: bool,
     /// Whether it is an undo, whose cells are shown as rolled back.
     pub(crate) is_undo: bool,
+    /// Whether the edits are for quotas, of which only the limits are shown.
+    pub(crate) is_for_quotas: bool,
     /// Whether it is the copy of a move whose delete is another change, so that it must not be undone by itself.
     pub(crate) is_first_half: bool,
 }
@@ -46,11 +49,12 @@ pub(crate) struct View {
 impl View {
     fn shows(&self, edit: &Edit) -> bool {
         !self.hidden.contains(edit.path())
+            && (!self.is_for_quotas || edit.path().name() == LIMITS_NODE)
     }
 
     /// Returns the number of shown edits of each name.
     pub(super) fn counts(&self, cell: &CellPlan) -> BTreeMap<&'static str, usize> {
-        if self.hidden.is_empty() {
+        if self.hidden.is_empty() && !self.is_for_quotas {
             return cell.edits.counts().clone();
         }
         let mut counts = BTreeMap::new();
@@ -178,6 +182,7 @@ pub(crate) fn summary(plan: &Plan, view: &View) -> String {
     let counts: Vec<_> = counts.map(|(name, word)| format!("{} {word}", count(name))).collect();
     let edits = match cells.len() {
         0 if plan.is_empty() => "no changes".into(),
+        0 if view.is_for_quotas => "no changes to limits".into(),
         0 => "no changes, except to the record of managed nodes".into(),
         1 => counts.join(", "),
         cells if counts.len() > 1 => format!("{}, in {cells} cells", counts.join(", ")),
@@ -187,13 +192,18 @@ pub(crate) fn summary(plan: &Plan, view: &View) -> String {
 }
 
 /// Prints the first of the `problems` of some nodes.
-pub(crate) fn print_problems(context: &Context, problems: &[Error]) {
+fn print_problems(context: &Context, problems: &[Error]) {
     problems.iter().take(MAX_PRINTED_PROBLEMS).for_each(|err| context.print(err.clone()));
     if problems.len() > MAX_PRINTED_PROBLEMS {
-        let bound = if problems.len() >= MAX_PROBLEMS { "at least " } else { "" };
-        let more = counted(problems.len() - MAX_PRINTED_PROBLEMS, "more node");
-        print_message(format!("and {bound}{more}; --json lists them"));
+        let more = counted_problems(problems, MAX_PRINTED_PROBLEMS, "more node");
+        print_message(format!("and {more}; --json lists them"));
     }
+}
+
+/// Returns the number of `problems` after the first `shown`, followed by `noun`. The list may have been cut.
+pub(crate) fn counted_problems(problems: &[Error], shown: usize, noun: &str) -> String {
+    let bound = if problems.len() >= MAX_PROBLEMS { "at least " } else { "" };
+    format!("{bound}{}", counted(problems.len() - shown, noun))
 }
 
 /// Prints the `problems` of nodes that a plan leaves as they are, and makes the result partial.

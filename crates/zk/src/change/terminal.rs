@@ -64,6 +64,7 @@ pub(crate) async fn approve(
     warn_about(&assessed.damage);
     context.count_success();
     let is_only_shown = args.confirm.dry_run || args.save.is_some();
+    view.is_for_quotas = assessed.change().header.is_for_quotas;
     view.is_small = !assessed.needs_confirmation && !is_only_shown;
     if view.is_small {
         return Ok(Some(Approved { assessed, approval: Approval::None, view }));
@@ -203,6 +204,7 @@ pub(crate) async fn write(
         if !view.is_small || context.out.is_json() {
             report::print_outcomes(context, &rollout, &cells, view, number)?;
         }
+        let is_unchanged = cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged);
         let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
         let hint = number.map(|id| match (can_be_undone, is_undo) {
             (true, _) if view.is_first_half => format!("; this is change {id}"),
@@ -214,6 +216,7 @@ pub(crate) async fn write(
         let text = match (is_undo, problems.is_empty()) {
             (false, _) => format!("done: {summary}"),
             (true, true) => format!("rolled back: {summary}"),
+            (true, false) if is_unchanged => "nothing was changed".into(),
             (true, false) => "rolled back, except for the nodes above".into(),
         };
         if !view.is_small || hint.is_some() || !view.notes.is_empty() {
@@ -223,10 +226,15 @@ pub(crate) async fn write(
     };
     if matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]) {
         use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty};
-        if view.is_small && matches!(failure.kind(), BadVersion | NoNode | NodeExists | NotEmpty) {
+        if !matches!(failure.kind(), BadVersion | NoNode | NodeExists | NotEmpty) {
+            return Err(failure.into());
+        }
+        if view.is_small {
             return Ok(Executed::Conflict(rollout.into_plan(), failure));
         }
-        return Err(failure.into());
+        context.print(failure);
+        let why = "nothing was changed; try again, or stop the other client first";
+        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     context.print(failure.at_index(None));
     context.exit_with(FAILED);

@@ -37,7 +37,7 @@ cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and onl
 with enforceQuota=true. A single transaction can exceed a limit. In-memory cells
 count usage, but do not enforce limits.
 
-A plan shows the nodes in which ZooKeeper stores a quota as if they were below its path.
+A plan shows a quota as the node zookeeper_limits below its path.
 
 Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
@@ -228,8 +228,6 @@ async fn change(
     let mut planner =
         Planner::new(routes.clone(), args, &format!("{action} {}", nodes.paths.join(" ")));
     planner.is_for_quotas = true;
-    // The directory of a quota is not the node that it is named after.
-    planner.consent.accepts_tops = true;
     failures.into_iter().for_each(|err| planner.fail(err));
     let named = targets.iter().map(|target| &target.path).collect();
     let change = QuotaChange { nodes: &*conn, routes: &routes, named, limits };

@@ -35,7 +35,7 @@ const TOP_ADVICE: &str = "name a node below it, or use --keep or --force-top";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  zk sync /zk/nyc/app /zk/sjc/app               show the plan
+  zk sync /zk/nyc/app /zk/sjc/app               show the plan, and ask
   zk sync /zk/nyc/app /zk/sjc/app --yes         apply it
   zk sync zk://old:2181/ zk://new:2181/ --yes   copy a whole ensemble
   zk sync zk://old:2181/ zk://old:2181/kafka    the same, into a chroot of itself
@@ -82,7 +82,7 @@ pub(crate) struct SyncArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  zk restore app.zst /zk/nyc/app          show the plan
+  zk restore app.zst /zk/nyc/app          show the plan, and ask
   zk restore app.zst /zk/nyc/app --yes    apply it
   zk restore all.zst --only /zk/nyc/app/config --yes
   zk restore all.zst --data-dir data      write a snapshot for new servers

@@ -8,7 +8,7 @@ use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Execution, Proposal};
 use zkcells_change::journal::{Change, Ending, Header, Journal, Kind, Listed, Schedule, Tree};
 use zkcells_change::rollout::{
-    Evidence, Plan, Reversal, RolloutEvent, Unsupervised, may_become_readable,
+    Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
 use zkcells_data::inspect::item::Item;
 
@@ -230,7 +230,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     Ok(())
 }
 
-/// An undo takes a second round for nodes that are readable only under their old ACLs.
+/// See [`needs_second_round`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Round {
     First,
@@ -259,8 +259,8 @@ async fn roll_back(
     }
     // Even an empty plan needs a question if it ends an interrupted change, or if a cell may recover.
     let is_open = listed.ending.is_none() || !unreachable.is_empty();
-    let goes_on =
-        round == Round::First && !args.confirm.dry_run && may_become_readable(&plan, &left);
+    let may_go_on = round == Round::First && !args.confirm.dry_run;
+    let mut goes_on = may_go_on && needs_second_round(&plan, &left, false);
     left.splice(0..0, unreachable);
     if !goes_on {
         report::print_left(context, &left)?;
@@ -286,7 +286,8 @@ async fn roll_back(
     if let Some((execution, view)) = run {
         match terminal::write(context, &conn, execution, &view).await {
             Ok(Executed::Applied(_, skipped)) if skipped.is_empty() => {}
-            Ok(Executed::Applied(_, skipped)) => {
+            Ok(Executed::Applied(plan, skipped)) => {
+                goes_on |= may_go_on && needs_second_round(&plan, &[], true);
                 context.count_difference();
                 left.extend(skipped);
                 // The next attempt must look at all nodes again.
@@ -307,9 +308,10 @@ async fn roll_back(
     match ending {
         _ if goes_on => return Ok(Round::Second),
         Ending::Unfinished => print_message(unfinished(id)),
-        Ending::PartlyRolledBack if has_plan => {
-            print_message(format!("not rolled back: {}", counted(left.len(), "node")))
-        }
+        Ending::PartlyRolledBack if has_plan => print_message(format!(
+            "not rolled back: {}",
+            report::counted_problems(&left, 0, "node")
+        )),
         Ending::PartlyRolledBack => print_message("nothing could be rolled back"),
         _ if !has_plan && round == Round::First => print_message("there was nothing to roll back"),
         _ => {}
@@ -401,9 +403,11 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     let journal = open_journal()?;
     let listed = select(&journal, Some(id))?;
     if listed.ending.is_some_and(|ending| ending != Ending::Unfinished) {
-        return Err(
-            refusal(format!("it was not interrupted; its state is: {}", state(&listed))).into()
-        );
+        return Err(refusal(format!(
+            "there is nothing to continue; its state is: {}",
+            state(&listed)
+        ))
+        .into());
     }
     if let Some(original) = listed.header.undoes {
         return Err(refusal(format!("it is an undo; zk undo {original} finishes it")).into());
@@ -444,7 +448,7 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
         total.saturating_sub(pending.cells().len()),
         counted(total, "cell")
     ));
-    let view = View::default();
+    let view = View { is_for_quotas: execution.change.header.is_for_quotas, ..View::default() };
     if !pending.is_empty() {
         terminal::confirm(context, &pending, &view, args).await?;
     } else if !args.yes && !args.dry_run {
