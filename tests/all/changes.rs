@@ -353,6 +353,8 @@ async fn a_change_can_be_undone_after_its_cell_was_renamed() {
     fleet.ok(r#"zk rm -r /zk/a/app/dir; sed 's/"a"/"c"/' cells.json > renamed.json
         zk --config renamed.json undo 1 --yes"#);
     assert!(fleet.is_unchanged());
+    fleet.ok("zk quota remove /zk/a/limited; zk --config renamed.json undo 3 --yes");
+    assert!(fleet.is_unchanged());
     fleet.ok("zk --config renamed.json undo 2 --yes; ! zk stat /zk/a/app/dir");
 }
 
@@ -417,4 +419,33 @@ async fn a_move_between_credentials_keeps_its_copy_if_the_delete_fails() {
         zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes");
     assert!(code == Some(1) && stderr.contains("the copy stays"), "{stderr}");
     assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf; zk cat /zk/b/app/moved/leaf"), "datadata");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_move_between_credentials_is_not_undone_before_its_delete() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("echo ann:word > ann
+        zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("run zk undo 2 first"), "{stderr}");
+    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_stays_if_its_original_is_deleted_while_an_undo_asks() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk create -p /zk/a/app/dir/leaf data
+        { for _ in $(seq 3000); do grep -qs 'apply this plan' out && break; sleep 0.1; done
+          zk rm -r /zk/a/app/dir; echo y
+        } | python3 -uc 'import pty, sys; pty.spawn(sys.argv[1:])' zk undo 1 > out
+        grep 'nothing was changed' out; zk stat /zk/b/app/moved/leaf");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_nest_quotas() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet
+        .sh("zk quota set --nodes 9 /zk/a/app/dir; zk quota remove /zk/a/app/dir
+        zk quota set --nodes 9 /zk/a/app; zk undo 2 --yes");
+    assert!(code == Some(1) && stderr.contains("cannot be nested"), "{stderr}");
 }

@@ -93,7 +93,7 @@ fn reserved_names_are_ordinary_nodes_below_a_chroot() {
     assert!(site.zk("--server HOST/empty restore cfg / --yes", 0).contains("6 created"));
     // A gateway takes `/zkcells` for its records, and hides it.
     assert!(site.backup("--server GATEWAY/zk/nyc /").contains("backup: 5 saved"));
-    site.zk("--server HOST/cfg mv /zookeeper /moved", 0);
+    site.zk("--server HOST/cfg mv /zookeeper /moved --yes", 0);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn the_nodes_of_servers_gateways_and_replicas_are_left_out() {
 fn a_node_whose_name_the_target_reserves_is_reported() {
     let site = Site::new();
     site.zk("--server HOST/cfg backup / -o cfg", 0);
-    assert!(site.zk("restore cfg zk://memory:/ --keep --yes", 3).contains("/zookeeper"));
+    assert!(site.zk("restore cfg zk://memory:/ --keep --yes --partial", 3).contains("/zookeeper"));
     assert!(site.zk("restore cfg / --data-dir data", 1).contains("/zookeeper"));
     site.zk("restore cfg zk://memory:/ --keep --yes --exclude zookeeper --exclude zkcells", 0);
 }
@@ -298,7 +298,7 @@ fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
             let said = site.zk(&format!("backup {path} -o part"), 3);
             assert_eq!(said.matches("backup /zk/a").count(), 1, "{said}");
             site.zk("set /zk/nyc/kafka/hosts changed", 0);
-            assert!(site.zk("restore part --yes", 3).contains("the backup is partial"));
+            assert!(site.zk("restore part --yes --partial", 3).contains("the backup is partial"));
             assert_eq!(site.zk("cat /zk/nyc/kafka/hosts", 0), "k");
             std::fs::remove_file(site.dir.dir.join("part")).unwrap();
         }

@@ -142,6 +142,11 @@ impl Assessed {
         &self.proposal.change
     }
 
+    /// Sets [`Header::copied_by`](crate::journal::Header::copied_by), which is known only after the confirmation.
+    pub fn set_copied_by(&mut self, number: Option<u64>) {
+        self.proposal.change.header.copied_by = number;
+    }
+
     /// Stores the change in the journal. Nothing is written to the servers yet.
     ///
     /// # Errors
@@ -166,6 +171,7 @@ impl Assessed {
             Recording::TitleOnly => {
                 let mut entry = Change::new(change.header.title.clone(), Plan::default());
                 entry.header.kind = Kind::Irreversible;
+                entry.header.copied_by = change.header.copied_by;
                 // Such a change loses nothing with the journal.
                 store(&entry).ok().flatten()
             }

@@ -55,6 +55,8 @@ pub struct Header {
     pub schedule: Schedule,
     /// The number of the change that this one undoes.
     pub undoes: Option<u64>,
+    /// If this change deletes the originals of a move, the number of the change that has made their copies.
+    pub copied_by: Option<u64>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
 }
@@ -71,6 +73,7 @@ impl Header {
             kind,
             schedule: Schedule::default(),
             undoes: None,
+            copied_by: None,
             is_for_quotas: false,
         }
     }

@@ -157,7 +157,7 @@ async fn compare_page(
     let mut receipts = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
-        let is_in_doubt = is_in_doubt(index);
+        let is_in_doubt = progress.state(index) == EditState::InDoubt;
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
         let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
         if is_in_doubt && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
@@ -174,7 +174,11 @@ async fn compare_page(
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
         if has_expired || (is_in_doubt && is_result_of(edit, node)) {
             applied.push(index);
-            receipts.extend(node.and_then(|node| Receipt::of_result(edit, &node.stat)));
+            if let Some(receipt) = node.and_then(|node| Receipt::of_result(edit, &node.stat)) {
+                // Later edits of this page may need it.
+                progress.accept(&receipt);
+                receipts.push(receipt);
+            }
         } else if is_in_doubt
             && matches!((edit, node), (Edit::Create(new), Some(node)) if is_half_created(new, node))
         {

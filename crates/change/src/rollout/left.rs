@@ -11,6 +11,7 @@ use super::{Edit, OPERATION, key_of};
 pub const MAX_PROBLEMS: usize = 10_000;
 
 pub(super) const CHANGED: &str = "it has been written since";
+pub(super) const CHANGED_ACL: &str = "its ACL has been changed since";
 const OTHER_ACL: &str = "its old ACL is not restored, and may have protected its old data";
 
 /// Whether the copies of a move may be deleted.
@@ -63,8 +64,12 @@ impl Left {
     /// Notes that the write `inverse` was skipped, and which later writes need not be tried because of that.
     pub(super) fn skip(&mut self, inverse: &Edit, why: Error) {
         let path = inverse.path();
-        if matches!(inverse, Edit::Create(_)) {
+        if matches!(inverse, Edit::Create(_))
+            || (inverse.is_raise() && why.kind() == ErrorKind::NoNode)
+        {
             self.miss_original();
+        }
+        if matches!(inverse, Edit::Create(_)) {
             self.note_other_acl(path);
             if why.kind() != ErrorKind::NodeExists {
                 let refusal = (ErrorKind::NoNode, "its parent is not restored");

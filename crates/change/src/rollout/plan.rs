@@ -254,6 +254,11 @@ impl Plan {
         }
     }
 
+    /// Whether `other` has the same edits in the same order.
+    pub fn has_same_edits(&self, other: &Plan) -> bool {
+        self.edits().map(Result::ok).eq(other.edits().map(Result::ok))
+    }
+
     /// Whether this is a [`transaction`](Self::transaction).
     pub fn is_atomic(&self) -> bool {
         self.cells.iter().any(|cell| cell.is_atomic)

@@ -250,7 +250,14 @@ impl CellProgress {
             || (node.stat.aversion == 0 && (has_created(node.stat.czxid) || has_created(0)))
     }
 
-    /// Like [`is_as_planned`]. The original of a move must also have the sequence counter that its copy got.
+    /// Whether `node` has the ACL that it had as `before`, or one that has a receipt.
+    pub(super) fn has_known_acl(&self, before: &Entry, node: &Entry) -> bool {
+        node.stat.aversion == before.stat.aversion || self.has_acl_receipt(node)
+    }
+
+    /// Like [`is_as_planned`], with two more conditions.
+    ///
+    /// The original of a move must have the sequence counter that its copy got. New data must not get an unknown ACL.
     pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
         match (edit, node) {
             (Edit::Delete(before), Some(node))
@@ -258,6 +265,7 @@ impl CellProgress {
             {
                 false
             }
+            (Edit::Set { before, .. }, Some(node)) if !self.has_known_acl(before, node) => false,
             _ => is_as_planned(edit, node),
         }
     }

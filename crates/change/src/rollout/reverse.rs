@@ -10,7 +10,7 @@ use zkcells::unstable::tree::is_open;
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read};
-use super::left::{CHANGED, Copies, Left, stays};
+use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
 use super::plan::{counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
@@ -50,6 +50,8 @@ pub(super) struct CellReversal {
     /// The edits that replace the temporary ACLs that `plan` has set so far. They come last, unless the node is
     /// deleted or gets its old ACL earlier.
     last_acls: BTreeMap<ZkPath, Edit>,
+    /// The nodes whose ACL edits have been visited, so that `left` knows if they have another ACL.
+    checked_acls: HashSet<u64>,
     /// How many children of each node `plan` deletes, and how many it creates.
     deleted_children: HashMap<u64, i32>,
     created_children: HashMap<u64, u32>,
@@ -206,6 +208,9 @@ impl CellReversal {
         progress: &CellProgress,
     ) {
         let path = edit.path();
+        if matches!(edit, Edit::SetAcl { .. }) {
+            self.checked_acls.insert(key_of(path));
+        }
         match edit {
             _ if !edit.is_conditional() => return self.add_unconditional(edit, state),
             // The node has a temporary ACL by now, from the inverse of a later edit.
@@ -267,11 +272,15 @@ impl CellReversal {
                 if !is_own {
                     self.left.note_other_data(path);
                 }
+                let has_known_acl = by_content
+                    || progress.has_known_acl(before, &node)
+                    || self.checked_acls.contains(&key_of(path));
                 // A client that has written the same data again wants it to stay.
                 let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
                 let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
                 match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
                     Some(data) if data == node.data && !is_own => {}
+                    Some(_) if !has_known_acl => self.leave(edit, state, CHANGED_ACL),
                     Some(data) => {
                         self.push(edit, Edit::Set { before: node, data });
                     }
@@ -288,17 +297,14 @@ impl CellReversal {
                     self.plan.push(Edit::SetAcl { before: node, acl: temporary });
                 } else if is_own {
                     self.restore_acl(edit, Edit::SetAcl { before: node, acl: before.acl.clone() });
-                } else if (has_receipt && edit.is_later_acl())
-                    || is_stored_acl(&before.acl, &node.acl)
-                    || temporary_acl_of(edit).is_some_and(|acl| is_stored_acl(&acl, &node.acl))
-                {
+                } else if edit.is_later_acl() || is_stored_acl(&before.acl, &node.acl) {
                     self.resume_temporary_acl(edit, Some(node));
-                    // The first step of this ACL is reversed after the data, so it would object too late.
+                    // The first step of this ACL reports another client's ACL, but it is reversed after the data.
                     if edit.is_later_acl() && !self.last_acls.contains_key(path) {
                         self.left.note_other_acl(path);
                     }
                 } else {
-                    self.leave(edit, state, "its ACL has been changed since");
+                    self.leave(edit, state, CHANGED_ACL);
                 }
             }
             // It was never deleted.
@@ -378,7 +384,9 @@ impl CellReversal {
     /// Deletes the `node` that the edit `create` has made.
     fn delete(&mut self, create: &Edit, mut node: Entry) {
         let path = node.path.clone();
-        if node.stat.num_children > self.deleted_children.remove(&key_of(&path)).unwrap_or(0) {
+        let deleted_children = self.deleted_children.remove(&key_of(&path)).unwrap_or(0);
+        // Needed copies stay for that reason, and so do their children.
+        if node.stat.num_children > deleted_children && self.left.copies != Copies::Needed {
             let why = "it has children that other clients have written";
             return self.leave(create, EditState::Applied, why);
         }

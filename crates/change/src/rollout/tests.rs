@@ -585,13 +585,13 @@ async fn an_old_acl_does_not_reveal_a_field_that_a_colleague_has_added() {
     let ann = zkcells::SessionOptions::default().with_auth(zkcells::Auth::digest("ann", "word"));
     let conn = stranger.ensemble().connect_with(ann);
     let node = path("a", "config");
-    conn.set(&node, "a=1", Version::Any).await.unwrap();
+    conn.set(&node, "a=1\nb=1", Version::Any).await.unwrap();
     let before = apply::read_acl(&conn, node.clone()).await.unwrap();
     let protect = Edit::SetAcl { before, acl: vec![Acl::digest(Perms::ALL, "ann", "word")] };
-    let mut rollout = run(&conn, [protect, set(&conn, &node, "a=2").await]).await;
-    conn.set(&node, "a=2\npassword=x", Version::Any).await.unwrap();
+    let mut rollout = run(&conn, [protect, set(&conn, &node, "a=2\nb=1").await]).await;
+    conn.set(&node, "a=2\nb=1\npassword=x", Version::Any).await.unwrap();
     rollout.roll_back(&conn, &Unsupervised).await;
-    assert_eq!(conn.get(&node).await.unwrap().data, "a=1\npassword=x");
+    assert_eq!(conn.get(&node).await.unwrap().data, "a=1\nb=1\npassword=x");
     assert_eq!(stranger.get(&node).await.unwrap_err().kind(), ErrorKind::NoAuth);
 }
 
@@ -637,4 +637,37 @@ async fn a_node_whose_delete_is_skipped_does_not_keep_its_temporary_acl() {
     });
     rollout.roll_back(&conn, &Unsupervised).await;
     assert_eq!(conn.acl(&node).await.unwrap().0, numbered_acl(2));
+}
+
+#[tokio::test]
+async fn data_is_neither_written_nor_restored_under_another_acl() {
+    let conn = fleet().await;
+    let node = path("a", "config");
+    let mut applied = run(&conn, [set(&conn, &node, "public").await]).await;
+    let mut planned = Rollout::new(Plan::from_iter([set(&conn, &node, "secret").await]));
+    conn.set_acl(&node, numbered_acl(1), Version::Any).await.unwrap();
+    assert!(planned.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_some());
+    assert_eq!(outcomes(&applied.roll_back(&conn, &Unsupervised).await), ["changed"]);
+    assert_eq!(conn.get(&node).await.unwrap().data, "public");
+}
+
+#[tokio::test]
+async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_next() {
+    for number in 0..3 {
+        let conn = fleet().await;
+        let expected = state(&conn, "a").await;
+        let node = path("a", "config");
+        let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+        let first = Edit::SetAcl { before, acl: numbered_acl(1) };
+        let later = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+        let mut rollout = run(&conn, [first, set(&conn, &node, "new").await, later]).await;
+        let (dying, killed) = faulty(&conn, number, Fault::KilledAfter);
+        tokio::select! {
+            _ = rollout.roll_back(&dying, &Unsupervised) => unreachable!(),
+            () = killed.notified() => {}
+        }
+        let cells = rollout.roll_back(&conn, &Unsupervised).await;
+        assert_eq!(outcomes(&cells), ["rolled back"], "{number}: {cells:?}");
+        assert_eq!(state(&conn, "a").await, expected);
+    }
 }

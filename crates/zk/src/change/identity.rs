@@ -43,12 +43,13 @@ pub(crate) async fn trees_of(
     pins: &Pins,
 ) -> Result<BTreeMap<String, Tree>, Error> {
     let named = address::split(subject).ok().flatten().map(|(servers, _)| servers);
+    let cells = nodes_of(context, change);
     let mut trees = Vec::new();
     for plan in change.rollout.plan().cells() {
         for path in first_paths(plan)? {
             // The nodes of quotas come and go, so the cell's own nodes identify their tree.
             trees.push(if change.header.is_for_quotas {
-                tree_of(context, &*context.conn, named, path, None, None)
+                tree_of(context, &*cells, named, path, None, None)
             } else {
                 let pin = pins.get(cell_of(path.as_str()));
                 tree_of(context, conn, named, path, pin, Some(plan))
@@ -94,16 +95,30 @@ async fn tree_of(
 
 /// Returns the connection on which the paths of the stored `change` lead to its nodes.
 pub(crate) async fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
-    let trees = change.trees.values();
     if change.header.is_for_quotas {
-        return Arc::new(Routes::to_quotas(context, trees.map(|tree| &*tree.path).collect()).await);
+        return Arc::new(quota_routes(context, change).await);
     }
-    let renames: Vec<_> = trees.filter_map(|tree| rename_of(context, tree)).collect();
+    nodes_of(context, change)
+}
+
+/// Returns the connection to the cells of `change`, by the names that they had then.
+fn nodes_of(context: &Context, change: &Change) -> Arc<dyn Conn> {
+    let renames = renames_of(context, change);
     if renames.is_empty() {
         context.conn.clone()
     } else {
         Arc::new(Routes::renaming(context, renames))
     }
+}
+
+/// Returns the routes to the quotas in the cells of the stored `change`.
+pub(crate) async fn quota_routes(context: &Context, change: &Change) -> Routes {
+    let paths = change.trees.values().map(|tree| &*tree.path).collect();
+    Routes::to_quotas(context, paths, &renames_of(context, change)).await
+}
+
+fn renames_of(context: &Context, change: &Change) -> Vec<Rebase> {
+    change.trees.values().filter_map(|tree| rename_of(context, tree)).collect()
 }
 
 /// Returns the mapping to the new name of the cell of `tree`, if its name is gone and another cell has its address.
@@ -149,7 +164,8 @@ pub(crate) async fn find_trees(
     conn: &dyn Conn,
     change: &Change,
 ) -> Vec<(String, Result<Current, Error>)> {
-    let nodes = if change.header.is_for_quotas { &*context.conn } else { conn };
+    let cells = nodes_of(context, change);
+    let nodes = if change.header.is_for_quotas { &*cells } else { conn };
     let found: Vec<_> =
         change.trees.values().map(|it| find_tree(context, conn, nodes, it)).collect();
     change.trees.keys().cloned().zip(join_all(found).await).collect()

@@ -370,7 +370,7 @@ impl<'a> Planner<'a> {
         let mut draft = std::mem::take(&mut self.draft);
         let left_out = draft.check_failures(context, self.args)?;
         if let Some((plan, err)) = self.last_conflict.take()
-            && plan.edits().map(Result::ok).eq(draft.plan.edits().map(Result::ok))
+            && plan.has_same_edits(&draft.plan)
         {
             // Nothing has changed, so the cause was not another client.
             return Err(err.into());

@@ -8,8 +8,7 @@ use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
 use zkcells::unstable::{call_rebased, dialer};
 use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Mode, Pending, Reorderable, Version,
-    WithTimeout, ZkPath,
+    CellName, Cells, Conn, Error, ErrorKind, Pending, Reorderable, Version, WithTimeout, ZkPath,
 };
 
 use super::targets::cell_of;
@@ -31,12 +30,18 @@ pub(crate) struct Route {
 
 impl Route {
     /// Returns the route from each path of `cell` to its quota directory: the parent of its limits and its stats.
-    async fn to_quotas(context: &Context, cell: &str) -> Result<Route, Error> {
-        let name = if cell_depth() == 0 { CellName::local() } else { CellName::new(cell)? };
+    ///
+    /// One of `renames` may lead to the present name of the cell.
+    async fn to_quotas(context: &Context, cell: &str, renames: &[Rebase]) -> Result<Route, Error> {
+        let rename = renames.iter().find(|rename| cell_of(rename.from().as_str()) == cell);
+        let (name, typed) = match (cell_depth(), rename) {
+            (0, _) => (CellName::local(), ZkPath::root()),
+            (_, Some(rename)) => (Cells::cell_of(rename.to())?, rename.from().clone()),
+            (_, None) => CellName::new(cell).map(|name| (name.clone(), Cells::path_of(&name)))?,
+        };
         let config = dialer::locate(context.cells.cell(&name)?, context.timeout).await?;
         let (conn, top) = dialer::whole_ensemble(&config, context.give_up_after)?;
         let conn = Arc::new(WithTimeout::new(Reorderable(conn), context.timeout));
-        let typed = if cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(&name) };
         let directory =
             top.components().fold(quota_root(), |directory, name| directory.child(name));
         let conn = context.close_at_end(&format!("quotas of {name}"), conn);
@@ -56,17 +61,27 @@ impl Route {
         let is_below_root = |path: &ZkPath| path.is_in(&quota_root()) && *path != quota_root();
         let directories: Vec<_> = directories.take_while(is_below_root).collect();
         let to_create = directories.iter().rev().filter(|_| has("create"));
-        let creates: Vec<_> =
-            to_create.map(|it| self.conn.create(it, "", Mode::Persistent)).collect();
+        let conn = self.conn.clone();
+        let session = request.session;
+        // Like the request, these writes must not reach another ensemble.
+        let send = move |op, path| {
+            let mut request = Request::new(op, path);
+            request.session = session;
+            conn.call(request)
+        };
+        let create = || Op::Create { data: Default::default(), options: Default::default() };
+        let creates: Vec<_> = to_create.map(|path| send(create(), path.clone())).collect();
         let to_delete = if has("delete") { directories } else { Vec::new() };
         let reply = call_rebased(&self.rebase, request, |request| self.conn.call(request));
-        let conn = self.conn.clone();
         Pending::new(async move {
             // Their errors show in the reply, if they matter.
             join_all(creates).await;
             let reply = reply.await?;
             // A directory that has other quotas stays.
-            join_all(to_delete.into_iter().map(|path| conn.delete(path, Version::Any))).await;
+            join_all(
+                to_delete.into_iter().map(|path| send(Op::Delete { version: Version::Any }, path)),
+            )
+            .await;
             Ok(reply)
         })
     }
@@ -82,11 +97,16 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Returns the routes to the quotas of the cells of `paths`.
-    pub(crate) async fn to_quotas(context: &Context, paths: Vec<&str>) -> Routes {
+    pub(crate) async fn to_quotas(
+        context: &Context,
+        paths: Vec<&str>,
+        renames: &[Rebase],
+    ) -> Routes {
         let mut cells: Vec<_> = paths.into_iter().map(Routes::key).collect();
         cells.sort_unstable();
         cells.dedup();
-        let routes: Vec<_> = cells.iter().map(|cell| Route::to_quotas(context, cell)).collect();
+        let routes: Vec<_> =
+            cells.iter().map(|cell| Route::to_quotas(context, cell, renames)).collect();
         let routes = join_all(routes).await;
         Routes { cells: cells.into_iter().map(String::from).zip(routes).collect(), others: None }
     }

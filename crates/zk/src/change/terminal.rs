@@ -33,9 +33,9 @@ pub(crate) enum Executed {
 
 /// A change that may be written.
 pub(crate) struct Approved {
-    assessed: Assessed,
-    approval: Approval,
-    view: View,
+    pub(crate) assessed: Assessed,
+    pub(crate) approval: Approval,
+    pub(crate) view: View,
 }
 
 /// Executes `proposal`, as `args` say.
@@ -90,12 +90,6 @@ pub(crate) async fn approve(
 }
 
 impl Approved {
-    /// See [`View::is_first_half`].
-    pub(crate) fn into_first_half(mut self) -> Self {
-        self.view.is_first_half = true;
-        self
-    }
-
     /// Stores the change in the journal.
     pub(crate) async fn begin(self, conn: &dyn Conn) -> Result<(Execution, View), Error> {
         Ok((self.assessed.begin(conn, self.approval).await?, self.view))

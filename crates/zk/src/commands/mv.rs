@@ -11,7 +11,7 @@ use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_ren
 
 use crate::change::guards::StepArgs;
 use crate::change::targets::cell_of;
-use crate::change::terminal::Executed;
+use crate::change::terminal::{self, Executed};
 use crate::change::{PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -283,10 +283,13 @@ impl Moves<'_> {
             originals.accept(&from, Ok(()));
         }
         let copy = copies.approve(context).await?;
-        let Some((copy, delete)) = copy.zip(originals.approve(context).await?) else {
+        let Some((mut copy, mut delete)) = copy.zip(originals.approve(context).await?) else {
             return Ok(());
         };
-        match copy.into_first_half().commit(context, &self.destination.conn).await? {
+        copy.view.is_first_half = true;
+        let (execution, view) = copy.begin(&*self.destination.conn).await?;
+        delete.assessed.set_copied_by(execution.number);
+        match terminal::write(context, &self.destination.conn, execution, &view).await? {
             Executed::Applied(..) => {}
             Executed::NotApplied => return Ok(()),
             Executed::Conflict(_, err) => return Err(err.into()),

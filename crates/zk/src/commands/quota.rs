@@ -11,12 +11,13 @@ use zkcells::tree::{self, Entry};
 use zkcells::unstable::if_exists;
 use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
 use zkcells_change::Depth;
+use zkcells_change::journal::Change;
 use zkcells_change::rollout::{Edit, plan_create, read_with_acl};
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
 use crate::change::routes::{Route, Routes, quota_root};
-use crate::change::{PlanArgs, Planner};
+use crate::change::{PlanArgs, Planner, identity};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -131,7 +132,8 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
 }
 
 async fn routes_of(context: &Context, targets: &[NodeTarget]) -> Routes {
-    Routes::to_quotas(context, targets.iter().map(|target| target.path.as_str()).collect()).await
+    Routes::to_quotas(context, targets.iter().map(|target| target.path.as_str()).collect(), &[])
+        .await
 }
 
 const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_bytes", "max_bytes"];
@@ -196,6 +198,32 @@ async fn related(route: &Route, path: &ZkPath) -> Result<Vec<ZkPath>, Error> {
     limits.retain(|_| stats.next().flatten().is_some());
     limits.extend(below.into_iter().filter(|node| node.name() == LIMITS_NODE));
     Ok(limits.iter().filter_map(ZkPath::parent).collect())
+}
+
+/// Fails if there is a quota above or below `path`.
+async fn check_not_nested(route: &Route, path: &ZkPath) -> Result<(), Error> {
+    let own = route.rebase.apply(path);
+    let related = related(route, path).await?;
+    let Some(other) = related.iter().find(|it| Some(*it) != own.as_ref()) else { return Ok(()) };
+    let other = display_name(node_of(route, other));
+    let why = format!("quotas cannot be nested; remove the quota on {other} first");
+    Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
+}
+
+/// Fails if the undo or the saved plan `change` would nest quotas.
+pub(super) async fn check_plan(context: &Context, change: &Change) -> Result<(), Error> {
+    if !change.header.is_for_quotas {
+        return Ok(());
+    }
+    let routes = identity::quota_routes(context, change).await;
+    for edit in change.rollout.plan().edits() {
+        if let Edit::Create(Entry { path, .. }) = edit?
+            && let Some(node) = path.parent().filter(|_| path.name() == LIMITS_NODE)
+        {
+            check_not_nested(routes.of(&node)?, &node).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn row(route: &Route, directory: &ZkPath) -> Result<Row, Error> {
@@ -279,10 +307,7 @@ impl QuotaChange<'_> {
             let data = changed_limits(&old.data, change).into();
             return Ok(vec![Edit::Set { before: Entry::new(limits, old.data, old.stat), data }]);
         }
-        if let Some(other) = related(route, path).await?.first() {
-            let other = display_name(node_of(route, other));
-            return refused(&format!("quotas cannot be nested; remove the quota on {other} first"));
-        }
+        check_not_nested(route, path).await?;
         if std::iter::successors(path.parent(), ZkPath::parent).any(|it| self.named.contains(&it)) {
             return refused("quotas cannot be nested, and the command also names a node above it");
         }

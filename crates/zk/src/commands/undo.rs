@@ -5,13 +5,14 @@ use std::path::Path;
 use zkcells::unstable::tree::Recognition;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
-use zkcells_change::executor::{Execution, Proposal};
+use zkcells_change::executor::{Approval, Execution, Proposal};
 use zkcells_change::journal::{Change, Ending, Header, Journal, Kind, Listed, Schedule, Tree};
 use zkcells_change::rollout::{
     Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
 use zkcells_data::inspect::item::Item;
 
+use super::quota;
 use crate::change::identity::{self, Pins};
 use crate::change::report::{self, View};
 use crate::change::terminal::{self, Executed};
@@ -195,6 +196,8 @@ async fn inverse_of(
     let mut change = Change::new(format!("undo {id}"), plan);
     change.header.undoes = Some(id);
     change.header.is_for_quotas = original.header.is_for_quotas;
+    // They say which cells have been renamed.
+    change.trees = original.trees.clone();
     change.trees = identity::trees_of(context, conn, "", &change, pins).await?;
     for (cell, tree) in &mut change.trees {
         // Only the original knows the address of a cell that has been renamed.
@@ -224,6 +227,16 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if listed.ending == Some(Ending::RolledBack) {
         return Err(refusal("it has already been rolled back").into());
     }
+    let changes = journal.ids()?.into_iter().take_while(|id| *id > listed.id);
+    let mut later = changes.filter_map(|id| journal.list(id));
+    if let Some(Listed { id, .. }) = later
+        .find(|it| it.header.copied_by == Some(listed.id) && it.ending != Some(Ending::RolledBack))
+    {
+        let why = format!(
+            "it has made the copies of a move, whose originals may be gone; run zk undo {id} first"
+        );
+        return Err(refusal(why).into());
+    }
     if roll_back(context, &journal, &listed, &args, Round::First).await? == Round::Second {
         roll_back(context, &journal, &listed, &args, Round::Second).await?;
     }
@@ -252,6 +265,9 @@ async fn roll_back(
     let pins = attach(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut left, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
+    if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
+        return Err(local.clone().into());
+    }
     if !unreachable.is_empty() && !args.partial {
         unreachable.into_iter().for_each(|err| context.print(err));
         let why = "nothing was changed; add --partial to roll back the other cells";
@@ -270,11 +286,21 @@ async fn roll_back(
     if !plan.is_empty() || args.confirm.dry_run {
         let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
         let change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
+        quota::check_plan(context, &change).await?;
         let mut proposal = Proposal::new(change, plan_args.recording());
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
         let approved = terminal::approve(context, &*conn, proposal, View::default(), &plan_args);
         let Some(approved) = approved.await? else { return Ok(Round::None) };
+        let plan = approved.assessed.change().rollout.plan();
+        // The originals that exist are not in the plan, so its writes would not notice that they are gone.
+        if plan.is_move
+            && approved.approval == Approval::AfterReview
+            && !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan)
+        {
+            let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
+            return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+        }
         run = Some(approved.begin(&*conn).await?);
     } else if is_open && !args.confirm.yes {
         prompt::confirm_plan("roll this change back?").await?;
@@ -387,6 +413,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     let stale = |err| cancelled(context, err, "make the plan again");
     check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
+    quota::check_plan(context, &change).await?;
     let Header { title, kind, schedule, is_for_quotas, .. } = change.header;
     change.header = Header::new(title, kind);
     change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
@@ -411,6 +438,12 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     }
     if let Some(original) = listed.header.undoes {
         return Err(refusal(format!("it is an undo; zk undo {original} finishes it")).into());
+    }
+    if listed.header.copied_by.is_some() {
+        let why = format!(
+            "it deletes the originals of a move, and cannot check their copies; zk undo {id} restores them"
+        );
+        return Err(refusal(why).into());
     }
     let (mut change, file) = journal.load(id)?;
     if change.rollout.is_rolling_back() {
