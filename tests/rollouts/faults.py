@@ -1,4 +1,4 @@
-"""The rounds of tests/long.d/rollouts. Each changes or deletes a subtree in two cells, and rolls that back.
+"""The rounds of tests/long.d/rollouts. Each changes or deletes a subtree in two cells, or moves it, and rolls that back.
 
 A cell takes several transactions. In the end, a node must have its rival's data if the rival wrote it, and otherwise
 its first data. In between, each cell must be as the report says.
@@ -111,15 +111,21 @@ def one_round(clients, number, seconds):
         except NoNodeError:
             pass
 
-    is_delete = random.random() < 0.5
-    words = ["rm", "-r", f"/zk/*{top}"] if is_delete else ["patch", f"/zk/*{top}/*", "pool=2"]
+    copy = f"{top}-moved"
+    move = ["mv", f"/zk/nyc{top}", f"/zk/sjc{copy}"]
+    waves = ["--waves", "1"]
+    words = random.choice([["rm", "-r", f"/zk/*{top}", *waves], ["patch", f"/zk/*{top}/*", "pool=2", *waves], move])
+    counts[words[0]] += 1
     started = time.monotonic()
     timer = threading.Timer(random.uniform(0, 2 * seconds), rival)
     timer.start()
-    report = zk(*words, "--waves", "1", kill_after=random.choice([None, random.uniform(0.01, seconds)]))
+    report = zk(*words, kill_after=random.choice([None, random.uniform(0.01, seconds)]))
     if report:
         seconds = time.monotonic() - started
     timer.join()
+    if words == move:
+        assert read(clients["sjc"], copy) | read(clients["nyc"], top) == first | rivals["nyc"], (number, report)
+        report.pop("sjc", None)
     for cell, outcome in report.items():
         counts[outcome] += 1
         own = {name: data for name, data in read(clients[cell], top).items() if name not in rivals[cell]}
@@ -140,6 +146,7 @@ def one_round(clients, number, seconds):
         found = read(client, top)
         # A rival that was faster than the plan has its node patched, and then restored.
         assert found == first | rivals[cell], (number, cell, journal())
+    assert not clients["sjc"].exists(copy), (number, journal())
     return seconds
 
 
