@@ -427,8 +427,19 @@ async fn the_copy_of_a_move_between_credentials_is_not_undone_before_its_delete(
     let (code, _, stderr) = fleet.sh("echo ann:word > ann
         zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes");
     assert!(code == Some(1) && stderr.contains("run zk undo 2 first"), "{stderr}");
-    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
+    let (code, _, stderr) = fleet.sh("zk undo 2 --yes; zk undo 3 --yes; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("run zk undo 4 first"), "{stderr}");
+    fleet.ok("zk undo 4 --yes; zk undo 1 --yes");
     assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_restores_the_acl_of_a_secret_whose_node_was_restored_meanwhile() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann
+        zk acl set auth::cdrwa /zk/a/app/config; zk backup /zk/a/app -o private.zst; zk set /zk/b/app/config []
+        zk acl set world:anyone:ra /zk/b/app/config; zk sync /zk/b/app /zk/a/app --yes
+        zk rm /zk/a/app/config; zk undo 5 --yes; zk undo 4 --yes; zk diff private.zst /zk/a/app");
 }
 
 #[tokio::test(flavor = "multi_thread")]

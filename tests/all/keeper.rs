@@ -191,5 +191,6 @@ async fn a_copy_that_would_stop_again_advises_no_second_run() {
     let (code, _, messages) =
         zk_on(&keeper, &dir, &["cp", "-r", "--allow-inconsistent", "/a", "/copy"]).await;
     assert_eq!(code, Some(1), "{messages}");
-    assert!(messages.contains("stopped") && !messages.contains("again"), "{messages}");
+    assert!(messages.contains("--no-counters") && !messages.contains("again"), "{messages}");
+    assert_eq!(keeper.direct().exists("/copy").await.unwrap(), None);
 }

@@ -245,9 +245,15 @@ impl CellProgress {
 
     /// Whether the last write to the ACL of `node` has a receipt. A create writes the first ACL.
     pub(super) fn has_acl_receipt(&self, node: &Entry) -> bool {
-        let has_created = |czxid| self.has(Receipt::of_data(&node.path, czxid, 0));
         self.has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
-            || (node.stat.aversion == 0 && (has_created(node.stat.czxid) || has_created(0)))
+            || (node.stat.aversion == 0 && self.has_created(node))
+    }
+
+    /// Whether the create of `node` has a receipt.
+    pub(super) fn has_created(&self, node: &Entry) -> bool {
+        [node.stat.czxid, 0]
+            .into_iter()
+            .any(|czxid| self.has(Receipt::of_data(&node.path, czxid, 0)))
     }
 
     /// Whether `node` has the ACL that it had as `before`, or one that has a receipt.
@@ -257,7 +263,8 @@ impl CellProgress {
 
     /// Like [`is_as_planned`], with two more conditions.
     ///
-    /// The original of a move must have the sequence counter that its copy got. New data must not get an unknown ACL.
+    /// The original of a move must have the sequence counter that its copy got. New data must not be written under an
+    /// unknown ACL.
     pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
         match (edit, node) {
             (Edit::Delete(before), Some(node))

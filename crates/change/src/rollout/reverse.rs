@@ -184,7 +184,8 @@ impl CellReversal {
                 {
                     node.ok().flatten().is_some_and(|node| {
                         node.stat.czxid == original.stat.czxid
-                            || (state == EditState::RolledBack && node.data == original.data)
+                            || (state == EditState::RolledBack
+                                && (progress.has_created(&node) || node.data == original.data))
                     })
                 }
                 (_, node) => {
@@ -228,7 +229,10 @@ impl CellReversal {
             }
             _ => {}
         }
+        // A promotion or a restored node starts the ACL version again, so it may look as if this was never applied.
+        let is_applied_acl = edit.is_later_acl() && state == EditState::Applied;
         let node = match node {
+            Ok(Some(node)) if is_applied_acl => Some(node),
             Ok(node) if is_as_planned(edit, node.as_ref()) => {
                 return self.resume_temporary_acl(edit, node);
             }
@@ -385,7 +389,7 @@ impl CellReversal {
     fn delete(&mut self, create: &Edit, mut node: Entry) {
         let path = node.path.clone();
         let deleted_children = self.deleted_children.remove(&key_of(&path)).unwrap_or(0);
-        // Needed copies stay for that reason, and so do their children.
+        // If the copies are needed, `push` reports that instead.
         if node.stat.num_children > deleted_children && self.left.copies != Copies::Needed {
             let why = "it has children that other clients have written";
             return self.leave(create, EditState::Applied, why);
@@ -527,7 +531,7 @@ pub(super) async fn roll_back(
     (report(outcome, left.errors), left.copies)
 }
 
-/// Whether a reversal must be planned again after `plan`, because that changes ACLs.
+/// Whether a reversal must be planned again after `plan`. That is only so if `plan` changes ACLs.
 ///
 /// Nodes that are `left` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
 pub fn needs_second_round(plan: &Plan, left: &[Error], has_skipped: bool) -> bool {

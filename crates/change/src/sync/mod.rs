@@ -528,6 +528,6 @@ fn conflicting_acl(path: &ZkPath) -> Error {
 fn needs_credentials(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::NoAuth).with_detail(
         "without credentials, this protected node would be open to all clients \
-         while it is written; log in as any user (--auth), or allow that (--open-temporarily)",
+         while it is written; authenticate as any user (--auth), or allow that (--open-temporarily)",
     )
 }

@@ -298,7 +298,13 @@ impl Moves<'_> {
         if !matches!(deleted, Ok(Executed::Applied(..))) {
             print_message(format!("the copy stays in {}", display_name(destination)));
         }
-        deleted.map(drop)
+        match deleted {
+            // The usual advice to try again would find the copy in the way.
+            Err(Stop::Failed(err)) if err.kind() == ErrorKind::Cancelled => Err(err
+                .with_detail("the originals were not deleted; undo the copy, and move again")
+                .into()),
+            deleted => deleted.map(drop),
+        }
     }
 }
 

@@ -107,7 +107,7 @@ impl Removal<'_> {
         } else {
             plan_removal(self.conn, path).await.map_err(|err| match err.kind() {
                 ErrorKind::NoAuth => err.with_detail(
-                    "it cannot be saved for zk undo; log in (--auth), or add --no-undo if you may delete it",
+                    "it cannot be saved for zk undo; authenticate (--auth), or add --no-undo if you may delete it",
                 ),
                 _ => err,
             })

@@ -131,12 +131,37 @@ fn introduce(name: &str, header: &Header) {
     ));
 }
 
+/// Returns the change that `change` undoes, the change that this one undoes, and so on.
+fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = u64> {
+    let undone = |id: &u64| journal.list(*id)?.header.undoes.filter(|earlier| earlier < id);
+    std::iter::successors(change.header.undoes, undone)
+}
+
+/// Fails if the change `id` has made the copies of a move, and the delete of the originals or its redo is in place.
+fn check_originals(journal: &Journal, id: u64) -> Result<(), Error> {
+    let later = journal.ids()?.into_iter().take_while(|later| *later > id);
+    for change in later.filter_map(|later| journal.list(later)) {
+        let reverted: Vec<_> = reverted_changes(journal, &change).collect();
+        let first = reverted
+            .last()
+            .map_or(change.header.copied_by, |first| journal.list(*first)?.header.copied_by);
+        if first == Some(id) && reverted.len() % 2 == 0 && change.ending != Some(Ending::RolledBack)
+        {
+            return Err(refusal(format!(
+                "it has made the copies of a move, whose originals may be gone; \
+                 run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
+                change.id
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
 fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
     let ids = journal.ids()?;
     let is_in_place = |it: &Listed| {
-        let undone = |id: &u64| journal.list(*id)?.header.undoes.filter(|earlier| earlier < id);
-        std::iter::successors(it.header.undoes, undone).count() % 2 == 0
+        reverted_changes(journal, it).count() % 2 == 0
             && !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
     };
     let listed = match id {
@@ -196,7 +221,7 @@ async fn inverse_of(
     let mut change = Change::new(format!("undo {id}"), plan);
     change.header.undoes = Some(id);
     change.header.is_for_quotas = original.header.is_for_quotas;
-    // They say which cells have been renamed.
+    // `trees_of` needs the original trees to find renamed cells.
     change.trees = original.trees.clone();
     change.trees = identity::trees_of(context, conn, "", &change, pins).await?;
     for (cell, tree) in &mut change.trees {
@@ -227,16 +252,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if listed.ending == Some(Ending::RolledBack) {
         return Err(refusal("it has already been rolled back").into());
     }
-    let changes = journal.ids()?.into_iter().take_while(|id| *id > listed.id);
-    let mut later = changes.filter_map(|id| journal.list(id));
-    if let Some(Listed { id, .. }) = later
-        .find(|it| it.header.copied_by == Some(listed.id) && it.ending != Some(Ending::RolledBack))
-    {
-        let why = format!(
-            "it has made the copies of a move, whose originals may be gone; run zk undo {id} first"
-        );
-        return Err(refusal(why).into());
-    }
+    check_originals(&journal, listed.id)?;
     if roll_back(context, &journal, &listed, &args, Round::First).await? == Round::Second {
         roll_back(context, &journal, &listed, &args, Round::Second).await?;
     }
@@ -334,7 +350,7 @@ async fn roll_back(
     match ending {
         _ if goes_on => return Ok(Round::Second),
         Ending::Unfinished => print_message(unfinished(id)),
-        Ending::PartlyRolledBack if has_plan => print_message(format!(
+        Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
             "not rolled back: {}",
             report::counted_problems(&left, 0, "node")
         )),
