@@ -105,10 +105,14 @@ struct Earlier {
 }
 
 impl Earlier {
+    fn is_new(&self, path: &ZkPath) -> bool {
+        self.new_top.as_ref().is_some_and(|top| path.is_in(top))
+    }
+
     /// Whether `edit` creates a node below one that is missing, so that it cannot exist.
     fn is_below_new_node(&mut self, edit: &Edit) -> bool {
         let Edit::Create(node) = edit else { return false };
-        let is_below = self.new_top.as_ref().is_some_and(|top| node.path.is_in(top));
+        let is_below = self.is_new(&node.path);
         if !is_below {
             self.new_top = Some(node.path.clone());
         }
@@ -124,8 +128,13 @@ pub(super) async fn compare(
     supervisor: &dyn Supervisor,
 ) -> Result<()> {
     let mut earlier = Earlier::default();
-    for page in plan.edits.pages() {
-        compare_page(conn, plan, &page?, &mut earlier, progress, supervisor).await?;
+    let is_unsent = !progress.has_sent();
+    for (number, subtree) in plan.edits.created_subtrees().enumerate() {
+        if is_unsent && subtree.is_some_and(|subtree| earlier.is_new(subtree)) {
+            continue;
+        }
+        let page = plan.edits.page(number)?;
+        compare_page(conn, plan, &page, &mut earlier, progress, supervisor).await?;
     }
     Ok(())
 }
@@ -309,14 +318,20 @@ pub(super) async fn write(
     let samples = Vec::new();
     let mut writer =
         CellWriter { conn, plan, progress, supervisor, connection, samples, max_edits: usize::MAX };
-    for page in plan.edits.pages() {
+    let mut pages = plan.edits.pages();
+    let mut next = pages.next();
+    while let Some(page) = next {
         let mut page = page?;
         let first_delete = page.edits.iter().position(|edit| matches!(edit, Edit::Delete(_)));
         if let (Part::BeforeDeletes, Some(length)) = (part, first_delete) {
             page.edits.truncate(length);
             return writer.write_page(&page, part).await;
         }
-        writer.write_page(&page, part).await?;
+        // The next page is decoded while the servers work.
+        let written;
+        (written, next) =
+            tokio::join!(biased; writer.write_page(&page, part), async { pages.next() });
+        written?;
     }
     Ok(())
 }

@@ -34,7 +34,8 @@ struct SpooledPage {
     offset: u64,
     bytes: usize,
     edits: usize,
-    has_only_creates: bool,
+    /// If the page has only creates, the deepest node whose subtree has all of them.
+    created_in: Option<ZkPath>,
 }
 
 impl SpooledPage {
@@ -46,8 +47,8 @@ impl SpooledPage {
         let offset = locked.seek(SeekFrom::End(0))?;
         locked.write_all(&lines)?;
         drop(locked);
-        let has_only_creates = edits.iter().all(|edit| matches!(edit, Edit::Create(_)));
-        Ok(SpooledPage { file, offset, bytes: lines.len(), edits: edits.len(), has_only_creates })
+        let created_in = subtree_of_creates(edits);
+        Ok(SpooledPage { file, offset, bytes: lines.len(), edits: edits.len(), created_in })
     }
 
     fn lines(&self) -> io::Result<Vec<u8>> {
@@ -63,6 +64,17 @@ impl SpooledPage {
         let lines = serde_json::Deserializer::from_slice(&lines).into_iter::<Line<Edit>>();
         lines.map(|line| Ok(line?.edit)).collect()
     }
+}
+
+fn subtree_of_creates(edits: &[Edit]) -> Option<ZkPath> {
+    let mut top = edits.first()?.path().clone();
+    for edit in edits {
+        let Edit::Create(node) = edit else { return None };
+        while !node.path.is_in(&top) {
+            top = top.parent()?;
+        }
+    }
+    Some(top)
 }
 
 fn open_spool() -> io::Result<Arc<Mutex<File>>> {
@@ -197,7 +209,12 @@ impl Edits {
         self.names.insert(position, path);
     }
 
-    fn page(&self, number: usize) -> Result<Page> {
+    /// Returns an item for each page: the subtree of its edits, if it is in the temporary file and has only creates.
+    pub(super) fn created_subtrees(&self) -> impl Iterator<Item = Option<&ZkPath>> {
+        self.spooled.iter().map(|page| page.created_in.as_ref()).chain([None])
+    }
+
+    pub(super) fn page(&self, number: usize) -> Result<Page> {
         self.failure.clone().map_or(Ok(()), Err)?;
         let start = self.spooled.iter().take(number).map(|page| page.edits).sum();
         let mut edits = match self.spooled.get(number) {
@@ -225,7 +242,7 @@ impl Edits {
     /// Returns all edits except creates. That is faster than a filter, because it skips whole pages.
     pub fn without_creates(&self) -> impl Iterator<Item = Result<Edit>> + Send {
         let is_needed =
-            |number: &usize| self.spooled.get(*number).is_none_or(|page| !page.has_only_creates);
+            |number: &usize| self.spooled.get(*number).is_none_or(|page| page.created_in.is_none());
         let pages = (0..=self.spooled.len()).filter(is_needed).map(|number| self.page(number));
         pages.flat_map(edits_of).filter(|edit| !matches!(edit, Ok(Edit::Create(_))))
     }
