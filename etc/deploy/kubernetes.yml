@@ -12,8 +12,14 @@ metadata:
 data:
   zk_client.json: |
     {
-      "nyc": "zk1.nyc.example.com:2181,zk2.nyc.example.com:2181,zk3.nyc.example.com:2181",
-      "sjc": "zk1.sjc.example.com:2181,zk2.sjc.example.com:2181,zk3.sjc.example.com:2181"
+      "nyc": {
+        "addrs": "zk1.nyc.example.com:2181,zk2.nyc.example.com:2181,zk3.nyc.example.com:2181",
+        "gateway_port": 2182
+      },
+      "sjc": {
+        "addrs": "zk1.sjc.example.com:2181,zk2.sjc.example.com:2181,zk3.sjc.example.com:2181",
+        "gateway_port": 2183
+      }
     }
 ---
 apiVersion: apps/v1
@@ -88,6 +94,8 @@ spec:
                   fieldPath: metadata.namespace
           ports:
             - { name: zookeeper, containerPort: 2181 }
+            - { name: nyc, containerPort: 2182 }
+            - { name: sjc, containerPort: 2183 }
             - { name: https, containerPort: 8443 }
             - { name: metrics, containerPort: 9090 }
           readinessProbe:
@@ -135,6 +143,8 @@ spec:
     app.kubernetes.io/name: zkcells
   ports:
     - { name: zookeeper, port: 2181, targetPort: zookeeper }
+    - { name: nyc, port: 2182, targetPort: nyc }
+    - { name: sjc, port: 2183, targetPort: sjc }
     - { name: https, port: 443, targetPort: https }
 ---
 apiVersion: policy/v1

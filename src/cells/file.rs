@@ -30,7 +30,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or may_move_to, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, gateway_port or may_move_to, or for a replicated cell \
                       replicas, require, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -165,6 +165,7 @@ fn read_cell(
     let mut merge_reads = true;
     let mut max_read_bytes = None;
     let mut may_move_to = None;
+    let mut gateway_port = None;
     for (key, value) in fields {
         match key.as_str() {
             "addrs" => {
@@ -217,6 +218,12 @@ fn read_cell(
                 let why = format!("max_read_bytes: found {found}; expected a number of bytes");
                 max_read_bytes = Some(read_size(&value).ok_or(why)?);
             }
+            "gateway_port" => {
+                let found = value.describe();
+                let why = format!("gateway_port: found {found}; expected a number from 1 to 65535");
+                let port = read_size(&value).and_then(|number| u16::try_from(number).ok());
+                gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
+            }
             "may_move_to" => match Address::read(value, context.directory) {
                 Ok(Address::Zk(hosts)) => may_move_to = Some(hosts),
                 Ok(_) => return Err("may_move_to: expected \"host:port,host:port\"".into()),
@@ -239,6 +246,9 @@ fn read_cell(
             );
         }
         (Some(address), None) => address,
+        (None, Some(_)) if gateway_port.is_some() => {
+            return Err("gateway_port is not for replicated cells, because its clients cannot see promotions".into());
+        }
         (None, Some(replicas)) => Address::Replicated(Replicas {
             require: require.unwrap_or_default(),
             reads: reads.unwrap_or_default(),
@@ -261,6 +271,7 @@ fn read_cell(
         merge_reads,
         max_read_bytes,
         may_move_to,
+        gateway_port,
         ..cell
     })
 }

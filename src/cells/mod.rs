@@ -164,6 +164,8 @@ pub struct CellConfig {
     pub max_read_bytes: Option<usize>,
     /// The servers to which `zk split` may move the cell. Without them, the cell ignores the nodes of a split.
     pub may_move_to: Option<Hosts>,
+    /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
+    pub(crate) gateway_port: Option<u16>,
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,
     /// The index of this ensemble in a replicated cell, from 0.
@@ -191,6 +193,7 @@ impl CellConfig {
             merge_reads: true,
             max_read_bytes: None,
             may_move_to: None,
+            gateway_port: None,
             is_new: false,
             replica: 0,
             embedded: Embedded::default(),
@@ -390,12 +393,9 @@ impl Cells {
     /// `UnknownCell` if there is no such cell. The message lists the known ones.
     pub fn cell(&self, cell: &CellName) -> Result<CellConfig> {
         let name = self.resolve(cell)?;
-        let entry = if name.is_global() {
-            self.global()?
-        } else {
-            self.0.entries.cells.get(name.as_str()).cloned()
+        let Some(entry) = self.entry(&name)? else {
+            return Err(self.unknown_cell_error(cell, &name));
         };
-        let Some(entry) = entry else { return Err(self.unknown_cell_error(cell, &name)) };
         let CellTable { settings, embedded, .. } = &*self.0;
         Ok(CellConfig {
             is_new: settings.new_cells.contains(&name),
@@ -404,6 +404,7 @@ impl Cells {
             max_request: settings.max_request.or(entry.max_request),
             null_data: settings.null_data,
             allow_read_only: settings.allow_read_only || entry.allow_read_only,
+            gateway_port: None,
             embedded: embedded.clone(),
             auth: [&entry.auth[..], &settings.auth].concat(),
             tls: match (settings.tls.clone(), entry.tls) {
@@ -412,6 +413,29 @@ impl Cells {
             },
             ..entry
         })
+    }
+
+    /// Returns the cells that have a `gateway_port`, and these ports, sorted by cell.
+    ///
+    /// On such a port, each `zk gateway` serves that cell alone.
+    ///
+    /// ```
+    /// let json = r#"{"nyc": {"addrs": "db1", "gateway_port": 2182}, "sjc": "db2"}"#;
+    /// let cells = zkcells::Cells::builder().config_json(json).build()?;
+    /// assert_eq!(cells.gateway_ports(), [("nyc".parse()?, 2182)]);
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
+    pub fn gateway_ports(&self) -> Vec<(CellName, u16)> {
+        let port = |name: &CellName| self.entry(name).ok()??.gateway_port;
+        self.known().into_iter().filter_map(|name| port(&name).map(|port| (name, port))).collect()
+    }
+
+    fn entry(&self, name: &CellName) -> Result<Option<CellConfig>> {
+        if name.is_global() {
+            self.global()
+        } else {
+            Ok(self.0.entries.cells.get(name.as_str()).cloned())
+        }
     }
 
     /// Returns the address of the cell in `path`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -600,4 +600,74 @@ async fn a_changed_configuration_is_read_again() {
     soon("the event", changed).await;
     assert_eq!(conn.children("/zk").await.unwrap().names, ["nyc", "sjc"]);
     conn.sync("/zk/sjc").await.unwrap();
+}
+
+/// A gateway whose configuration file can be replaced.
+struct Reloadable {
+    gateway: Gateway,
+    file: std::path::PathBuf,
+}
+
+impl Reloadable {
+    async fn start(config: Value) -> Reloadable {
+        let file = std::env::temp_dir().join(format!("{}.json", fresh_root()));
+        std::fs::write(&file, config.to_string()).unwrap();
+        let gateway = Gateway::builder(Cells::load(&file).unwrap()).bind("127.0.0.1:0").await;
+        std::fs::remove_file(&file).unwrap();
+        Reloadable { gateway: gateway.unwrap(), file }
+    }
+
+    /// Returns the error of a reload with `config`, or an empty text.
+    fn reload(&self, config: Value) -> String {
+        std::fs::write(&self.file, config.to_string()).unwrap();
+        let reloaded = self.gateway.reload();
+        std::fs::remove_file(&self.file).unwrap();
+        reloaded.err().map(|err| err.to_string()).unwrap_or_default()
+    }
+
+    async fn client_of(&self, cell: &str) -> ZkConn {
+        let ports = self.gateway.cell_ports();
+        let (_, address) = ports.iter().find(|(name, _)| name.as_str() == cell).unwrap();
+        ZkConn::connect(&address.to_string(), SessionOptions::default()).await.unwrap()
+    }
+}
+
+fn with_port(port: u16) -> Value {
+    json!({ "addrs": "memory:", "gateway_port": port })
+}
+
+#[tokio::test]
+async fn a_reload_opens_new_cell_ports_and_disconnects_nobody() {
+    let running = Reloadable::start(json!({ "nyc": with_port(1), "sjc": "memory:" })).await;
+    running.client_of("nyc").await.create("/a", "", Mode::Persistent).await.unwrap();
+    let conn = client(&running.gateway).await;
+    conn.create("/zk/sjc/b", "", Mode::Ephemeral).await.unwrap();
+    let session = conn.session("/zk/sjc").await.unwrap();
+    assert_eq!(running.reload(json!({ "nyc": with_port(1), "sjc": with_port(2) })), "");
+    assert_eq!(running.gateway.cell_ports().len(), 2);
+    assert_eq!(running.client_of("sjc").await.children("/").await.unwrap().names, ["b"]);
+    assert!(conn.exists("/zk/nyc/a").await.unwrap().is_some());
+    assert_eq!(session.interruptions(), 0);
+}
+
+#[tokio::test]
+async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
+    let cell = |chroot, root| json!({ "addrs": format!("{}{chroot}", nyc()), "root": root });
+    let running = Reloadable::start(json!({ "nyc": cell("/a", "/b"), "sjc": with_port(1) })).await;
+    running.client_of("sjc").await.create("/a", "", Mode::Persistent).await.unwrap();
+    for (config, expected) in [
+        (json!({ "nyc": cell("/a", "/c"), "new": with_port(2) }), "from /a/b to /a/c"),
+        (json!({ "nyc": cell("/c", "/b") }), "from /a/b to /c/b"),
+        (json!({ "new": with_port(1) }), "port 1 is open for sjc"),
+        (json!({ "new": with_port(2), "other": with_port(2) }), "new has the gateway_port 2, too"),
+    ] {
+        let refusal = running.reload(config);
+        assert!(refusal.contains(expected), "{refusal}");
+        assert_eq!(running.gateway.cell_ports().len(), 1);
+        running.client_of("sjc").await.get("/a").await.unwrap();
+    }
+    assert_eq!(running.reload(json!({ "nyc": cell("", "/a/b") })), "", "it is the same root");
+    assert_eq!(running.reload(json!({ "sjc": with_port(1) })), "");
+    let refusal = running.reload(json!({ "nyc": cell("", "/c") }));
+    assert!(refusal.contains("from /a/b to /c"), "a removed cell keeps its root: {refusal}");
 }

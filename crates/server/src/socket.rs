@@ -36,16 +36,18 @@ const BACKLOG: u32 = 4096;
 
 /// Listens at the first usable address.
 pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {
-    let listen_at = |address: SocketAddr| {
-        let socket = bind(address)?;
-        let address = socket.local_addr()?;
-        Ok((socket.listen(BACKLOG)?, address))
-    };
     let mut bound = Err(io::Error::from(io::ErrorKind::AddrNotAvailable));
     for address in lookup_host(address).await? {
         bound = bound.or_else(|_| listen_at(address));
     }
     bound
+}
+
+/// Like [`listen`], for one address.
+pub(super) fn listen_at(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let socket = bind(address)?;
+    let address = socket.local_addr()?;
+    Ok((socket.listen(BACKLOG)?, address))
 }
 
 /// Converts an error of [`listen`].

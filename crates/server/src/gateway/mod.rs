@@ -6,6 +6,7 @@
 //! | module | question |
 //! |---|---|
 //! | `port`, `state`, `peer`, `proxy_protocol` | Who is connected, and is the gateway healthy? |
+//! | `open_ports` | Which ports are open, and may a reload change what they show? |
 //! | `stream`, `tls` | How are the connections of clients encrypted? |
 //! | `cell`, `link`, `link_task` | How is a cell reached? |
 //! | `shared_link`, `cache`, `written` | How do readers share one session with a cell? |
@@ -41,6 +42,7 @@ mod members;
 mod meter;
 mod metrics;
 mod monitor;
+mod open_ports;
 mod options;
 mod paths;
 mod peer;
@@ -65,12 +67,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::ToSocketAddrs;
+use parking_lot::Mutex;
+use tokio::net::{ToSocketAddrs, lookup_host};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
+use self::open_ports::{CellPort, OpenPorts};
 pub use self::options::GatewayBuilder;
 use self::state::{Core, PortKind};
 pub(super) use self::stream::SecurePort;
@@ -118,8 +122,7 @@ pub struct Gateway {
     address: SocketAddr,
     core: Arc<Core>,
     runtime: Handle,
-    /// The tasks that accept ZooKeeper connections.
-    ports: Vec<AbortHandle>,
+    ports: Mutex<OpenPorts>,
     /// The tasks that serve HTTP and tidy up.
     tasks: Vec<AbortHandle>,
 }
@@ -130,8 +133,12 @@ impl Gateway {
         GatewayBuilder::new(cells)
     }
 
-    /// Starts everything but the port at `address`.
-    async fn start(mut options: GatewayBuilder, address: SocketAddr) -> Result<Gateway, Error> {
+    /// Starts everything but the port at `address`. If that `is_free_port`, so are the configured cell ports.
+    async fn start(
+        mut options: GatewayBuilder,
+        address: SocketAddr,
+        is_free_port: bool,
+    ) -> Result<Gateway, Error> {
         if let Some(root) = &mut options.root {
             *root = options.cells.cell(root)?.name;
         }
@@ -145,8 +152,8 @@ impl Gateway {
         };
         let runtime = Handle::current();
         let tasks = vec![tokio::spawn(tidy).abort_handle()];
-        let mut gateway =
-            Gateway { address, core: core.clone(), runtime, ports: Vec::new(), tasks };
+        let ports = Mutex::new(OpenPorts::new(core.clone(), address.ip(), is_free_port));
+        let mut gateway = Gateway { address, core: core.clone(), runtime, ports, tasks };
         if let Some(tls) = core.settings.tls.clone() {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
         }
@@ -156,12 +163,32 @@ impl Gateway {
         {
             sleep(POLL_INTERVAL).await;
         }
+        gateway.ports.get_mut().configure(core.cells())?;
         Ok(gateway)
     }
 
     /// Returns the address at which the gateway listens.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns the cells that have a cell port, and its address, in the order in which they were opened.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// let json = r#"{"nyc": {"addrs": "memory:", "gateway_port": 2182}}"#;
+    /// let cells = zkcells::Cells::builder().config_json(json).build()?;
+    /// let gateway = zkcells_server::Gateway::builder(cells).bind("127.0.0.1:0").await?;
+    /// assert_eq!(gateway.cell_ports()[0].0.as_str(), "nyc");
+    /// # Ok(()) }
+    /// ```
+    pub fn cell_ports(&self) -> Vec<(CellName, SocketAddr)> {
+        self.ports
+            .lock()
+            .cell_ports()
+            .iter()
+            .map(|port| (port.cell.clone(), port.address))
+            .collect()
     }
 
     /// Opens a cell port at `address`, where `/` is the root of `cell`. Returns the address.
@@ -177,10 +204,11 @@ impl Gateway {
         cell: &CellName,
         address: impl ToSocketAddrs,
     ) -> Result<SocketAddr, Error> {
-        let port = PortKind::Cell(self.core.cells().cell(cell)?.name);
+        let cell = self.core.cells().cell(cell)?.name;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.ports
-            .push(tokio::spawn(port::accept(listener, self.core.clone(), port)).abort_handle());
+            .get_mut()
+            .serve_cell(listener, CellPort { cell, address, number: address.port() });
         Ok(address)
     }
 
@@ -252,16 +280,17 @@ impl Gateway {
     }
 
     /// Reloads the configuration, the certificates and the files of the HTTP login, and reopens the audit log.
-    /// Clients of cells that have changed must reconnect.
+    /// Clients of cells that have changed must reconnect. New cell ports are opened, and none is closed.
     ///
     /// # Errors
     ///
-    /// `Config`. What the invalid file configures stays as it was; the other files take effect. Further
+    /// `Config`, also if a cell would get another root or an open port another cell; `AddressInUse` or `Io` for a
+    /// new port. What the invalid file configures stays as it was; the other files take effect. Further
     /// errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         let login = self.core.login.reload();
-        let cells = self.core.cells().reload().and_then(|cells| self.core.replace_cells(cells));
+        let cells = self.core.cells().reload().and_then(|cells| self.ports.lock().configure(cells));
         let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
         self.core.audit.iter().for_each(|log| log.reopen());
         let mut errors = [cells, login, certificates].into_iter().filter_map(Result::err);
@@ -295,7 +324,7 @@ impl Gateway {
     ///
     /// If the future is dropped, the remaining connections close at once.
     pub async fn shutdown(self) {
-        self.ports.iter().for_each(AbortHandle::abort);
+        self.ports.lock().close();
         self.core.drain();
         let core = &self.core;
         let is_empty = || core.clients.lock().peers.is_empty();
@@ -327,16 +356,20 @@ impl GatewayBuilder {
     /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
     /// while one is down.
     ///
+    /// It also opens the cell ports of the configuration (`gateway_port`), at the same IP address. If `address` has the
+    /// port 0, they get free ports, too; see [`Gateway::cell_ports`].
+    ///
     /// # Errors
     ///
     /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login or
     /// certificate, or `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
-        let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let mut gateway = Gateway::start(self, address).await?;
-        let core = gateway.core.clone();
-        let port = PortKind::Main(core.options.root.clone());
-        gateway.ports.push(tokio::spawn(port::accept(listener, core, port)).abort_handle());
+        let addresses: Vec<_> = lookup_host(address).await.map_err(listen_error)?.collect();
+        let is_free_port = addresses.iter().any(|address| address.port() == 0);
+        let (listener, address) = socket::listen(&addresses[..]).await.map_err(listen_error)?;
+        let mut gateway = Gateway::start(self, address, is_free_port).await?;
+        let kind = PortKind::Main(gateway.core.options.root.clone());
+        gateway.ports.get_mut().serve(listener, kind);
         Ok(gateway)
     }
 
@@ -350,7 +383,7 @@ impl GatewayBuilder {
     pub async fn bind_only_http(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.has_zookeeper_ports = false;
-        let mut gateway = Gateway::start(self, address).await?;
+        let mut gateway = Gateway::start(self, address, false).await?;
         let routes = http::routes(gateway.core.clone(), Arc::new(String::new));
         let serving = http::serve(listener, gateway.core.clone(), routes, Service::Http);
         gateway.tasks.push(tokio::spawn(serving).abort_handle());
@@ -360,7 +393,8 @@ impl GatewayBuilder {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        self.ports.iter().chain(&self.tasks).for_each(AbortHandle::abort);
+        self.ports.get_mut().close();
+        self.tasks.iter().for_each(AbortHandle::abort);
         self.core.stop();
     }
 }

@@ -34,8 +34,9 @@ const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one I
 #[command(after_help = "\
 Any ZooKeeper client that connects sees all cells: /zk/nyc/…, /zk/sjc/… Read-only clients share a
 cache and one session per cell. A client that writes, authenticates or sets a persistent watch gets
-its own session in that cell, so raise maxClientCnxns. A port given as CELL=PORT relays each
-client's session unchanged, without the cache.
+its own session in that cell, so raise maxClientCnxns. A cell port relays each client's session
+unchanged, without the cache. Give the cell a gateway_port in the configuration, or add --port
+CELL=PORT.
 
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
 its clients resume their sessions at another. On SIGTERM, the gateway disconnects each client when
@@ -50,7 +51,7 @@ Examples:
 #[command(mut_arg("max_frame", |arg| arg.help(MAX_FRAME_HELP)))]
 #[command(mut_arg("max_per_address", |arg| arg.help(MAX_PER_ADDRESS_HELP)))]
 pub(crate) struct GatewayArgs {
-    /// The port for all cells; 0 picks a free one. Each additional CELL=PORT relays to CELL alone, with / as its root
+    /// The port for all cells; 0 picks a free one, also for each gateway_port. Each additional CELL=PORT relays to CELL alone, with / as its root
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<PortArg>,
     /// A command to run against the gateway
@@ -171,14 +172,16 @@ pub(super) async fn run(
     }
     let address = (args.protocol.address, main_port).into();
     let mut gateway = options.clone().bind(address).await.map_err(at(address))?;
-    let mut lines = format!("listening on {}\n", gateway.address());
-    for port in &args.port {
-        if let Some(cell) = &port.cell {
-            let address = (args.protocol.address, port.number).into();
-            let address = gateway.bind_cell(cell, address).await.map_err(at(address))?;
-            lines += &format!("{cell} on {address}\n");
+    for PortArg { cell, number } in &args.port {
+        let Some(cell) = cell else { continue };
+        let address = (args.protocol.address, *number).into();
+        // The configuration may have the same port.
+        if !gateway.cell_ports().contains(&(cells.resolve(cell)?, address)) {
+            gateway.bind_cell(cell, address).await.map_err(at(address))?;
         }
     }
+    let mut lines = format!("listening on {}\n", gateway.address());
+    lines.extend(cell_ports(&gateway).into_iter().map(|line| line + "\n"));
     let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
     if let Some(address) = args.http {
         let address = gateway.bind_http(address, render.clone()).await.map_err(at(address))?;
@@ -229,10 +232,18 @@ pub(super) async fn run(
     Ok(0)
 }
 
+fn cell_ports(gateway: &Gateway) -> Vec<String> {
+    gateway.cell_ports().iter().map(|(cell, address)| format!("{cell} on {address}")).collect()
+}
+
 fn reload(gateway: &Gateway) {
     match gateway.reload() {
         Ok(()) => {
-            reports::send(Level::INFO, || info!(target: "zkcells::serve", "reloaded"));
+            let cell_ports = cell_ports(gateway).join(", ");
+            reports::send(
+                Level::INFO,
+                move || info!(target: "zkcells::serve", cell_ports, "reloaded"),
+            );
         }
         Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
     }
