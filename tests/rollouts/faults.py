@@ -77,7 +77,7 @@ def zk(*words, kill_after=None):
         assert kill_after, f"{words} hangs"
         counts["kills"] += 1
         return {}
-    rows = json.loads(output or "[]")
+    rows = [row for row in json.loads(output or "[]") if row["action"] != "keep"]
     # The state of a cell is that of its edits, of which one that stays is enough.
     order = ["unchanged", "rolled back", "changed", "unknown"]
     return {row["cell"]: row["outcome"] for row in sorted(rows, key=lambda row: order.index(row["outcome"]))}
