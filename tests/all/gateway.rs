@@ -652,12 +652,17 @@ async fn a_reload_opens_new_cell_ports_and_disconnects_nobody() {
 
 #[tokio::test]
 async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
-    let cell = |chroot, root| json!({ "addrs": format!("{}{chroot}", nyc()), "root": root });
-    let running = Reloadable::start(json!({ "nyc": cell("/a", "/b"), "sjc": with_port(1) })).await;
+    let (_, _, direct, a) = rig().await;
+    direct.create(format!("{a}/b"), "", Mode::Persistent).await.unwrap();
+    let cell =
+        |chroot: &str, root: &str| json!({ "addrs": format!("{}{chroot}", nyc()), "root": root });
+    let replicas = [format!("{}/c", nyc()), format!("{}/c", addrs("sjc"))];
+    let running = Reloadable::start(json!({ "nyc": cell(&a, "/b"), "sjc": with_port(1) })).await;
     running.client_of("sjc").await.create("/a", "", Mode::Persistent).await.unwrap();
     for (config, expected) in [
-        (json!({ "nyc": cell("/a", "/c"), "new": with_port(2) }), "from /a/b to /a/c"),
-        (json!({ "nyc": cell("/c", "/b") }), "from /a/b to /c/b"),
+        (json!({ "nyc": cell(&a, "/c"), "new": with_port(2) }), "its root would change"),
+        (json!({ "nyc": { "replicas": replicas, "root": "/b" } }), "/b to /c/b"),
+        (json!({ "nyc": cell("/c", "/b") }), "/b to /c/b"),
         (json!({ "new": with_port(1) }), "port 1 is open for sjc"),
         (json!({ "new": with_port(2), "other": with_port(2) }), "new has the gateway_port 2, too"),
     ] {
@@ -666,8 +671,19 @@ async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
         assert_eq!(running.gateway.cell_ports().len(), 1);
         running.client_of("sjc").await.get("/a").await.unwrap();
     }
-    assert_eq!(running.reload(json!({ "nyc": cell("", "/a/b") })), "", "it is the same root");
+    assert_eq!(
+        running.reload(json!({ "nyc": cell("", &format!("{a}/b")) })),
+        "",
+        "it is the same root"
+    );
     assert_eq!(running.reload(json!({ "sjc": with_port(1) })), "");
     let refusal = running.reload(json!({ "nyc": cell("", "/c") }));
-    assert!(refusal.contains("from /a/b to /c"), "a removed cell keeps its root: {refusal}");
+    assert!(refusal.contains("/b to /c"), "a removed cell keeps its root: {refusal}");
+}
+
+#[tokio::test]
+async fn a_reload_corrects_a_mistyped_root() {
+    let config = |root| json!({ "nyc": { "addrs": nyc(), "root": root } });
+    let running = Reloadable::start(config("/mistyped")).await;
+    until("the root is found missing", || async { running.reload(config("/")).is_empty() }).await;
 }

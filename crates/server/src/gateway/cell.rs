@@ -221,14 +221,13 @@ impl Upstream {
             None => dialer,
         };
         let chroot = chroot.trim_end_matches('/').to_string();
-        let root = format!("{chroot}{}", config.mount().to());
         let is_local = settings.local.as_ref() == Some(&config.name);
         let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
         let names = names.map(|name| Cells::path_of(&name).as_str().to_string()).collect();
         let meaning = |local: Option<&str>| Meaning {
             cell: config.name.to_string(),
             epoch: primary.as_ref().map_or(0, Primary::epoch),
-            root: root.trim_end_matches('/').into(),
+            root: root_on(&config.address, &config),
             local: local.map(String::from),
         };
         let own_top = [&chroot, OWN_TOP].concat();
@@ -522,4 +521,13 @@ impl Upstream {
                 .inspect_err(|err| upstream.warn(format_args!("a write was not confirmed: {err}")))
         }
     }
+}
+
+/// Returns the path of the root of `cell` on the servers at `address`, with their chroot. It is empty for `/`.
+pub(super) fn root_on(address: &Address, cell: &CellConfig) -> String {
+    let chroot = match address {
+        Address::Zk(hosts) => hosts.chroot().as_str().trim_end_matches('/'),
+        _ => "",
+    };
+    format!("{chroot}{}", cell.mount().to()).trim_end_matches('/').into()
 }

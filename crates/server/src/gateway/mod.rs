@@ -74,7 +74,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
-use self::open_ports::{CellPort, OpenPorts};
+use self::open_ports::{CellPort, OpenPorts, PortNumbers};
 pub use self::options::GatewayBuilder;
 use self::state::{Core, PortKind};
 pub(super) use self::stream::SecurePort;
@@ -133,11 +133,11 @@ impl Gateway {
         GatewayBuilder::new(cells)
     }
 
-    /// Starts everything but the port at `address`. If that `is_free_port`, so are the configured cell ports.
+    /// Starts everything but the port at `address`.
     async fn start(
         mut options: GatewayBuilder,
         address: SocketAddr,
-        is_free_port: bool,
+        numbers: PortNumbers,
     ) -> Result<Gateway, Error> {
         if let Some(root) = &mut options.root {
             *root = options.cells.cell(root)?.name;
@@ -152,7 +152,7 @@ impl Gateway {
         };
         let runtime = Handle::current();
         let tasks = vec![tokio::spawn(tidy).abort_handle()];
-        let ports = Mutex::new(OpenPorts::new(core.clone(), address.ip(), is_free_port));
+        let ports = Mutex::new(OpenPorts::new(core.clone(), address.ip(), numbers));
         let mut gateway = Gateway { address, core: core.clone(), runtime, ports, tasks };
         if let Some(tls) = core.settings.tls.clone() {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
@@ -366,8 +366,9 @@ impl GatewayBuilder {
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let addresses: Vec<_> = lookup_host(address).await.map_err(listen_error)?.collect();
         let is_free_port = addresses.iter().any(|address| address.port() == 0);
+        let numbers = if is_free_port { PortNumbers::Free } else { PortNumbers::Configured };
         let (listener, address) = socket::listen(&addresses[..]).await.map_err(listen_error)?;
-        let mut gateway = Gateway::start(self, address, is_free_port).await?;
+        let mut gateway = Gateway::start(self, address, numbers).await?;
         let kind = PortKind::Main(gateway.core.options.root.clone());
         gateway.ports.get_mut().serve(listener, kind);
         Ok(gateway)
@@ -383,7 +384,7 @@ impl GatewayBuilder {
     pub async fn bind_only_http(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.has_zookeeper_ports = false;
-        let mut gateway = Gateway::start(self, address, false).await?;
+        let mut gateway = Gateway::start(self, address, PortNumbers::Configured).await?;
         let routes = http::routes(gateway.core.clone(), Arc::new(String::new));
         let serving = http::serve(listener, gateway.core.clone(), routes, Service::Http);
         gateway.tasks.push(tokio::spawn(serving).abort_handle());

@@ -12,9 +12,18 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use zkcells::{Address, CellConfig, CellName, Cells, Error, ErrorKind};
 
+use super::cell::{RootState, root_on};
 use super::port;
 use super::state::{Core, PortKind};
 use crate::socket::{listen_at, listen_error};
+
+/// Which numbers the cell ports of the configuration get.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PortNumbers {
+    Configured,
+    /// The system picks them.
+    Free,
+}
 
 /// A cell port.
 #[derive(Clone)]
@@ -29,20 +38,25 @@ pub(super) struct CellPort {
 pub(super) struct OpenPorts {
     core: Arc<Core>,
     ip: IpAddr,
-    /// Whether the configured cell ports get free ports instead of their numbers.
-    uses_free_ports: bool,
+    numbers: PortNumbers,
     cell_ports: Vec<CellPort>,
-    /// The path on the servers of each cell that has been served.
-    roots: HashMap<CellName, String>,
+    /// The root of each cell that has been served, on each of its ensembles.
+    roots: HashMap<CellName, Vec<String>>,
     /// The tasks that accept connections.
     tasks: Vec<AbortHandle>,
 }
 
 impl OpenPorts {
-    /// Returns no ports. Those of the configuration will be at `ip`.
-    pub(super) fn new(core: Arc<Core>, ip: IpAddr, uses_free_ports: bool) -> Self {
-        let (cell_ports, roots, tasks) = Default::default();
-        OpenPorts { core, ip, uses_free_ports, cell_ports, roots, tasks }
+    /// Opens no port yet. The cell ports of the configuration will listen at `ip`.
+    pub(super) fn new(core: Arc<Core>, ip: IpAddr, numbers: PortNumbers) -> Self {
+        OpenPorts {
+            core,
+            ip,
+            numbers,
+            cell_ports: Vec::new(),
+            roots: HashMap::new(),
+            tasks: Vec::new(),
+        }
     }
 
     pub(super) fn cell_ports(&self) -> &[CellPort] {
@@ -66,12 +80,22 @@ impl OpenPorts {
         if !self.core.options.has_zookeeper_ports {
             return self.core.replace_cells(cells);
         }
+        check_numbers(&cells)?;
         let mut roots = self.roots.clone();
-        for name in cells.known() {
-            let root = root_of(&cells.cell(&name)?);
-            if let Some(old) = roots.insert(name.clone(), root.clone()).filter(|old| *old != root) {
-                return Err(refusal(&name, format!("its root would change from {old} to {root}")));
+        // Nobody has a lock below a missing root, so a mistyped root can be corrected.
+        for upstream in self.core.upstreams() {
+            if upstream.root_state() == RootState::Missing {
+                roots.remove(&upstream.config.name);
             }
+        }
+        for name in cells.known() {
+            let new = roots_of(&cells.cell(&name)?);
+            let known = roots.entry(name.clone()).or_default();
+            if let Some((old, new)) = known.iter().zip(&new).find(|(old, new)| old != new) {
+                return Err(refusal(&name, format!("its root would change from {old} to {new}")));
+            }
+            let added = new.into_iter().skip(known.len());
+            known.extend(added);
         }
         let listeners = self.listen(&cells)?;
         self.core.replace_cells(cells)?;
@@ -84,12 +108,8 @@ impl OpenPorts {
 
     /// Returns the listeners for the ports of `cells` that are not open yet.
     fn listen(&self, cells: &Cells) -> Result<Vec<(TcpListener, CellPort)>, Error> {
-        let mut new: Vec<(TcpListener, CellPort)> = Vec::new();
+        let mut new = Vec::new();
         for (cell, number) in cells.gateway_ports() {
-            if let Some((_, other)) = new.iter().find(|(_, port)| port.number == number) {
-                let why = format!("{} has the gateway_port {number}, too", other.cell);
-                return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
-            }
             match self.cell_ports.iter().find(|port| port.number == number) {
                 Some(port) if port.cell == cell => continue,
                 Some(port) => {
@@ -97,9 +117,12 @@ impl OpenPorts {
                 }
                 None => {}
             }
-            let address = SocketAddr::new(self.ip, if self.uses_free_ports { 0 } else { number });
-            let (listener, address) = listen_at(address)
-                .map_err(|err| listen_error(err).at(format!("{address} for {cell}")))?;
+            let port = if self.numbers == PortNumbers::Free { 0 } else { number };
+            let address = SocketAddr::new(self.ip, port);
+            let (listener, address) = listen_at(address).map_err(|err| {
+                let why = format!("it is the gateway_port of {cell}; free it, or choose another");
+                listen_error(err).at(address.to_string()).with_detail(why)
+            })?;
             new.push((listener, CellPort { cell, address, number }));
         }
         Ok(new)
@@ -111,15 +134,26 @@ impl OpenPorts {
     }
 }
 
-/// Returns the path of the root of `cell` on its servers.
-fn root_of(cell: &CellConfig) -> String {
-    let chroot = match &cell.address {
-        Address::Zk(hosts) => hosts.chroot().as_str(),
-        _ => "",
+/// Fails if two cells have the same `gateway_port`.
+pub(super) fn check_numbers(cells: &Cells) -> Result<(), Error> {
+    let mut owners = HashMap::new();
+    for (cell, number) in cells.gateway_ports() {
+        if let Some(other) = owners.insert(number, cell.clone()) {
+            let why = format!("{other} has the gateway_port {number}, too");
+            return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the root of `cell` on each of its ensembles.
+fn roots_of(cell: &CellConfig) -> Vec<String> {
+    let ensembles = match &cell.address {
+        Address::Replicated(replicas) => &replicas.ensembles[..],
+        address => std::slice::from_ref(address),
     };
-    let mount = cell.mount();
-    let names = [chroot, mount.to().as_str()].into_iter().flat_map(|path| path.split('/'));
-    format!("/{}", names.filter(|name| !name.is_empty()).collect::<Vec<_>>().join("/"))
+    let root = |address| Some(root_on(address, cell)).filter(|root| !root.is_empty());
+    ensembles.iter().map(|address| root(address).unwrap_or_else(|| "/".into())).collect()
 }
 
 fn refusal(cell: &CellName, change: String) -> Error {

@@ -279,7 +279,7 @@ impl GatewayBuilder {
     /// | kind | reason |
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
-    /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid. |
+    /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |
@@ -318,6 +318,7 @@ impl GatewayBuilder {
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
         problems.extend(self.cells.wrong_local_cell());
+        problems.extend(super::open_ports::check_numbers(&self.cells).err());
         problems.extend(check::check(&self.cells, &self.cells.listed(), scope).await);
         if !demands_certificates {
             let known = self.cells.known();

@@ -301,7 +301,9 @@ impl Moves<'_> {
         match deleted {
             // The usual advice to try again would find the copy in the way.
             Err(Stop::Failed(err)) if err.kind() == ErrorKind::Cancelled => Err(err
-                .with_detail("the originals were not deleted; undo the copy, and move again")
+                .with_detail(
+                    "the originals were not deleted; revert the copy with zk undo, and move again",
+                )
                 .into()),
             deleted => deleted.map(drop),
         }
