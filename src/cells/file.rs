@@ -247,7 +247,7 @@ fn read_cell(
         }
         (Some(address), None) => address,
         (None, Some(_)) if gateway_port.is_some() => {
-            return Err("gateway_port is not for replicated cells, because a promotion would make its clients' fencing tokens go back".into());
+            return Err("gateway_port is not for replicated cells, because fencing tokens could decrease after a promotion".into());
         }
         (None, Some(replicas)) => Address::Replicated(Replicas {
             require: require.unwrap_or_default(),

@@ -683,6 +683,8 @@ async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
 
 #[tokio::test]
 async fn a_reload_corrects_a_mistyped_root() {
+    // On an empty ensemble, a root would not count as missing.
+    let _node = rig().await;
     let config = |root| json!({ "nyc": { "addrs": nyc(), "root": root } });
     let running = Reloadable::start(config("/mistyped")).await;
     until("the root is found missing", || async { running.reload(config("/")).is_empty() }).await;

@@ -171,8 +171,8 @@ impl Drop for Subscription {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unavailable;
 
-/// Whether two addresses list the same servers.
-fn has_same_servers(one: &Address, other: &Address) -> bool {
+/// Whether two addresses have a server in common.
+pub(super) fn has_same_servers(one: &Address, other: &Address) -> bool {
     let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
     one.hosts().iter().any(|host| other.hosts().contains(host))
 }

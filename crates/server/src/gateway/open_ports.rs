@@ -2,9 +2,9 @@
 //!
 //! A session does not know which root it was opened for. If a port showed another tree, a client would resume there and
 //! still count on its lock, which a second client could take. So a port keeps its cell, and a cell keeps its root, until
-//! the gateway stops.
+//! the gateway stops. Only a root that has never been found can be corrected.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use zkcells::{Address, CellConfig, CellName, Cells, Error, ErrorKind};
 
-use super::cell::{RootState, root_on};
+use super::cell::{RootState, has_same_servers, root_on};
 use super::port;
 use super::state::{Core, PortKind};
 use crate::socket::{listen_at, listen_error};
@@ -34,14 +34,23 @@ pub(super) struct CellPort {
     pub(super) number: u16,
 }
 
+/// The root of a cell on one ensemble.
+#[derive(Clone, PartialEq)]
+struct Root {
+    address: Address,
+    path: String,
+}
+
 /// The ZooKeeper ports of a gateway.
 pub(super) struct OpenPorts {
     core: Arc<Core>,
     ip: IpAddr,
     numbers: PortNumbers,
     cell_ports: Vec<CellPort>,
-    /// The root of each cell that has been served, on each of its ensembles.
-    roots: HashMap<CellName, Vec<String>>,
+    /// The roots of each cell that has been configured.
+    roots: HashMap<CellName, Vec<Root>>,
+    /// The cells whose root has been found.
+    served: HashSet<CellName>,
     /// The tasks that accept connections.
     tasks: Vec<AbortHandle>,
 }
@@ -55,6 +64,7 @@ impl OpenPorts {
             numbers,
             cell_ports: Vec::new(),
             roots: HashMap::new(),
+            served: HashSet::new(),
             tasks: Vec::new(),
         }
     }
@@ -82,20 +92,22 @@ impl OpenPorts {
         }
         check_numbers(&cells)?;
         let mut roots = self.roots.clone();
-        // Nobody has a lock below a missing root, so a mistyped root can be corrected.
         for upstream in self.core.upstreams() {
-            if upstream.root_state() == RootState::Missing {
-                roots.remove(&upstream.config.name);
+            let name = &upstream.config.name;
+            match upstream.root_state() {
+                RootState::Usable => drop(self.served.insert(name.clone())),
+                // Nobody has a lock there, so a mistyped root can be corrected.
+                RootState::Missing if !self.served.contains(name) => drop(roots.remove(name)),
+                _ => {}
             }
         }
         for name in cells.known() {
-            let new = roots_of(&cells.cell(&name)?);
-            let known = roots.entry(name.clone()).or_default();
-            if let Some((old, new)) = known.iter().zip(&new).find(|(old, new)| old != new) {
-                return Err(refusal(&name, format!("its root would change from {old} to {new}")));
-            }
-            let added = new.into_iter().skip(known.len());
-            known.extend(added);
+            let mut new = roots_of(&cells.cell(&name)?);
+            let mut known = roots.remove(&name).unwrap_or_default();
+            check_roots(&name, &known, &new)?;
+            known.retain(|root| !new.contains(root));
+            new.append(&mut known);
+            roots.insert(name, new);
         }
         let listeners = self.listen(&cells)?;
         self.core.replace_cells(cells)?;
@@ -120,7 +132,7 @@ impl OpenPorts {
             let port = if self.numbers == PortNumbers::Free { 0 } else { number };
             let address = SocketAddr::new(self.ip, port);
             let (listener, address) = listen_at(address).map_err(|err| {
-                let why = format!("it is the gateway_port of {cell}; free it, or choose another");
+                let why = format!("it is the gateway_port of {cell}; choose another");
                 listen_error(err).at(address.to_string()).with_detail(why)
             })?;
             new.push((listener, CellPort { cell, address, number }));
@@ -147,13 +159,35 @@ pub(super) fn check_numbers(cells: &Cells) -> Result<(), Error> {
 }
 
 /// Returns the root of `cell` on each of its ensembles.
-fn roots_of(cell: &CellConfig) -> Vec<String> {
+fn roots_of(cell: &CellConfig) -> Vec<Root> {
     let ensembles = match &cell.address {
         Address::Replicated(replicas) => &replicas.ensembles[..],
         address => std::slice::from_ref(address),
     };
-    let root = |address| Some(root_on(address, cell)).filter(|root| !root.is_empty());
-    ensembles.iter().map(|address| root(address).unwrap_or_else(|| "/".into())).collect()
+    let root = |address: &Address| {
+        let path = Some(root_on(address, cell)).filter(|path| !path.is_empty());
+        Root { address: address.clone(), path: path.unwrap_or_else(|| "/".into()) }
+    };
+    ensembles.iter().map(root).collect()
+}
+
+/// Fails if one of the `new` roots of `cell` differs from the `known` root on its ensemble.
+fn check_roots(cell: &CellName, known: &[Root], new: &[Root]) -> Result<(), Error> {
+    for (position, root) in new.iter().enumerate() {
+        let mut old: Vec<_> =
+            known.iter().filter(|old| has_same_servers(&old.address, &root.address)).collect();
+        // It may be another address of the same ensemble.
+        if old.is_empty() {
+            old.extend(known.get(position));
+        }
+        if let Some(first) = old.first().filter(|_| old.iter().all(|old| old.path != root.path)) {
+            return Err(refusal(
+                cell,
+                format!("its root would change from {} to {}", first.path, root.path),
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn refusal(cell: &CellName, change: String) -> Error {
@@ -161,4 +195,27 @@ fn refusal(cell: &CellName, change: String) -> Error {
         "{change}, so clients could keep locks or watches in the wrong tree; \
          stop these clients, and restart the gateway"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_roots_of_replicas_are_matched_by_their_servers() {
+        let roots = |ensembles: &[&str]| -> Vec<Root> {
+            let json = serde_json::json!({ "g": { "replicas": ensembles, "root": "/" } });
+            let cells = Cells::builder().config_json(json.to_string()).build().unwrap();
+            roots_of(&cells.cell(&CellName::new("g").unwrap()).unwrap())
+        };
+        for (new, is_allowed) in [
+            (&["b:1/y", "a:1/x"][..], true),
+            (&["a:1/x", "b:1/y", "c:1/z"], true),
+            (&["b:1/x", "a:1/y"], false),
+            (&["c:1/z", "b:1/y"], false),
+        ] {
+            let checked = check_roots(&CellName::local(), &roots(&["a:1/x", "b:1/y"]), &roots(new));
+            assert_eq!(checked.is_ok(), is_allowed, "{new:?}");
+        }
+    }
 }
