@@ -96,7 +96,7 @@ impl OpenPorts {
             let name = &upstream.config.name;
             match upstream.root_state() {
                 RootState::Usable => drop(self.served.insert(name.clone())),
-                // Nobody has a lock there, so a mistyped root can be corrected.
+                // No client holds a lock under a root that was never found, so it can be corrected.
                 RootState::Missing if !self.served.contains(name) => drop(roots.remove(name)),
                 _ => {}
             }
@@ -176,7 +176,7 @@ fn check_roots(cell: &CellName, known: &[Root], new: &[Root]) -> Result<(), Erro
     for (position, root) in new.iter().enumerate() {
         let mut old: Vec<_> =
             known.iter().filter(|old| has_same_servers(&old.address, &root.address)).collect();
-        // It may be another address of the same ensemble.
+        // Unknown servers may be the same ensemble under a new address, so compare by position.
         if old.is_empty() {
             old.extend(known.get(position));
         }
