@@ -2,6 +2,7 @@
 //!
 //! Servers see the gateway's address and certificate, so all its clients get the permissions granted to either.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
@@ -263,4 +264,16 @@ async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
     own.sort_unstable();
     own.dedup();
     own
+}
+
+/// Fails if two cells have the same `gateway_port`.
+pub(super) fn check_ports(cells: &Cells) -> Result<(), Error> {
+    let mut owners = HashMap::new();
+    for (cell, number) in cells.gateway_ports() {
+        if let Some(other) = owners.insert(number, cell.clone()) {
+            let why = format!("{other} has the gateway_port {number}, too");
+            return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
+        }
+    }
+    Ok(())
 }

@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use zkcells::{Address, CellConfig, CellName, Cells, Error, ErrorKind};
 
 use super::cell::{RootState, has_same_servers, root_on};
+use super::check::check_ports;
 use super::port;
 use super::state::{Core, PortKind};
 use crate::socket::{listen_at, listen_error};
@@ -90,7 +91,7 @@ impl OpenPorts {
         if !self.core.options.has_zookeeper_ports {
             return self.core.replace_cells(cells);
         }
-        check_numbers(&cells)?;
+        check_ports(&cells)?;
         let mut roots = self.roots.clone();
         for upstream in self.core.upstreams() {
             let name = &upstream.config.name;
@@ -144,18 +145,6 @@ impl OpenPorts {
     pub(super) fn close(&self) {
         self.tasks.iter().for_each(AbortHandle::abort);
     }
-}
-
-/// Fails if two cells have the same `gateway_port`.
-pub(super) fn check_numbers(cells: &Cells) -> Result<(), Error> {
-    let mut owners = HashMap::new();
-    for (cell, number) in cells.gateway_ports() {
-        if let Some(other) = owners.insert(number, cell.clone()) {
-            let why = format!("{other} has the gateway_port {number}, too");
-            return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
-        }
-    }
-    Ok(())
 }
 
 /// Returns the root of `cell` on each of its ensembles.

@@ -318,7 +318,7 @@ impl GatewayBuilder {
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
         problems.extend(self.cells.wrong_local_cell());
-        problems.extend(super::open_ports::check_numbers(&self.cells).err());
+        problems.extend(check::check_ports(&self.cells).err());
         problems.extend(check::check(&self.cells, &self.cells.listed(), scope).await);
         if !demands_certificates {
             let known = self.cells.known();

@@ -145,7 +145,9 @@ fn check_originals(journal: &Journal, id: u64) -> Result<(), Error> {
         let first = reverted
             .last()
             .map_or(change.header.copied_by, |first| journal.list(*first)?.header.copied_by);
-        if first == Some(id) && reverted.len() % 2 == 0 && change.ending != Some(Ending::RolledBack)
+        if first == Some(id)
+            && reverted.len().is_multiple_of(2)
+            && change.ending != Some(Ending::RolledBack)
         {
             return Err(refusal(format!(
                 "it has made the copies of a move, whose originals may be gone; \
@@ -161,7 +163,7 @@ fn check_originals(journal: &Journal, id: u64) -> Result<(), Error> {
 fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
     let ids = journal.ids()?;
     let is_in_place = |it: &Listed| {
-        reverted_changes(journal, it).count() % 2 == 0
+        reverted_changes(journal, it).count().is_multiple_of(2)
             && !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
     };
     let listed = match id {
