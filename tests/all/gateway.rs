@@ -612,7 +612,10 @@ impl Reloadable {
     async fn start(config: Value) -> Reloadable {
         let file = std::env::temp_dir().join(format!("{}.json", fresh_root()));
         std::fs::write(&file, config.to_string()).unwrap();
-        let gateway = Gateway::builder(Cells::load(&file).unwrap()).bind("127.0.0.1:0").await;
+        // With a short tick, a pause of a busy machine would disconnect clients.
+        let options =
+            Gateway::builder(Cells::load(&file).unwrap()).with_tick(Duration::from_secs(60));
+        let gateway = options.bind("127.0.0.1:0").await;
         std::fs::remove_file(&file).unwrap();
         Reloadable { gateway: gateway.unwrap(), file }
     }

@@ -524,7 +524,7 @@ impl Rollout {
 
 /// Returns the first cell of those that are rolled back next, among the first `cells` of `plan`.
 ///
-/// A move goes back one cell at a time, so that the originals return before their copies are deleted.
+/// A move goes back one cell at a time, so that the originals are restored before their copies are deleted.
 fn last_wave(plan: &Plan, cells: usize) -> usize {
     if plan.is_move { cells.saturating_sub(1) } else { 0 }
 }
