@@ -78,7 +78,7 @@ def zk(*words, kill_after=None):
         counts["kills"] += 1
         return {}
     rows = [row for row in json.loads(output or "[]") if row["action"] != "keep"]
-    # The state of a cell is that of its edits, of which one that stays is enough.
+    # A cell's outcome is the most severe outcome of its edits.
     order = ["unchanged", "rolled back", "changed", "unknown"]
     return {row["cell"]: row["outcome"] for row in sorted(rows, key=lambda row: order.index(row["outcome"]))}
 
