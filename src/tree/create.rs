@@ -56,7 +56,7 @@ pub fn create_all(
     let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        create_with_ancestors(conn, path, data, &options, OPERATION).await
+        create_with_ancestors(conn, &TreePin::default(), path, data, &options, OPERATION).await
     }
 }
 
@@ -65,6 +65,7 @@ const OPERATION: &str = "create_all";
 /// Implements `create_all`. Errors name `operation`.
 async fn create_with_ancestors(
     conn: &dyn Conn,
+    pin: &TreePin,
     path: ZkPath,
     data: Bytes,
     options: &CreateOptions,
@@ -76,7 +77,7 @@ async fn create_with_ancestors(
     let leaf = MultiOp::Create { path: path.clone(), data, options: options.clone() };
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
-        match batch::send_one(conn, &TreePin::default(), leaf.clone()).await {
+        match batch::send_one(conn, pin, leaf.clone()).await {
             Ok(Reply::Created(path, stat)) => return Ok((path, stat)),
             Ok(_) => return Err(Error::unexpected_reply(operation, &path)),
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
@@ -90,11 +91,11 @@ async fn create_with_ancestors(
         let mut ops: Vec<MultiOp> =
             missing.into_iter().map(|path| ancestors::create(path, &directory)).collect();
         if !batch::fits_one_batch(ops.iter().chain([&leaf])) {
-            batch::write(conn, ops, operation).await?;
+            batch::write_pinned(conn, pin, ops, operation).await?;
             continue;
         }
         ops.push(leaf.clone());
-        match batch::send_batch(conn, &TreePin::default(), ops.clone()).await {
+        match batch::send_batch(conn, pin, ops.clone()).await {
             Ok(Reply::Multi(replies)) => {
                 return last_created(conn, replies, &path, operation)
                     .await
@@ -137,14 +138,19 @@ pub fn ensure_path(
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(ENSURE_PATH))?;
-        lost_write::repeat(|| create_if_missing(conn, &path)).await
+        ensure_pinned_path(conn, &TreePin::default(), &path).await
     }
+}
+
+/// Like [`ensure_path`], for the tree of `pin`.
+pub async fn ensure_pinned_path(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
+    lost_write::repeat(|| create_if_missing(conn, pin, path)).await
 }
 
 const ENSURE_PATH: &str = "ensure_path";
 
 /// One attempt of `ensure_path`.
-async fn create_if_missing(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+async fn create_if_missing(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
     for exists in ancestors::exist(conn, std::slice::from_ref(path), ENSURE_PATH).await? {
         match exists {
             Ok(true) => return Ok(()),
@@ -154,7 +160,8 @@ async fn create_if_missing(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         }
     }
     let options = CreateOptions::from(Mode::Persistent);
-    match create_with_ancestors(conn, path.clone(), Bytes::new(), &options, ENSURE_PATH).await {
+    match create_with_ancestors(conn, pin, path.clone(), Bytes::new(), &options, ENSURE_PATH).await
+    {
         // Another client has created it.
         Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => Ok(()),
         made => made.map(drop),
@@ -252,7 +259,9 @@ pub fn put(
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
                 Err(err) => return Err(err.with_op(OPERATION)),
             }
-            match create_with_ancestors(conn, path.clone(), data.clone(), &options, OPERATION).await
+            let pin = TreePin::default();
+            match create_with_ancestors(conn, &pin, path.clone(), data.clone(), &options, OPERATION)
+                .await
             {
                 Ok((_, stat)) => return Ok(stat),
                 Err(err) if err.kind() == ErrorKind::NodeExists && err.path() == path.as_str() => {}

@@ -23,7 +23,7 @@
 
 mod ancestors;
 pub(crate) mod batch;
-mod create;
+pub(crate) mod create;
 mod create_many;
 pub(crate) mod cut;
 pub(crate) mod diff;
@@ -35,7 +35,7 @@ pub(crate) mod origin;
 mod path_filter;
 pub(crate) mod pin;
 pub(crate) mod read;
-mod remove;
+pub(crate) mod remove;
 pub(crate) mod scan;
 pub(crate) mod stats;
 mod versions;

@@ -57,34 +57,39 @@ pub fn remove_all(
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
-        let mut tally = Tally::default();
-        let mut interruptions = 0;
-        loop {
-            let before = tally.removed;
-            let Err(err) = remove(conn, &pin, &path, &mut tally).await else {
-                return Ok(tally.total());
-            };
-            let has_written = tally.total() > 0;
-            let err = err.after_write_if(has_written);
-            interruptions = if tally.removed > before { 1 } else { interruptions + 1 };
-            if !is_interrupted(&err) || interruptions > MAX_INTERRUPTIONS {
-                return Err(err);
+        remove_pinned(conn, &pin, &path).await
+    }
+}
+
+/// Like [`remove_all`], with a `pin` that was taken at `path`.
+pub async fn remove_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<usize> {
+    let mut tally = Tally::default();
+    let mut interruptions = 0;
+    loop {
+        let before = tally.removed;
+        let Err(err) = remove(conn, pin, path, &mut tally).await else {
+            return Ok(tally.total());
+        };
+        let has_written = tally.total() > 0;
+        let err = err.after_write_if(has_written);
+        interruptions = if tally.removed > before { 1 } else { interruptions + 1 };
+        if !is_interrupted(&err) || interruptions > MAX_INTERRUPTIONS {
+            return Err(err);
+        }
+        let now = pin.sync(conn, path).and_then(|()| conn.exists(path)).await;
+        match (pin.czxid_of(path), now) {
+            // Nothing was sent, so the next attempt is as good as the first.
+            (_, Ok(None)) if !has_written => {}
+            (Some(original), Ok(Some(now))) if now.czxid == original => {}
+            (_, Ok(None)) => return Ok(tally.total()),
+            (Some(_), Ok(Some(_))) => {
+                let is_replaced = has_stable_czxids(conn, path).await.unwrap_or(false);
+                return if is_replaced { Ok(tally.total()) } else { Err(err) };
             }
-            let now = pin.sync(conn, &path).and_then(|()| conn.exists(&path)).await;
-            match (pin.czxid_of(&path), now) {
-                // Nothing was sent, so the next attempt is as good as the first.
-                (_, Ok(None)) if !has_written => {}
-                (Some(original), Ok(Some(now))) if now.czxid == original => {}
-                (_, Ok(None)) => return Ok(tally.total()),
-                (Some(_), Ok(Some(_))) => {
-                    let is_replaced = has_stable_czxids(conn, &path).await.unwrap_or(false);
-                    return if is_replaced { Ok(tally.total()) } else { Err(err) };
-                }
-                (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {
-                    return Err(other.with_op(OPERATION).after_write_if(has_written));
-                }
-                _ => return Err(err),
+            (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {
+                return Err(other.with_op(OPERATION).after_write_if(has_written));
             }
+            _ => return Err(err),
         }
     }
 }

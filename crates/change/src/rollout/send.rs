@@ -5,10 +5,11 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::future::{OptionFuture, join_all};
 use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
-use zkcells::tree::{Entry, ensure_path, remove_all};
+use zkcells::tree::Entry;
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{
-    Batch, TreePin, attribute_error, counter_step, get_all, send_batch, send_one,
+    Batch, TreePin, attribute_error, counter_step, ensure_pinned_path, get_all, remove_pinned,
+    send_batch, send_one,
 };
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
@@ -124,7 +125,7 @@ pub(super) async fn send_run(
     lengths: &[usize],
 ) -> Vec<Sent> {
     if let Some(MultiOp::Create { path, .. }) = edits.first().and_then(|edit| operation(edit))
-        && let Err(err) = create_cell_root(conn, &path).await
+        && let Err(err) = create_cell_root(conn, pin, &path).await
     {
         return vec![Err(err); edits.len()];
     }
@@ -140,9 +141,11 @@ pub(super) async fn send_run(
 
 /// Creates the node of a cell that has never been written, if `path` is directly below it. Plans leave it out, and also
 /// `/zk`, which is a plain node on a single ensemble.
-async fn create_cell_root(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+async fn create_cell_root(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
     match path.parent().filter(|parent| is_cell(parent) || is_cell(path)) {
-        Some(parent) if conn.exists(&parent).await?.is_none() => ensure_path(conn, parent).await,
+        Some(parent) if conn.exists(&parent).await?.is_none() => {
+            ensure_pinned_path(conn, pin, &parent).await
+        }
         _ => Ok(()),
     }
 }
@@ -208,8 +211,10 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
             pin.send(conn, Request::new(op, before.path.clone()))
         }
         (Edit::DeleteAll { path, .. }, _) => {
+            // The subtree is pinned first, so that the check covers the session to which its deletes are bound.
+            let subtree = TreePin::take(conn, path).await?;
             pin.sync(conn, path).await?;
-            return if_exists(remove_all(conn, path).await).map(|_| None);
+            return if_exists(remove_pinned(conn, &subtree, path).await).map(|_| None);
         }
         _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
     };

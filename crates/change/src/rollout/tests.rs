@@ -671,3 +671,39 @@ async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_n
         assert_eq!(state(&conn, "a").await, expected);
     }
 }
+
+#[tokio::test]
+async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
+    let jobs = path("a", "jobs");
+    for is_create in [true, false] {
+        // The address switches before this request of the rollout.
+        for switch_at in 0..8 {
+            let first = Arc::new(fleet().await);
+            let second = Arc::new(MemoryConn::new());
+            // Its nodes get other zxids, and its session another id.
+            second.create("/other", "", Mode::Persistent).await.unwrap();
+            tree::ensure_path(&second, jobs.child("theirs")).await.unwrap();
+            second.expire();
+            let before = tree::walk(&second, "/").await.unwrap();
+
+            let new = path("new", "node");
+            let (cell, edits) = if is_create {
+                ("new", plan_change(&first, &new, |_| Ok(Some("x"))).await.unwrap())
+            } else {
+                ("a", vec![Edit::DeleteAll { path: jobs.clone(), nodes: Some(2) }])
+            };
+            let pin = TreePin::take(&first, edits[0].path()).await.unwrap();
+            let mut rollout = Rollout::new(edits.into_iter().collect());
+            rollout.set_pin(cell, pin);
+            let other = second.clone();
+            let mut requests = 0;
+            let conn = Intercept::new(first).on(move |request| {
+                requests += 1;
+                (requests > switch_at).then(|| other.call(request.clone()))
+            });
+            let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
+            let after = tree::walk(&second, "/").await.unwrap();
+            assert_eq!(after, before, "{cell} {switch_at}: {report:?}");
+        }
+    }
+}
