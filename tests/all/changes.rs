@@ -443,6 +443,39 @@ async fn an_undo_restores_the_acl_of_a_secret_whose_node_was_restored_meanwhile(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_restore_a_secret_under_an_acl_that_a_later_undo_has_kept_open() {
+    let open = "zk acl set world:anyone:cdrwa $node";
+    for (later_changes, undos) in [
+        (format!("{open}; zk acl add ip:10.0.0.1:r $node"), "zk undo 4 --yes"),
+        (format!("{open}; zk rm $node"), "zk undo 4 --yes"),
+        ("zk rm $node; zk create $node public; zk rm $node".into(), "zk undo 5 --yes"),
+        (open.into(), "zk undo 3 --yes; zk undo 4 --yes"),
+    ] {
+        let fleet = Fleet::start().await;
+        let sh = |script: &str| {
+            fleet.sh(&format!("export ZK_AUTH=digest:ann; node=/zk/a/app/dir/leaf; {script}"))
+        };
+        let (code, _, stderr) = sh(&format!(
+            "echo ann:word > ann; zk acl set auth::cdrwa $node; zk set $node public
+            {later_changes}; {undos}"
+        ));
+        assert_eq!(code, Some(0), "{later_changes}: {stderr}");
+        let (_, stdout, stderr) = sh("zk undo 2 --yes");
+        assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf"), "public", "{later_changes}");
+        assert!((stdout + &stderr).contains("ACL has been changed"), "{later_changes}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_restores_data_after_later_acls_and_deletes_were_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("node=/zk/a/app/config; zk set $node []
+        zk acl add ip:10.0.0.1:r $node; zk acl add ip:10.0.0.2:r $node; zk rm $node
+        for change in 4 3 2 1; do zk undo $change --yes; done");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_stays_if_its_original_is_deleted_while_an_undo_asks() {
     let fleet = Fleet::start().await;
     fleet.ok("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk create -p /zk/a/app/dir/leaf data

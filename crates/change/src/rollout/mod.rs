@@ -73,6 +73,7 @@ pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
     missing_ancestors, plan_change, plan_create, plan_removal, read_with_acl,
 };
+pub(crate) use self::progress::AclVersion;
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
@@ -324,6 +325,13 @@ impl Rollout {
             if let Some(progress) = self.progress_of(receipt.cell()) {
                 progress.accept(receipt);
             }
+        }
+    }
+
+    /// Notes that the create or the ACL change of a later rollout with `receipt` has restored the ACL `earlier`.
+    pub(crate) fn note_restored_acl(&mut self, receipt: &Receipt, earlier: Option<AclVersion>) {
+        if let Some(progress) = self.progress_of(receipt.cell()) {
+            progress.note_restored_acl(receipt, earlier);
         }
     }
 

@@ -1,6 +1,6 @@
 //! What a rollout knows about its own writes, and how it recognizes them in a node.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
@@ -77,6 +77,19 @@ enum WrittenVersion {
     Acl(i32),
 }
 
+/// Identifies an ACL that the node at some path has had. An earlier ACL is less than a later one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct AclVersion {
+    czxid: i64,
+    aversion: i32,
+}
+
+impl AclVersion {
+    pub(crate) fn of(node: &Entry) -> Self {
+        AclVersion { czxid: node.stat.czxid, aversion: node.stat.aversion }
+    }
+}
+
 impl Receipt {
     /// Returns the receipt for the write that gave the node with this `czxid` its data `version`.
     pub(super) fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
@@ -106,6 +119,10 @@ impl Receipt {
         self.czxid
     }
 
+    pub(crate) fn is_of_acl(&self) -> bool {
+        matches!(self.version, WrittenVersion::Acl(_))
+    }
+
     pub(super) fn cell(&self) -> &str {
         cell_name(&self.path)
     }
@@ -120,6 +137,9 @@ pub(super) struct CellProgress {
     pub(super) states: Vec<EditState>,
     /// The keys of the receipts.
     receipts: HashSet<u64>,
+    /// For each ACL that a later undo or rollback has written, the earlier ACL that it restores, if that is known.
+    /// It is keyed by [`key_of`] a path and an [`AclVersion`].
+    restored_acls: HashMap<u64, Option<AclVersion>>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
@@ -151,6 +171,7 @@ impl CellProgress {
             cell,
             states,
             receipts: HashSet::new(),
+            restored_acls: HashMap::new(),
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
@@ -185,6 +206,16 @@ impl CellProgress {
 
     pub(super) fn accept(&mut self, receipt: &Receipt) {
         self.receipts.insert(key_of(receipt));
+    }
+
+    /// Notes that the create or the ACL change with `receipt` has restored the ACL `earlier`.
+    pub(super) fn note_restored_acl(&mut self, receipt: &Receipt, earlier: Option<AclVersion>) {
+        let aversion = match receipt.version {
+            WrittenVersion::Acl(aversion) => aversion,
+            WrittenVersion::Data(_) => 0,
+        };
+        let written = AclVersion { czxid: receipt.czxid, aversion };
+        self.restored_acls.insert(key_of((receipt.path(), written)), earlier);
     }
 
     fn has(&self, receipt: Receipt) -> bool {
@@ -256,9 +287,21 @@ impl CellProgress {
             .any(|czxid| self.has(Receipt::of_data(&node.path, czxid, 0)))
     }
 
-    /// Whether `node` has the ACL that it had as `before`, or one that has a receipt.
+    /// Whether `node` has the ACL that it had as `before`, or one that this rollout has written.
+    ///
+    /// A later undo may have restored such an ACL. But it may also have restored one that another client has set.
     pub(super) fn has_known_acl(&self, before: &Entry, node: &Entry) -> bool {
-        node.stat.aversion == before.stat.aversion || self.has_acl_receipt(node)
+        let path = &node.path;
+        let restored = |version| self.restored_acls.get(&key_of((path.as_str(), version)));
+        let mut version = AclVersion::of(node);
+        while version != AclVersion::of(before) {
+            match restored(version).or_else(|| restored(AclVersion { czxid: 0, ..version })) {
+                Some(Some(earlier)) if *earlier < version => version = *earlier,
+                Some(_) => return false,
+                None => return self.has(Receipt::of_acl(path, version.czxid, version.aversion)),
+            }
+        }
+        true
     }
 
     /// Like [`is_as_planned`], with two more conditions.
