@@ -6,7 +6,7 @@ pub use crate::cells::LOG_TARGET;
 pub use crate::cells::missing_root::TopLevel;
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;
-pub use crate::conn::global::relayed::{Primary, RelayedWrites};
+pub use crate::conn::global::relayed::Primary;
 pub use crate::conn::global::status::Report as ReplicationReport;
 pub use crate::conn::rebase::call as call_rebased;
 pub use crate::model::limits::largest_request;

@@ -73,7 +73,7 @@ pub fn is_above_cells(entry: &super::Entry) -> bool {
     (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
 }
 
-/// The virtual node whose children are the cells, on a `MetaConn` or on the main port of a gateway.
+/// The virtual node whose children are the cells, on a `MetaConn` or on the read port of a gateway.
 pub struct CellList(Option<ZkPath>);
 
 impl CellList {

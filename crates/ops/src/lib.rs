@@ -40,4 +40,3 @@ pub use model::{
     Check, CheckOptions, Finding, Lag, MemberState, MemberStatus, Report, Role, Severity, Target,
     Unchecked, Verdict,
 };
-pub use reservation::directory_acl;

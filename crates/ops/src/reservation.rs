@@ -30,11 +30,11 @@ const DIRECTORY: &str = "/zkcells/maintenance";
 /// The most reservations that are read. There is at most one, unless a client has written there by hand.
 const MAX_READ: usize = 10;
 
-/// Returns the ACL of `/zkcells`, and of the gateway's session records there. It is never more open than the cell's `acl`.
+/// Returns the ACL of `/zkcells`. It is never more open than the cell's `acl`.
 ///
-/// With credentials, their creator is the administrator, and anonymous clients can only add their records. Without
+/// With credentials, their creator is the administrator, and other clients can only read and add nodes. Without
 /// credentials, whoever administers the other nodes of the cell must be able to delete these, too.
-pub fn directory_acl(config: &CellConfig) -> Vec<Acl> {
+pub(crate) fn directory_acl(config: &CellConfig) -> Vec<Acl> {
     let mut acl = config.acl.clone().unwrap_or_else(Acl::open);
     if !config.auth.is_empty() {
         acl.retain(|entry| entry.scheme != "auth");

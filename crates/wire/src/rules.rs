@@ -7,17 +7,17 @@ use sha1::{Digest as _, Sha1};
 /// The longest TTL: servers store it in five bytes.
 pub const MAX_TTL_MILLIS: i64 = (1 << 40) - 1;
 
-/// The top two bytes of the session ids at a gateway's main port.
+/// The top two bytes of the session ids at a gateway's read port.
 ///
 /// In ZooKeeper's own ids they would mean server 127, started after 34 years of its clock.
 const GATEWAY_SESSION: i64 = 0x7fff << 48;
 
-/// Returns a session id for a gateway's main port, with the lowest 48 of `bits`.
+/// Returns a session id for a gateway's read port, with the lowest 48 of `bits`.
 pub fn gateway_session(bits: i64) -> i64 {
     GATEWAY_SESSION | (bits & ((1 << 48) - 1))
 }
 
-/// Whether the session `id` comes from a gateway's main port, which answers single reads from its cache.
+/// Whether the session `id` comes from a gateway's read port, which answers single reads from its cache.
 pub fn is_gateway_session(id: i64) -> bool {
     gateway_session(id) == id
 }

@@ -1,4 +1,4 @@
-//! What a proxy needs to relay frames to a replicated cell: its primary, and confirmation of writes.
+//! What a proxy needs to read from a replicated cell: its primary.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::GlobalConn;
 use super::nodes::Term;
 use super::route::Route;
 use super::witness::Purpose;
-use crate::model::{DEFAULT_TIMEOUT, ErrorKind, Moment, Op, Request, Result, ZkPath};
+use crate::model::{DEFAULT_TIMEOUT, ErrorKind, Moment, Op, Request, Result};
 
 /// The primary of a replicated cell, until the next promotion.
 #[derive(Clone)]
@@ -54,53 +54,6 @@ impl Primary {
         cell.check_term(&route, Purpose::Session, deadline).await
     }
 
-    /// Checks that a session that was just resumed on this primary may use its ephemeral nodes.
-    ///
-    /// Their creation may never have been confirmed, and a lock recipe looks for its node after a lost reply.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`check_session`](Self::check_session).
-    pub async fn check_resumed(&self, deadline: Moment) -> Result<()> {
-        let cell = &self.conn.0;
-        let route = self.route(deadline).await?;
-        if !cell.options.allow_stale_reads && route.identity.require > 0 {
-            // `check_session` has asked as many replicas.
-            return Ok(());
-        }
-        cell.check_grant(&route, deadline.min(Moment::after(DEFAULT_TIMEOUT))).await
-    }
-
-    /// Confirms the writes that another session has sent to this primary so far.
-    ///
-    /// # Errors
-    ///
-    /// `WrongEnsemble` if the primary is sealed or replaced, and `NotReplicated` or `NotSent` if too few replicas
-    /// have confirmed the writes at the deadline.
-    pub async fn confirm(self, writes: RelayedWrites, deadline: Moment) -> Result<()> {
-        let cell = &self.conn.0;
-        let route = self.route(deadline).await?;
-        if route.identity.sealed.is_some() {
-            return Err(cell.error(ErrorKind::WrongEnsemble, "the primary is sealed"));
-        }
-        let RelayedWrites { mut paths, creates_ephemeral } = writes;
-        paths.retain(|path| cell.options.is_replicated(path));
-        let request = Request {
-            session: Some(route.session.id()),
-            ..Request::new(Op::Sync, cell.options.home.clone()).with_deadline(deadline)
-        };
-        let required = if paths.is_empty() { 0 } else { cell.required(&route) };
-        let confirmed = async {
-            // This write is guarded, so it fails if the primary was sealed before.
-            let zxid = cell.announce(&route, &request, &paths).await?;
-            cell.wait_for((self.term, zxid), &paths, |have| have.len() >= required, deadline).await
-        };
-        if creates_ephemeral && required == 0 {
-            return tokio::try_join!(confirmed, cell.check_grant(&route, deadline)).map(drop);
-        }
-        confirmed.await
-    }
-
     /// Returns the route, if it still leads to this primary.
     async fn route(&self, deadline: Moment) -> Result<Arc<Route>> {
         let cell = &self.conn.0;
@@ -108,13 +61,4 @@ impl Primary {
         let route = route.ok().filter(|it| it.identity.term == self.term);
         route.ok_or_else(|| cell.error(ErrorKind::WrongEnsemble, "the primary is down or replaced"))
     }
-}
-
-/// Writes that a proxy has relayed to a primary.
-#[derive(Debug, Default)]
-pub struct RelayedWrites {
-    /// The persistent nodes that were written.
-    pub paths: Vec<ZkPath>,
-    /// Whether an ephemeral node was created, which may be a lock.
-    pub creates_ephemeral: bool,
 }

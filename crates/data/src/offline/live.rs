@@ -72,15 +72,6 @@ pub struct SubtreeCopy {
     pub ttl_node: Option<CopiedNode>,
 }
 
-/// What a copy has besides the subtree.
-#[derive(Clone, Debug)]
-pub struct Extras {
-    /// Further subtrees, as they are.
-    pub subtrees: Vec<ZkPath>,
-    /// A new node that everyone may read, with its data. Its parent must exist.
-    pub node: (ZkPath, Vec<u8>),
-}
-
 /// The tree and the sessions of a running server, with attention to one subtree. All methods block.
 ///
 /// It fails after a leader election, because a log may then end in transactions that were never committed.
@@ -328,22 +319,21 @@ impl LiveTree {
         Ok(())
     }
 
-    /// Returns a snapshot with the subtree, its ancestors, its quotas, `extras`, and all sessions.
+    /// Returns a snapshot with the subtree, its ancestors, its quotas, and all sessions.
+    ///
+    /// It also has the node `new_path` with `new_data`, which everyone may read.
     ///
     /// # Errors
     ///
     /// `BadData` if the subtree, or the parent of the new node, does not exist.
-    pub fn copy(&self, extras: &Extras) -> Result<SubtreeCopy, Error> {
+    pub fn copy(&self, new_path: &ZkPath, new_data: &[u8]) -> Result<SubtreeCopy, Error> {
         let missing =
             |path: &ZkPath| file_error(&self.directory, format!("the tree has no {path}"));
         let top = self.store.find(self.subtree.as_str()).ok_or_else(|| missing(&self.subtree))?;
-        let (new_path, new_data) = &extras.node;
         let parent = new_path.parent().and_then(|parent| self.store.find(parent.as_str()));
         let parent = parent.ok_or_else(|| missing(new_path))?;
-        let further = extras.subtrees.iter().map(ZkPath::to_string);
-        let further = further.chain([format!("{QUOTAS}{}", self.subtree)]);
-        let roots: Vec<NodeId> =
-            further.filter_map(|path| self.store.find(&path)).chain([top]).collect();
+        let quotas = self.store.find(&format!("{QUOTAS}{}", self.subtree));
+        let roots: Vec<NodeId> = quotas.into_iter().chain([top]).collect();
         let mut single = vec![ROOT];
         for start in roots.iter().copied().chain([parent]).chain(self.store.find(QUOTAS)) {
             single.extend(std::iter::successors(Some(start), |id| self.store.parent(*id)));

@@ -31,7 +31,7 @@ pub use self::deletion::Deletion;
 pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
-pub use self::live::{CopiedNode, Extras, LiveTree, Marker, SessionUse, SubtreeCopy, SubtreeWrite};
+pub use self::live::{CopiedNode, LiveTree, Marker, SessionUse, SubtreeCopy, SubtreeWrite};
 pub use self::log::{LoggedOp, Transaction};
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};

@@ -24,7 +24,7 @@ use zkcells::unstable::dialer;
 use zkcells::unstable::servers::ServerSession;
 use zkcells::unstable::split::{SplitPaths, State, is_allowed};
 use zkcells::{Address, CellConfig, Cells, Conn, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath};
-use zkcells_data::offline::{Extras, LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
+use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
 use self::new_servers::{NewServers, askers_of, compare};
 pub use self::new_servers::{ServerCommands, Shell};
@@ -163,8 +163,6 @@ pub struct Split {
 struct Copier {
     tree: Arc<Mutex<LiveTree>>,
     servers: NewServers,
-    /// The directory of the main port's records, without which its clients lose their sessions.
-    records: ZkPath,
     gateways: Gateways,
     /// What the start of the new servers is waiting for.
     awaited: Mutex<String>,
@@ -319,9 +317,8 @@ impl Copier {
 
     async fn copy(&self, paths: &SplitPaths, name: &str) -> Result<SubtreeCopy, Error> {
         let state = State::Arriving { copy: name.into() }.to_json();
-        let extras =
-            Extras { subtrees: vec![self.records.clone()], node: (paths.state.clone(), state) };
-        self.with_tree(move |tree| tree.copy(&extras)).await
+        let path = paths.state.clone();
+        self.with_tree(move |tree| tree.copy(&path, &state)).await
     }
 
     /// Returns the users of the subtree that no gateway has named so far.
@@ -498,7 +495,6 @@ impl Split {
         let mut copier = Copier {
             tree: Arc::new(Mutex::new(tree)),
             servers,
-            records: hosts.on_servers(&ZkPath::new("/zkcells/sessions")?),
             gateways: Gateways::default(),
             awaited: Mutex::default(),
             start: Duration::ZERO,

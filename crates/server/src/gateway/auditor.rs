@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use zkcells::Cells;
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
@@ -13,7 +12,6 @@ use super::audit::{AuditLog, new_line};
 use super::cell::Upstream;
 use super::meter::truncated;
 use super::paths::CONFIG;
-use super::relay::created_path;
 use super::state::Core;
 
 /// The result of a write that has succeeded, as far as its client was told.
@@ -107,11 +105,8 @@ pub(super) struct Auditor {
     log: Arc<AuditLog>,
     client: SocketAddr,
     identities: Vec<String>,
-    /// The session id that the client knows.
     session: Option<i64>,
     upstream: Option<Arc<Upstream>>,
-    /// The id of the session in the cell.
-    cell_session: Option<i64>,
     in_flight: VecDeque<SentWrite>,
     /// Whether the client has sent a SASL message since the server was last asked for its identities.
     has_new_sasl: bool,
@@ -122,6 +117,17 @@ fn parts_of(request: &Request) -> &[Request] {
     match request {
         Request::Multi { ops } => &ops.0,
         request => std::slice::from_ref(request),
+    }
+}
+
+/// Returns the path of the node that `response` says was created.
+fn created_path(response: &Response) -> Option<&str> {
+    match response {
+        Response::Create { path }
+        | Response::Create2 { path, .. }
+        | Response::CreateContainer { path, .. }
+        | Response::CreateTtl { path, .. } => Some(path),
+        _ => None,
     }
 }
 
@@ -138,20 +144,12 @@ impl Auditor {
             identities: Vec::new(),
             session,
             upstream: None,
-            cell_session: None,
             in_flight: VecDeque::new(),
             has_new_sasl: false,
         }))
     }
 
-    /// Notes that the client's requests go to the session `id` of `upstream`.
-    pub(super) fn in_session(mut self: Box<Self>, upstream: &Arc<Upstream>, id: i64) -> Box<Self> {
-        self.upstream = Some(upstream.clone());
-        self.cell_session = Some(id);
-        self
-    }
-
-    /// Notes the cell of a write that does not use the client's own session.
+    /// Notes the cell to which the client writes.
     pub(super) fn set_cell(&mut self, upstream: Arc<Upstream>) {
         self.upstream = Some(upstream);
     }
@@ -241,8 +239,7 @@ impl Auditor {
         self.in_flight.push_back(SentWrite { xid, op: request.op(), parts, identities });
     }
 
-    /// Returns the lines for the write that `reply` answers. Its client may never learn of it, and the replicas of its
-    /// cell may never get it.
+    /// Returns the lines for the write that `reply` answers. Its client may never learn of it.
     pub(super) fn on_reply(&mut self, reply: &RawReply) -> Option<Receipt> {
         if self.in_flight.front()?.xid != reply.xid {
             return None;
@@ -266,20 +263,14 @@ impl Auditor {
         Some(receipt)
     }
 
-    /// Logs a write that the gateway has answered itself. `root` is the cell that the port shows as `/`.
-    pub(super) fn on_refusal(
-        &self,
-        request: &Request,
-        root: Option<&str>,
-        result: &Result<Response, ErrorCode>,
-    ) {
-        let prefix = root.map(|cell| format!("{}/{cell}", Cells::PREFIX)).unwrap_or_default();
+    /// Logs a write that the read port has answered with `code`.
+    pub(super) fn on_refusal(&self, request: &Request, code: ErrorCode) {
         let part = |op: &Request| {
             let path = if op.op() == OpCode::Reconfig { Some(CONFIG) } else { op.path() };
-            AuditedOp::new(op.op(), &[&prefix, path.unwrap_or_default()].concat())
+            AuditedOp::new(op.op(), path.unwrap_or_default())
         };
         let parts: Vec<_> = parts_of(request).iter().map(part).collect();
-        self.write(request.op(), &parts, name_of(result));
+        self.write(request.op(), &parts, name_of(&Err(code)));
     }
 
     /// Logs one line for each of the `parts` of a request for `op` that changes a node.
@@ -294,8 +285,7 @@ impl Auditor {
             .with("client", self.client)
             .with("identities", self.identities.get(..identities))
             .with("session", self.session.map(id))
-            .with("cell", self.upstream.as_ref().map(|upstream| upstream.name()))
-            .with("cell_session", self.cell_session.map(id));
+            .with("cell", self.upstream.as_ref().map(|upstream| upstream.name()));
         Receipt { log: self.log.clone(), common, op, parts, result: OUTCOME_UNKNOWN }
     }
 }

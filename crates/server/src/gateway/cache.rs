@@ -1,19 +1,20 @@
 //! The cache of a shared link, and the watches of the clients that use it.
 //!
-//! Rule 6: an entry is kept only while the link has a data watch and a child watch on its node, so any change
+//! Rule 3: an entry is kept only while the link has a data watch and a child watch on its node, so any change
 //! invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use zkcells::{EventKind, Moment, Stat, ZkPath};
 use zkcells_wire::ErrorCode;
-use zkcells_wire::server::watch_table::{Kinds, List, WatchTable};
+use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
 use super::peer::{Mail, Peer};
-use super::written::hash_of;
+use super::position::Tag;
 
 /// The memory overhead of a node, in bytes, excluding its path and data.
 const NODE_OVERHEAD: usize = 400;
@@ -23,6 +24,13 @@ const CHILD_BYTES: usize = 100;
 
 /// How many paths one period of [`RecentReads`] holds.
 const MAX_RECENT_READS: usize = 200_000;
+
+/// Returns a hash of `path` that is the same in each run.
+pub(super) fn hash_of(path: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(path.as_bytes());
+    hasher.finish()
+}
 
 /// What a read returns besides the stat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +85,6 @@ pub(super) struct Freshness {
     pub(super) at: Moment,
     /// The sequence number of a reply of the link.
     pub(super) reply: u64,
-    pub(super) zxid: i64,
 }
 
 /// How many paths a client watches, and their size in bytes.
@@ -102,7 +109,7 @@ impl std::iter::Sum for WatchUsage {
     }
 }
 
-/// Rule 13: the paths that were read a short while ago, and are worth caching at their next read.
+/// Rule 9: the paths that were read a short while ago, and are worth caching at their next read.
 #[derive(Default)]
 pub(super) struct RecentReads {
     current: HashSet<u64>,
@@ -133,8 +140,6 @@ impl RecentReads {
 /// A read of a node that the link has sent.
 struct Fetch {
     part: Part,
-    /// Its reply shows all writes up to this zxid.
-    covers: i64,
     waiters: Vec<(CacheReader, WantedWatch)>,
 }
 
@@ -217,8 +222,7 @@ impl LinkCache {
     ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
         let node = self.nodes.get_mut(path)?;
         let fetched = node.fetched;
-        let is_fresh =
-            fetched.at > least.at && fetched.reply > least.reply && fetched.zxid >= least.zxid;
+        let is_fresh = fetched.at > least.at && fetched.reply > least.reply;
         let entry = node.entry.as_ref().filter(|_| is_fresh)?;
         node.was_hit = true;
         let Some(stat) = node.stat else { return Some(Err(ErrorCode::NO_NODE)) };
@@ -287,15 +291,14 @@ impl LinkCache {
         }
     }
 
-    /// Adds `waiter` to a fetch in flight that shows all writes up to `zxid`. Returns `false` if there is none.
+    /// Adds `waiter` to a fetch in flight. Returns `false` if there is none.
     pub(super) fn join_fetch(
         &mut self,
         (path, part): (&str, Part),
-        zxid: i64,
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> bool {
         let mut fetches = self.nodes.get_mut(path).into_iter().flat_map(|node| &mut node.fetches);
-        let Some(fetch) = fetches.find(|it| it.part == part && it.covers >= zxid) else {
+        let Some(fetch) = fetches.find(|it| it.part == part) else {
             return false;
         };
         fetch.waiters.extend(waiter);
@@ -321,7 +324,7 @@ impl LinkCache {
             weight: 0,
         });
         node.fetches.reserve_exact(1);
-        node.fetches.push_back(Fetch { part, covers: sent.zxid, waiters: Vec::from_iter(waiter) });
+        node.fetches.push_back(Fetch { part, waiters: Vec::from_iter(waiter) });
         (path, if node.stat.is_some() { node.armed } else { Kinds::NONE })
     }
 
@@ -336,11 +339,11 @@ impl LinkCache {
     pub(super) fn finish_fetch(&mut self, path: &Arc<str>, found: &ReadResult, fetched: Freshness) {
         self.unweigh(path);
         let Some(node) = self.nodes.get_mut(path) else { return };
-        let Some(Fetch { part, covers, waiters }) = node.fetches.pop_front() else { return };
+        let Some(Fetch { part, waiters }) = node.fetches.pop_front() else { return };
         node.fetches.shrink_to_fit();
         let seen = node.stat;
         let mut entry = node.entry.take();
-        node.fetched = Freshness { zxid: fetched.zxid.max(covers), ..fetched };
+        node.fetched = fetched;
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
             node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
             entry = entry.filter(|_| node.stat == seen).or_else(|| Some(CachedParts::default()));
@@ -409,8 +412,10 @@ impl LinkCache {
         let missed = match (seen, now) {
             (None, None) => [None, None],
             (None, Some(_)) => [Some(EventKind::Created), None],
-            (Some(seen), Some(now)) if seen.czxid == now.czxid => [
-                (seen.mzxid != now.mzxid).then_some(EventKind::DataChanged),
+            // After a restore, the same zxids can belong to other writes.
+            (Some(seen), Some(now)) if (seen.czxid, seen.ctime) == (now.czxid, now.ctime) => [
+                ((seen.mzxid, seen.mtime) != (now.mzxid, now.mtime))
+                    .then_some(EventKind::DataChanged),
                 now.has_other_children_than(&seen).then_some(EventKind::ChildrenChanged),
             ],
             (Some(_), _) => [Some(EventKind::Deleted), None],
@@ -503,8 +508,28 @@ impl LinkCache {
         })
     }
 
-    /// Drops all nodes. There must be no watches.
+    /// Returns the watches that the link has set, which a new link must set again.
+    pub(super) fn armed_watches(&self) -> WatchLists {
+        let mut watches = Vec::new();
+        for (path, node) in &self.nodes {
+            let lists: &[List] =
+                if node.stat.is_some() { &[List::Data, List::Child] } else { &[List::Exist] };
+            let armed = lists.iter().filter(|list| node.armed.has(list.kinds()));
+            watches.extend(armed.map(|list| (*list, path.to_string())));
+        }
+        // A seed of the simulation must repeat its run.
+        watches.sort_by(|one, other| one.1.cmp(&other.1));
+        watches.into_iter().collect()
+    }
+
+    /// Drops all nodes and all watches, and tells the clients that had some.
     pub(super) fn clear(&mut self) {
+        for (key, Subscriber { peer, route, .. }) in &self.subscribers {
+            if self.watch_usage(*key).paths > 0 {
+                peer.post(Mail::WatchesLost(*route));
+            }
+        }
+        self.watches = WatchTable::default();
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();
         self.nodes = HashMap::new();
@@ -578,19 +603,14 @@ impl LinkCache {
         }
     }
 
-    /// Rule 10: drops all watches, because events may be lost from now on, and tells all clients.
+    /// Forgets the fetches in flight, and tells all clients. Their watches stay, for the next link to restore.
     pub(super) fn announce_break(&mut self) {
-        for (key, Subscriber { peer, route, .. }) in &self.subscribers {
-            if self.watch_usage(*key).paths > 0 {
-                peer.post(Mail::WatchesLost(*route));
-            }
-            peer.post(Mail::LinkDown(*route));
-        }
-        self.watches = WatchTable::default();
+        self.nodes.values_mut().for_each(|node| node.fetches.clear());
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkDown(it.route)));
     }
 
-    pub(super) fn announce_recovery(&self) {
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkUp(it.route)));
+    pub(super) fn announce_recovery(&self, tag: Option<Tag>) {
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkUp(it.route, tag)));
     }
 
     pub(super) fn cut_all(&self) {

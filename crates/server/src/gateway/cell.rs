@@ -1,6 +1,6 @@
 //! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,25 +11,21 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{Backoff, Primary, RelayedWrites, dialer};
+use zkcells::unstable::{Backoff, Primary, dialer};
 use zkcells::{
     Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
-    Moment, ZkPath,
+    Moment,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 
-use super::directory::Directory;
 use super::fence::{self, Arrival, Fence};
 use super::http_source::HttpSources;
 use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
 use super::log::Warnings;
 use super::paths::Mount;
 use super::peer::Peer;
-use super::record::{Meaning, OWN_TOP};
-use super::relay::Unconfirmed;
 use super::shared_link::{Phase, SharedLink, SharedReply};
 use super::tls::ListenerTls;
-use super::written::WrittenPaths;
 use crate::connection::ServerState;
 use crate::limits::Limits;
 
@@ -39,8 +35,6 @@ pub(super) struct GatewaySettings {
     /// The longest session timeout that the gateway grants: 20 ticks.
     pub(super) max_timeout: Duration,
     pub(super) local: Option<CellName>,
-    /// Without them, no client needs the directory of records.
-    pub(super) has_zookeeper_ports: bool,
     pub(super) tls: Option<Arc<ListenerTls>>,
     /// The total size of all caches, in bytes.
     pub(super) cached_bytes: Arc<AtomicU64>,
@@ -137,9 +131,8 @@ pub(super) struct Upstream {
     /// The cell at `/`.
     pub(super) as_root: Arc<Mount>,
     pub(super) shared: SharedLink,
-    /// All cells with the same list of servers share it.
-    pub(super) written: Arc<WrittenPaths>,
-    pub(super) directory: Directory,
+    /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
+    pub(super) meaning: String,
     /// `None` for a cell that `zk split` cannot move.
     pub(super) fence: Option<Arc<Fence>>,
     pub(super) dialer: LinkDialer,
@@ -147,11 +140,8 @@ pub(super) struct Upstream {
     /// The chroot of the address; empty if there is none.
     chroot: String,
     primary: Option<Primary>,
-    /// The longest session timeout that the cell grants, in milliseconds.
-    max_timeout: AtomicU64,
     /// Why the last attempt to connect the shared link has failed.
     obstacle: Mutex<Option<Obstacle>>,
-    is_started: AtomicBool,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
@@ -170,12 +160,6 @@ impl Drop for Subscription {
 /// The cell cannot be reached.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unavailable;
-
-/// Whether two addresses have a server in common.
-pub(super) fn has_same_servers(one: &Address, other: &Address) -> bool {
-    let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
-    one.hosts().iter().any(|host| other.hosts().contains(host))
-}
 
 /// Returns the refusal of a link to a primary that may have been replaced.
 fn unchecked(err: &Error) -> Refusal {
@@ -224,31 +208,17 @@ impl Upstream {
         let is_local = settings.local.as_ref() == Some(&config.name);
         let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
         let names = names.map(|name| Cells::path_of(&name).as_str().to_string()).collect();
-        let meaning = |local: Option<&str>| Meaning {
-            cell: config.name.to_string(),
-            epoch: primary.as_ref().map_or(0, Primary::epoch),
-            root: root_on(&config.address, &config),
-            local: local.map(String::from),
-        };
-        let own_top = [&chroot, OWN_TOP].concat();
+        let root = root_on(&config.address, &config);
+        let epoch = primary.as_ref().map_or(0, Primary::epoch);
+        let local = settings.local.as_ref().map_or("", CellName::as_str);
         let mut all = settings.upstreams.lock();
         all.retain(|known| known.strong_count() > 0);
-        let mut others = all.iter().filter_map(Weak::upgrade);
-        let twin = others.find(|other| has_same_servers(&other.config.address, &config.address));
-        let written = twin.map(|twin| twin.written.clone()).unwrap_or_default();
         let upstream = Arc::new(Upstream {
-            in_tree: Mount::new(
-                names,
-                meaning(settings.local.as_ref().map(CellName::as_str)),
-                &own_top,
-            ),
-            as_root: Mount::new(vec![String::new()], meaning(Some("/")), &own_top),
-            shared: SharedLink::new(settings.clone(), written.clone(), Moment::now())
-                .with_fence(fence.clone()),
-            directory: Directory::default(),
-            max_timeout: AtomicU64::new(u64::MAX),
+            meaning: format!("{} {epoch} {root} {local}", config.name),
+            in_tree: Mount::new(names, root.clone()),
+            as_root: Mount::new(vec![String::new()], root),
+            shared: SharedLink::new(settings.clone(), Moment::now()).with_fence(fence.clone()),
             obstacle: Mutex::default(),
-            is_started: AtomicBool::new(false),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
             root_state: Mutex::new(if primary.is_none() && config.may_lack_root() {
@@ -258,7 +228,6 @@ impl Upstream {
             }),
             settings: settings.clone(),
             fence,
-            written,
             chroot,
             dialer,
             primary,
@@ -298,13 +267,9 @@ impl Upstream {
         self.shared.status().down_since().is_none()
     }
 
-    /// Whether the first attempt to reach the cell, and to prepare it for clients, is over.
+    /// Whether the first attempt to reach the cell is over.
     pub(super) fn is_started(&self) -> bool {
-        self.is_started.load(Ordering::Relaxed) || self.shared.status().phase == Phase::Down
-    }
-
-    pub(super) fn set_started(&self) {
-        self.is_started.store(true, Ordering::Relaxed);
+        self.shared.status().phase != Phase::Starting
     }
 
     pub(super) fn set_obstacle(&self, obstacle: Option<Obstacle>) {
@@ -314,16 +279,6 @@ impl Upstream {
     /// Whether the servers have no quorum, but serve read-only clients.
     pub(super) fn is_read_only(&self) -> bool {
         *self.obstacle.lock() == Some(Obstacle::ReadOnly)
-    }
-
-    pub(super) fn max_timeout(&self) -> Duration {
-        Duration::from_millis(self.max_timeout.load(Ordering::Relaxed))
-    }
-
-    /// Notes that a server has granted no more than `timeout`.
-    pub(super) fn set_max_timeout(&self, timeout: Duration) {
-        self.max_timeout
-            .store(timeout.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     pub(super) fn has_certificate(&self) -> bool {
@@ -356,9 +311,6 @@ impl Upstream {
             return Err(full("too many open files"));
         };
         let link = self.dial(request, deadline).await?;
-        if let Some(primary) = self.primary.as_ref().filter(|_| request.session_id != 0) {
-            Box::pin(primary.check_resumed(deadline)).await.map_err(|err| unchecked(&err))?;
-        }
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
         let mut permit = LinkPermit { _file, settings: self.settings.clone(), listed: None };
         if let Some(fence) = &self.fence {
@@ -416,18 +368,6 @@ impl Upstream {
         }
     }
 
-    /// Waits until the shared link has been down for `patience`.
-    pub(super) async fn until_down_for(&self, patience: Duration) {
-        loop {
-            let changed = self.shared.status_changed.notified();
-            let down_since = self.shared.status().down_since();
-            let left = down_since.map_or(Duration::MAX, |since| since.plus(patience).remaining());
-            if timeout(left, changed).await.is_err() {
-                return;
-            }
-        }
-    }
-
     pub(super) fn root_state(&self) -> RootState {
         *self.root_state.lock()
     }
@@ -457,7 +397,7 @@ impl Upstream {
     /// Returns the requests that create the cell's root on an empty ensemble, the root last. They use the cell's `acl`.
     ///
     /// A missing chroot is not created, because it may be a typo.
-    pub(super) fn root_creates(&self) -> Vec<Request> {
+    fn root_creates(&self) -> Vec<Request> {
         let mut path = self.chroot.clone();
         let mount = self.config.mount();
         let create = |name| {
@@ -499,27 +439,7 @@ impl Upstream {
     }
 
     pub(super) fn is_replicated(&self) -> bool {
-        self.primary.is_some()
-    }
-
-    /// Waits until the replicas have all writes so far. Their paths are as on the servers.
-    pub(super) fn confirm(
-        self: &Arc<Self>,
-        writes: &Unconfirmed,
-    ) -> impl Future<Output = Result<(), Error>> + use<> {
-        let relative = |path: &String| match path.strip_prefix(&self.chroot)? {
-            "" => Some(ZkPath::root()),
-            rest => ZkPath::new(rest).ok(),
-        };
-        let paths = writes.paths.iter().filter_map(relative).collect();
-        let writes = RelayedWrites { paths, creates_ephemeral: writes.creates_ephemeral };
-        let upstream = self.clone();
-        async move {
-            let primary = upstream.primary.clone().ok_or(ErrorKind::WrongEnsemble)?;
-            let confirmed = primary.confirm(writes, Moment::after(DEFAULT_TIMEOUT)).await;
-            confirmed
-                .inspect_err(|err| upstream.warn(format_args!("a write was not confirmed: {err}")))
-        }
+        self.primary.is_some() || matches!(self.config.address, Address::Replicated(_))
     }
 }
 

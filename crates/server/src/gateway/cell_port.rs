@@ -8,14 +8,15 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::BufMut as _;
+use bytes::{BufMut as _, BytesMut};
 use zkcells::Moment;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists};
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
 
-use super::auditor::Auditor;
+use super::auditor::{Auditor, Receipt};
+use super::cache::hash_of;
 use super::cell::Upstream;
-use super::ends::{Arrival, Batch, ClientEnd, ExcessShare, LinkEnd};
+use super::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use super::meter::Meter;
 use super::paths::Translation;
 use super::peer::{Peer, SessionKind};
@@ -23,7 +24,6 @@ use super::relay::{Incoming, Relay};
 use super::state::Core;
 use super::stream::{ClientStream, has_left};
 use super::watch_change::WatchChange;
-use super::written::hash_of;
 use crate::socket::Socket;
 
 /// How long the servers may take for a handshake.
@@ -35,6 +35,8 @@ enum PortPurpose {
     Relay(i32, WatchChange),
     /// The client's request could not be decoded. A placeholder request keeps its place among the replies.
     Refuse(i32, ErrorCode),
+    /// It names the client's SASL identity, for which a request waits.
+    Identify,
 }
 
 /// The client's watches, by the hashes of their paths. They are kept only to be counted.
@@ -63,8 +65,12 @@ struct CellPortConnection {
     link: LinkEnd,
     translation: Translation,
     relay: Relay<PortPurpose>,
-    /// The frames that wait for the replicas of a replicated cell.
-    held: Batch,
+    has_who_am_i: bool,
+    /// The frames that the client's end has not taken yet, and the writes whose replies are among them.
+    output: BytesMut,
+    receipts: Vec<Receipt>,
+    /// The request that waits for the client's SASL identity. No later request is read meanwhile.
+    waiting: Option<Box<(Request, PortPurpose)>>,
     watches: WatchCount,
     excess: ExcessShare,
 }
@@ -75,21 +81,12 @@ pub(super) async fn serve(
     upstream: Arc<Upstream>,
     peer: Arc<Peer>,
     socket: Socket<ClientStream>,
-    mut request: ConnectRequest,
+    request: ConnectRequest,
 ) {
     *peer.kind.lock() = SessionKind::CellPort;
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Moment::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root()).await;
-    if upstream.is_replicated() && request.last_zxid_seen > 0 {
-        // After a promotion, servers would refuse a client that is ahead forever, and never report its session as
-        // expired.
-        let sync = [Request::Sync { path: "/".into() }];
-        let synced = Box::pin(upstream.call(&sync, deadline)).await;
-        if synced.iter().flatten().any(|synced| synced.reply.zxid < request.last_zxid_seen) {
-            request.last_zxid_seen = 0;
-        }
-    }
     // After a pause of this process, the client may use another gateway, and must keep its session there.
     if has_left(&socket) {
         return;
@@ -103,8 +100,8 @@ pub(super) async fn serve(
     };
     upstream.shared.detach(peer.key);
     let mut client = ClientEnd::new(socket, Meter::new(&core, &peer, Some(upstream.name())));
-    let mut greeting = Batch::default();
-    raw::put_frame(&mut greeting.frames, |to| to.put_slice(&link.greeting));
+    let mut greeting = BytesMut::new();
+    raw::put_frame(&mut greeting, |to| to.put_slice(&link.greeting));
     client.send(greeting);
     let Some(session) = link.session().filter(|session| session.timeout > 0) else {
         return client.close().await;
@@ -112,12 +109,18 @@ pub(super) async fn serve(
     *peer.session.lock() = (session.session_id, session.timeout.into());
     // The servers close an idle link much sooner, unless they are frozen.
     let idle_limit = link.timeout() * 2;
-    let auditor = Auditor::new(&core, peer.address, Some(session.session_id));
+    let mut auditor = Auditor::new(&core, peer.address, Some(session.session_id));
+    if let Some(auditor) = &mut auditor {
+        auditor.set_cell(upstream.clone());
+    }
     let mut connection = CellPortConnection {
         translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
-        relay: Relay::new(&upstream, (session.session_id, link.has_who_am_i), auditor),
-        link: LinkEnd::new((link, permit), upstream),
-        held: Batch::default(),
+        relay: Relay::new(&upstream).with_auditor(auditor, link.has_who_am_i),
+        has_who_am_i: link.has_who_am_i,
+        link: LinkEnd::new(link, permit),
+        output: BytesMut::new(),
+        receipts: Vec::new(),
+        waiting: None,
         watches: WatchCount { kinds: HashMap::new(), limit: core.options.max_watches },
         excess: ExcessShare::new(core.excess_bytes.clone()),
         core,
@@ -150,7 +153,7 @@ impl CellPortConnection {
     }
 
     fn unsent(&self) -> usize {
-        self.client.unsent() + self.held.frames.len()
+        self.client.unsent() + self.output.len()
     }
 
     /// Moves frames in both directions. Returns whether there were any.
@@ -165,7 +168,6 @@ impl CellPortConnection {
         // Also the last requests of a client that has left must be sent, such as `closeSession`.
         let mut is_active = self.link.flush(&mut self.relay, cx)?;
         is_active |= forwarded?;
-        self.release();
         while self.unsent() <= self.core.options.limits.unsent
             && let Poll::Ready(arrival) = self.link.poll_next(cx)?
         {
@@ -190,16 +192,15 @@ impl CellPortConnection {
     }
 
     fn release(&mut self) {
-        if !self.relay.is_unconfirmed() {
-            self.client.send(std::mem::take(&mut self.held));
-        }
+        self.client.send(std::mem::take(&mut self.output));
+        self.client.log_when_sent(self.receipts.drain(..));
     }
 
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let now = Moment::now();
         let mut count = 0;
         let mut has_read = false;
-        while !self.relay.is_full() && !self.client.meter.is_paused(cx) {
+        while self.waiting.is_none() && !self.relay.is_full() && !self.client.meter.is_paused(cx) {
             let payload = self.client.socket.next_frame(self.core.options.limits.frame);
             let Some(payload) = payload.inspect_err(|_| self.client.meter.on_invalid_frame())?
             else {
@@ -220,7 +221,7 @@ impl CellPortConnection {
                 Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
                 Err(code) => PortPurpose::Refuse(xid, *code),
             };
-            let mut request =
+            let request =
                 decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
             if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)
                 && let Some((lists, _)) = WatchLists::of(request.clone())
@@ -229,16 +230,25 @@ impl CellPortConnection {
                     self.watches.change(path, (list.kinds(), Kinds::NONE));
                 }
             }
-            let paths = self.translation.outbound(&mut request);
-            self.relay.send(request, paths, purpose, now);
+            if self.has_who_am_i && self.translation.needs_sasl_identity(&request) {
+                self.relay.send(Request::WhoAmI {}, Vec::new(), PortPurpose::Identify, now);
+                self.waiting = Some(Box::new((request, purpose)));
+            } else {
+                self.send(request, purpose, now);
+            }
             count += 1;
         }
         self.core.count_requests(&self.peer, count);
         Ok(has_read || count > 0)
     }
 
+    fn send(&mut self, mut request: Request, purpose: PortPurpose, now: Moment) {
+        let paths = self.translation.outbound(&mut request);
+        self.relay.send(request, paths, purpose, now);
+    }
+
     fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {
-        let output = &mut self.held.frames;
+        let output = &mut self.output;
         match incoming {
             Incoming::Event(zxid, mut event) => {
                 if let Some(path) = self.translation.mount.to_client(0, &event.path) {
@@ -255,7 +265,13 @@ impl CellPortConnection {
                     }
                     let request = (sent.op, &sent.paths[..]);
                     self.translation.put_reply(output, (xid, reply.zxid), request, &reply);
-                    self.held.receipts.extend(sent.receipt);
+                    self.receipts.extend(sent.receipt);
+                }
+                PortPurpose::Identify => {
+                    self.translation.on_who_am_i(&reply);
+                    if let Some((request, purpose)) = self.waiting.take().map(|it| *it) {
+                        self.send(request, purpose, Moment::now());
+                    }
                 }
                 PortPurpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
                     raw::put_reply(output, xid, -1, &Err(code));

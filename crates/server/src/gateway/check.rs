@@ -1,4 +1,4 @@
-//! Checks whether cells can be served: their servers, the directory of the records, and their ACLs.
+//! Checks whether cells can be served: their ports, their servers and their ACLs.
 //!
 //! Servers see the gateway's address and certificate, so all its clients get the permissions granted to either.
 
@@ -13,13 +13,11 @@ use zkcells::unstable::servers::Servers;
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
     Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn,
-    Mode, Moment, Perms, Tls, ZkPath, tree,
+    Moment, Tls, ZkPath, tree,
 };
-use zkcells_ops::directory_acl;
 use zkcells_wire::rules::in_network;
 
 use super::link::explain_full;
-use super::record::{DIRECTORY, OWN_TOP};
 
 /// The maximum number of concurrent ACL reads per cell.
 const MAX_CONCURRENT_READS: usize = 1000;
@@ -72,18 +70,7 @@ async fn check_cell(
             "its servers have no quorum, so only clients that allow read-only mode are served";
         return Err(Error::new("serve", top.as_str(), ErrorKind::NotSent).with_detail(why));
     }
-    check_acls(conn, &config, scope, problems).await?;
-    for (replica, address) in ensembles.into_iter().enumerate() {
-        let mut config_of_one = config.clone();
-        config_of_one.address = address;
-        config_of_one.replica = replica;
-        let ensemble = dialer::ensemble(&config_of_one)?;
-        problems.extend(check_directory(&*ensemble, &config).await.err());
-        problems.extend(check_ephemerals(&*ensemble, cell).await.err());
-        // If the server is unreachable, the session expires.
-        let _ = ensemble.close().await;
-    }
-    Ok(())
+    check_acls(conn, &config, scope, problems).await
 }
 
 /// Returns an error if `cell` rejects anonymous clients, but admits the gateway by its certificate alone.
@@ -129,63 +116,6 @@ async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Err
     }
     let err = Error::new("serve", Cells::path_of(&config.name).as_str(), ErrorKind::NotSent);
     Err(err.with_detail(explain_full(&survey.full)))
-}
-
-/// Fails if the ensemble refuses ephemeral nodes. The parent of the probe does not exist, so nothing is created.
-async fn check_ephemerals(ensemble: &dyn zkcells::Conn, cell: &CellName) -> Result<(), Error> {
-    let probe = ZkPath::new(DIRECTORY)?.child("missing").child("probe");
-    match ensemble.create(probe, "", Mode::Ephemeral).await {
-        Err(err) if err.kind() == ErrorKind::Unsupported => {
-            Err(err.with_op("serve").at(Cells::path_of(cell)))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Fails unless the clients that the cell's `acl` admits can store records, or the gateway can arrange that.
-async fn check_directory(ensemble: &dyn zkcells::Conn, config: &CellConfig) -> Result<(), Error> {
-    let wanted = directory_acl(config);
-    let problem = |why: &str| {
-        let wanted: Vec<_> = wanted.iter().map(ToString::to_string).collect();
-        let advice =
-            format!("create {DIRECTORY} on its servers with the ACL {}", wanted.join(", "));
-        let err = Error::new("serve", Cells::path_of(&config.name).as_str(), ErrorKind::Config);
-        Err(err.with_detail(format!("{why}; {advice}")))
-    };
-    let anyone =
-        |acl: &[Acl], perms| acl.iter().any(|it| it.scheme == "world" && it.perms.has(perms));
-    let may_delete = |acl: &[Acl]| anyone(acl, Perms::DELETE) || anyone(acl, Perms::ADMIN);
-    for path in [DIRECTORY, OWN_TOP, "/"] {
-        let (acl, stat) = match if_exists(ensemble.acl(path).await) {
-            Ok(Some(found)) => found,
-            Ok(None) => continue,
-            Err(err) if err.kind() == ErrorKind::NoAuth => Default::default(),
-            Err(err) => return Err(err),
-        };
-        return if stat.is_ephemeral() {
-            problem(&format!("{path} is ephemeral, so it cannot hold session records"))
-        } else if !anyone(&wanted, Perms::READ)
-            && !anyone(&acl, Perms::READ)
-            && (acl.is_empty() || config.auth.is_empty())
-        {
-            problem("the gateway has no credentials with which it can read session records")
-        } else if path != DIRECTORY {
-            let may_create =
-                anyone(&acl, Perms::CREATE) || !(config.auth.is_empty() || acl.is_empty());
-            if may_create {
-                Ok(())
-            } else {
-                problem("the gateway cannot create the directory of session records")
-            }
-        } else if may_delete(&acl) && !may_delete(&wanted) {
-            problem("any client can delete the session records of others")
-        } else if anyone(&wanted, Perms::CREATE) && !anyone(&acl, Perms::CREATE) {
-            problem("clients cannot store session records, so their sessions cannot move")
-        } else {
-            Ok(())
-        };
-    }
-    Ok(())
 }
 
 /// Adds an error for each node that grants permissions to the gateway.
@@ -271,7 +201,7 @@ pub(super) fn check_ports(cells: &Cells) -> Result<(), Error> {
     let mut owners = HashMap::new();
     for (cell, number) in cells.gateway_ports() {
         if let Some(other) = owners.insert(number, cell.clone()) {
-            let why = format!("{other} has the gateway_port {number}, too");
+            let why = format!("{other} has the gateway_port {number}, too; give each cell its own");
             return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
         }
     }

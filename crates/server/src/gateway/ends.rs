@@ -7,11 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
-use futures::future::{BoxFuture, FutureExt as _};
-use zkcells::Error;
 
 use super::auditor::Receipt;
-use super::cell::{LinkPermit, Upstream};
+use super::cell::LinkPermit;
 use super::link::{MAX_REPLY, ServerLink};
 use super::meter::Meter;
 use super::peer::Peer;
@@ -22,21 +20,6 @@ use crate::socket::Socket;
 
 /// How many bytes of replies all connections together may hold, beyond what each may always hold.
 const MAX_EXCESS_BYTES: usize = 256 << 20;
-
-/// Frames for a client.
-#[derive(Default)]
-pub(super) struct Batch {
-    pub(super) frames: BytesMut,
-    /// The writes whose replies are among the frames.
-    pub(super) receipts: Vec<Receipt>,
-}
-
-impl Batch {
-    pub(super) fn append(&mut self, other: Batch) {
-        self.frames.unsplit(other.frames);
-        self.receipts.extend(other.receipts);
-    }
-}
 
 /// The connection to a client.
 pub(super) struct ClientEnd {
@@ -58,11 +41,15 @@ impl ClientEnd {
     }
 
     /// Adds frames to the output.
-    pub(super) fn send(&mut self, batch: Batch) {
-        self.meter.on_output(&batch.frames);
-        self.socket.output.unsplit(batch.frames);
+    pub(super) fn send(&mut self, frames: BytesMut) {
+        self.meter.on_output(&frames);
+        self.socket.output.unsplit(frames);
+    }
+
+    /// Logs the writes of `receipts` once the socket has taken the output so far, which has their replies.
+    pub(super) fn log_when_sent(&mut self, receipts: impl Iterator<Item = Receipt>) {
         let end = self.written + self.unsent() as u64;
-        self.receipts.extend(batch.receipts.into_iter().map(|receipt| (end, receipt)));
+        self.receipts.extend(receipts.map(|receipt| (end, receipt)));
     }
 
     /// Writes as much of the output as possible now, and returns how much that was.
@@ -84,12 +71,6 @@ impl ClientEnd {
         }
     }
 
-    /// Drops the output of a client that has left.
-    pub(super) fn discard(&mut self) {
-        self.socket.output.clear();
-        self.receipts.clear();
-    }
-
     /// Sends the output, and closes the connection.
     pub(super) async fn close(&mut self) {
         let before = self.unsent();
@@ -101,8 +82,6 @@ impl ClientEnd {
 /// A link that belongs to one client.
 pub(super) struct LinkEnd {
     link: ServerLink,
-    upstream: Arc<Upstream>,
-    confirming: Option<BoxFuture<'static, Result<(), Error>>>,
     /// Frames that the relay has held back, and now takes again.
     released: VecDeque<Bytes>,
     _permit: LinkPermit,
@@ -116,8 +95,8 @@ pub(super) enum Arrival {
 }
 
 impl LinkEnd {
-    pub(super) fn new((link, _permit): (ServerLink, LinkPermit), upstream: Arc<Upstream>) -> Self {
-        LinkEnd { link, upstream, confirming: None, released: VecDeque::new(), _permit }
+    pub(super) fn new(link: ServerLink, _permit: LinkPermit) -> Self {
+        LinkEnd { link, released: VecDeque::new(), _permit }
     }
 
     /// Returns the size of the frames that have arrived, wholly or in part.
@@ -125,7 +104,7 @@ impl LinkEnd {
         self.link.socket.unread()
     }
 
-    /// Sends the output of `relay`, and has its writes confirmed. Returns whether frames may now pass that had to wait.
+    /// Sends the output of `relay`. Returns whether frames may now pass that had to wait.
     pub(super) fn flush<T>(
         &mut self,
         relay: &mut Relay<T>,
@@ -141,25 +120,11 @@ impl LinkEnd {
         if !socket.output.is_empty() {
             socket.write_all(cx)?;
         }
-        if let Some(writes) = relay.begin_confirmation() {
-            self.confirming = Some(self.upstream.confirm(&writes).boxed());
-        }
-        let Some(confirming) = &mut self.confirming else { return Ok(has_released) };
-        let is_confirmed = confirming.poll_unpin(cx).map_err(io::Error::other)?.is_ready();
-        if is_confirmed {
-            self.confirming = None;
-            relay.end_confirmation();
-        }
-        Ok(is_confirmed)
+        Ok(has_released)
     }
 
     /// Reads from the server.
-    ///
-    /// While writes are being confirmed, nothing is read, so that a busy client's replies are not held forever.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Arrival>> {
-        if self.confirming.is_some() {
-            return Poll::Pending;
-        }
         if let Some(payload) = self.released.pop_front() {
             return Poll::Ready(Ok(Arrival::Frame(payload)));
         }
@@ -169,9 +134,9 @@ impl LinkEnd {
         }
     }
 
-    /// Sends as much of the output of `relay` as the socket takes at once.
-    pub(super) fn send_last<T>(&mut self, relay: &mut Relay<T>) {
-        self.link.socket.output.unsplit(std::mem::take(&mut relay.output));
+    /// Sends as much of the output and of `frames` as the socket takes at once.
+    pub(super) fn send_last(&mut self, frames: BytesMut) {
+        self.link.socket.output.unsplit(frames);
         // The link is about to be dropped in any case.
         let _ = self.link.socket.write_all(&mut Context::from_waker(Waker::noop()));
     }

@@ -367,7 +367,7 @@ pub(super) async fn pass(
         let mut access = Access::Link(link);
         let watch = Request::Exists { path: fence.paths.state.to_string(), watch: true };
         if access.call(watch).await.map_err(|_| unreadable())?.code == ErrorCode::NO_NODE {
-            link.has_had_event = false;
+            link.events.clear();
             *fence.closed.lock() = None;
             return Ok(None);
         }

@@ -11,7 +11,7 @@ use zkcells::Moment;
 use zkcells::unstable::servers::{ProbedEnsemble, Servers, Stream};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
-    ConnectRequest, ConnectResponse, Hidden, OpCode, Request, parse_version, raw, xid,
+    ConnectRequest, ConnectResponse, Hidden, OpCode, Request, WatchEvent, parse_version, raw, xid,
 };
 
 use crate::connection;
@@ -32,14 +32,12 @@ pub(super) struct ServerLink {
     pub(super) socket: Socket<Box<dyn Stream>>,
     /// The server's reply to the handshake.
     pub(super) greeting: Bytes,
-    /// When the handshake was sent.
-    pub(super) opened: Moment,
     /// The server, unless the cell is in memory.
     pub(super) server: Option<SocketAddr>,
     /// Whether the server is known to answer `whoAmI`. Before 3.7, it closes the connection.
     pub(super) has_who_am_i: bool,
-    /// Whether [`call`](Self::call) has skipped an event.
-    pub(super) has_had_event: bool,
+    /// The events that [`call`](Self::call) has skipped, each with its zxid.
+    pub(super) events: Vec<(i64, WatchEvent)>,
 }
 
 /// Opens links to one ensemble.
@@ -105,7 +103,7 @@ pub(super) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
 pub(super) fn explain_full(hosts: &[String]) -> String {
     format!(
         "{} closes new connections at once, as a server does when maxClientCnxns or maxCnxns is reached; \
-         raise that setting, because each client that writes needs a connection from the gateway's address",
+         raise that setting, because each client of a cell port needs a connection from the gateway's address",
         hosts.join(", ")
     )
 }
@@ -113,18 +111,10 @@ pub(super) fn explain_full(hosts: &[String]) -> String {
 impl ServerLink {
     async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
         let mut socket = Socket::new(stream);
-        let opened = Moment::now();
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
-        Ok(ServerLink {
-            socket,
-            greeting,
-            opened,
-            server: None,
-            has_who_am_i: true,
-            has_had_event: false,
-        })
+        Ok(ServerLink { socket, greeting, server: None, has_who_am_i: true, events: Vec::new() })
     }
 
     /// Decodes the reply to the handshake. A read-only server may have sent something else.
@@ -145,10 +135,10 @@ impl ServerLink {
         loop {
             let frame = self.socket.frame(MAX_REPLY).await?;
             let reply = RawReply::split(frame).map_err(io::Error::other)?;
-            if reply.event().map_err(io::Error::other)?.is_none() {
-                return Ok(reply);
+            match reply.event().map_err(io::Error::other)? {
+                Some(event) => self.events.push((reply.zxid, event)),
+                None => return Ok(reply),
             }
-            self.has_had_event = true;
         }
     }
 }

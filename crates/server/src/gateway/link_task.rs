@@ -1,4 +1,7 @@
 //! The task of a cell: it connects the shared link, moves its bytes, and replaces it when it breaks.
+//!
+//! A new link resumes the session of the last one and sets its watches again, as a client does. Watchers are disconnected
+//! only if the cell may have been wiped or restored meanwhile.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -9,16 +12,17 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use zkcells::unstable::{Backoff, TopLevel};
-use zkcells::{Cells, DEFAULT_TIMEOUT, ErrorKind, Moment};
-use zkcells_wire::{ErrorCode, OpCode, Request, Response};
+use zkcells::{Cells, DEFAULT_TIMEOUT, ErrorKind, Moment, Stat};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
 
 use super::cell::{RootState, Upstream};
-use super::directory;
 use super::fence::{self, Destination};
 use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use super::log::OutageLog;
 use super::members;
-use super::record::is_transaction;
+use super::position::Tag;
+use super::shared_link::Continuity;
 
 /// How often a cell that enforces authentication is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,10 +36,33 @@ const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
 /// How often a missing root is looked for.
 const ROOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many children of an ensemble's root are tried as its [`Anchor`], and how many it may have to be listed at all.
+const MAX_ANCHOR_CANDIDATES: usize = 8;
+const MAX_LISTED_CHILDREN: i32 = 1000;
+
+/// The `czxid` and `ctime` of a node that identifies the tree of a cell. A wiped cell has another one.
+type Anchor = (i64, i64);
+
+/// What a link has found out about the history of its cell.
+#[derive(Clone)]
+struct Lineage {
+    session: ConnectResponse,
+    anchor: Option<Anchor>,
+    tag: Option<Tag>,
+}
+
+/// A shared link that is ready for clients.
+struct ReadyLink {
+    link: ServerLink,
+    /// The zxid of its server after a `sync`.
+    zxid: i64,
+    lineage: Lineage,
+    continuity: Continuity,
+}
+
 /// How a cell can be used.
 enum Connected {
-    /// Through this shared link, whose server has reached this zxid after a `sync`.
-    Link(Box<ServerLink>, i64),
+    Link(Box<ReadyLink>),
     /// The cell enforces authentication.
     Enforcing,
     Moved(Box<Destination>),
@@ -60,25 +87,21 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
     let shared = &upstream.shared;
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     let mut outage = OutageLog::new(upstream.name());
+    let mut last = None;
     loop {
-        let seen = [shared.last_transaction(), upstream.written.newest()];
-        let known = seen.into_iter().filter(|zxid| is_transaction(*zxid)).max().unwrap_or_default();
-        let connected = connect(upstream).await;
+        let connected = connect(upstream, last.as_ref()).await;
         if connected.is_ok() {
             outage.reached();
         }
         upstream.set_obstacle(connected.as_ref().err().map(|refusal| refusal.obstacle));
         match connected {
             Ok(Connected::Moved(destination)) => return *destination,
-            Ok(Connected::Link(link, zxid)) => {
+            Ok(Connected::Link(ready)) => {
+                let ReadyLink { link, zxid, lineage, continuity } = *ready;
                 backoff.reset();
-                if shared.on_connected(zxid, known, Moment::now()) {
-                    upstream.warn(format_args!(
-                        "its zxid went back from {known:#x} to {zxid:#x}, so it was restored or wiped; \
-                         the sessions that have written there expire"
-                    ));
-                }
-                let err = serve(upstream, *link).await;
+                shared.on_connected(zxid, lineage.tag, continuity, Moment::now());
+                last = Some(lineage);
+                let err = serve(upstream, link).await;
                 upstream.warn(format_args!(
                     "the connection to the cell was lost ({err}); reconnecting"
                 ));
@@ -87,7 +110,7 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
                 // An anonymous link cannot check it. The check at the start does, with credentials.
                 upstream.set_root_state(RootState::Usable);
                 shared.on_enforcing(Moment::now());
-                directory::prepare_visible(upstream).await;
+                last = None;
                 let is_up = tokio::select! {
                     is_up = stays_up(upstream) => is_up,
                     () = fence::attend_with_credentials(upstream) => true,
@@ -112,15 +135,11 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
 /// Serves clients through `link` until it breaks. Returns the reason.
 async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
     let server = link.server;
-    let frozen = async {
-        directory::prepare_visible(upstream).await;
-        until_frozen(upstream, server).await;
-    };
     let err = tokio::select! {
         biased;
         Err(err) = exchange(upstream, &mut link) => err,
         never = fence::attend(upstream) => match never {},
-        () = frozen => io::Error::other("its server is silent, and another one is not"),
+        () = until_frozen(upstream, server) => io::Error::other("its server is silent, and another one is not"),
     };
     upstream.shared.on_broken(Moment::now());
     err
@@ -176,19 +195,24 @@ async fn until_frozen(upstream: &Upstream, server: Option<SocketAddr>) {
     }
 }
 
-/// Connects to the cell. Waits while `zk split` has paused it.
-async fn connect(upstream: &Upstream) -> Result<Connected, Refusal> {
+/// Connects to the cell, in the session of the `last` link if that is alive. Waits while `zk split` has paused the cell.
+async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connected, Refusal> {
     let deadline = Moment::after(DEFAULT_TIMEOUT);
     if upstream.has_certificate() {
         upstream.learn_subjects(deadline).await;
     }
-    // Rule 5: requesting the longest timeout reveals what the cell grants.
-    let request = handshake(upstream.settings.max_timeout, None);
-    let mut link = upstream.dial(&request, deadline).await?;
+    let dial = async |session| {
+        upstream.dial(&handshake(upstream.settings.max_timeout, session), deadline).await
+    };
+    let session =
+        last.and_then(|last| Some((last.session.session_id, last.session.passwd.0.as_deref()?)));
+    let mut link = dial(session).await?;
+    if session.is_some() && link.timeout().is_zero() {
+        link = dial(None).await?;
+    }
     if link.timeout().is_zero() {
         return Err(Refusal::new("the server refused a new session"));
     }
-    upstream.set_max_timeout(link.timeout());
     match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
         Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => {
             let moved = fence::pass_with_credentials(upstream).await?;
@@ -198,43 +222,119 @@ async fn connect(upstream: &Upstream) -> Result<Connected, Refusal> {
             if let Some(destination) = fence::pass(upstream, &mut link).await? {
                 return Ok(Connected::Moved(Box::new(destination)));
             }
-            let zxid = await_root(upstream, &mut link, reply.zxid).await;
-            // The only watch of the link is the fence's.
-            match zxid.filter(|_| !link.has_had_event) {
-                Some(zxid) => Ok(Connected::Link(Box::new(link), zxid)),
-                None => Err(Refusal::new("the server did not complete a read")),
-            }
+            let ready = prepare(upstream, link, reply.zxid, last).await;
+            let ready = ready.ok_or_else(|| Refusal::new("the server did not complete a read"))?;
+            Ok(Connected::Link(Box::new(ready)))
         }
         _ => Err(Refusal::new("the server did not complete a sync")),
     }
 }
 
-/// Waits until the root is usable. Returns the last zxid of `link`, or `None` if the link fails.
-async fn await_root(upstream: &Upstream, link: &mut ServerLink, mut zxid: i64) -> Option<i64> {
+/// Makes `link`, whose server has reached `zxid`, the successor of the `last` one. Returns `None` if the link fails.
+async fn prepare(
+    upstream: &Upstream,
+    mut link: ServerLink,
+    zxid: i64,
+    last: Option<&Lineage>,
+) -> Option<ReadyLink> {
+    await_root(upstream, &mut link).await?;
+    let session = link.session()?;
+    let known = upstream.shared.last_transaction();
+    let is_behind = zxid < known;
+    let is_resumed = last.is_some_and(|last| last.session.session_id == session.session_id);
+    let (lineage, is_same_tree) = match last {
+        Some(last) if is_resumed && !is_behind => (last.clone(), true),
+        _ => {
+            let anchor = read_anchor(upstream, &mut link).await?;
+            // Gateways agree on the tag of a cell, unless one has lost its session: a restore keeps the anchor.
+            let tag = match (last, anchor) {
+                (None, Some(anchor)) => Some(Tag::of(&format!("{} {anchor:?}", upstream.meaning))),
+                _ => Tag::random(),
+            };
+            let has_same_anchor =
+                anchor.is_some() && last.is_some_and(|last| last.anchor == anchor);
+            (Lineage { session, anchor, tag }, has_same_anchor && !is_behind)
+        }
+    };
+    let mut zxid = zxid;
+    if is_same_tree {
+        for request in
+            upstream.shared.with_cache(|cache| cache.armed_watches()).into_requests(known)
+        {
+            call(&mut link, &request).await.filter(|reply| reply.code == ErrorCode::OK)?;
+        }
+        // Nodes may have changed between the requests. All their events come before this reply.
+        zxid = zxid.max(call(&mut link, &Request::Sync { path: "/".into() }).await?.zxid);
+    } else if last.is_some() {
+        upstream.warn("it may have been restored or wiped, so its watchers are disconnected");
+    }
+    let missed = std::mem::take(&mut link.events);
+    if let Some(fence) = &upstream.fence {
+        missed.iter().try_for_each(|(_, event)| fence.on_event(&event.path)).ok()?;
+    }
+    let continuity = if is_same_tree { Continuity::Restored(missed) } else { Continuity::Broken };
+    Some(ReadyLink { link, zxid, lineage, continuity })
+}
+
+/// Returns the reply to `request`; `None` if the link fails.
+async fn call(link: &mut ServerLink, request: &Request) -> Option<RawReply> {
+    timeout(DEFAULT_TIMEOUT, link.call(request)).await.ok()?.ok()
+}
+
+/// Reads the anchor of the cell, if it has one: its root, or else the first child that clients have created there.
+///
+/// Returns `None` if the link fails.
+async fn read_anchor(upstream: &Upstream, link: &mut ServerLink) -> Option<Option<Anchor>> {
+    let exists = |path| Request::Exists { path, watch: false };
+    let stat_of = |reply: RawReply| reply.split_stat().ok().map(|(_, stat)| stat);
+    // The nodes that a server creates for itself have no time.
+    let anchor_of =
+        |stat: Stat| (stat.ctime != 0 && !stat.is_ephemeral()).then_some((stat.czxid, stat.ctime));
+    let path = upstream.as_root.to_server("/").into_owned();
+    let Some(root) = stat_of(call(link, &exists(path.clone())).await?) else { return Some(None) };
+    if root.ctime != 0 || root.num_children > MAX_LISTED_CHILDREN {
+        return Some(anchor_of(root));
+    }
+    let listed = call(link, &Request::GetChildren { path, watch: false }).await?;
+    let Ok(Response::GetChildren { mut children }) = listed.decode(OpCode::GetChildren) else {
+        return Some(None);
+    };
+    children.sort_unstable();
+    for name in children.iter().take(MAX_ANCHOR_CANDIDATES) {
+        let path = upstream.as_root.to_server(&format!("/{name}")).into_owned();
+        if let Some(anchor) = stat_of(call(link, &exists(path)).await?).and_then(anchor_of) {
+            return Some(Some(anchor));
+        }
+    }
+    Some(None)
+}
+
+/// Waits until the root is usable. Returns `None` if the link fails.
+async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
     let pause = ROOT_POLL_INTERVAL.min(link.timeout() / 3);
     let root = upstream.below_chroot(upstream.config.mount().to().as_str());
     let exists = Request::Exists { path: root, watch: false };
     let list = Request::GetChildren { path: upstream.below_chroot("/"), watch: false };
     let zk_exists = Request::Exists { path: upstream.below_chroot(Cells::PREFIX), watch: false };
     while upstream.root_state() != RootState::Usable {
-        if link.has_had_event {
+        // The only watch of the link is the fence's.
+        if !link.events.is_empty() {
             return None;
         }
-        let found = timeout(DEFAULT_TIMEOUT, link.call(&exists)).await.ok()?.ok()?;
-        zxid = found.zxid;
+        let found = call(link, &exists).await?;
         match found.code {
             ErrorCode::OK | ErrorCode::NO_AUTH => break,
             ErrorCode::NO_NODE => {}
             _ => return None,
         }
-        let listed = timeout(DEFAULT_TIMEOUT, link.call(&list)).await.ok()?.ok()?;
+        let listed = call(link, &list).await?;
         let top_level = match listed.decode(OpCode::GetChildren) {
             Ok(Response::GetChildren { children }) => TopLevel::Names(children),
             Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
             Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
             _ => return None,
         };
-        let zk = timeout(DEFAULT_TIMEOUT, link.call(&zk_exists)).await.ok()?.ok()?;
+        let zk = call(link, &zk_exists).await?;
         let top_level = match zk.decode(OpCode::Exists) {
             Ok(Response::Exists { stat }) => top_level.without_empty_zk(Some(stat)),
             Err(ErrorCode::NO_AUTH | ErrorCode::NO_NODE) => top_level,
@@ -247,7 +347,7 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink, mut zxid: i64) -
         sleep(pause).await;
     }
     upstream.set_root_state(RootState::Usable);
-    Some(zxid)
+    Some(())
 }
 
 /// Probes a cell without a shared link for a while. Returns whether it was up all the time.

@@ -225,7 +225,6 @@ pub(super) fn render(core: &Core) -> String {
         ("num_alive_connections", status.connections.len() as u64),
         ("watch_count", status.watches as u64),
         ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
-        ("zkcells_gateway_unmovable_sessions", core.sessions.unmovable() as u64),
         ("zkcells_gateway_cache_bytes", core.cache_bytes_in_use()),
         (
             "zkcells_gateway_certificate_expiry_seconds",

@@ -10,12 +10,12 @@
 //! | `stream`, `tls` | How are the connections of clients encrypted? |
 //! | `cell`, `link`, `link_task` | How is a cell reached? |
 //! | `shared_link`, `cache`, `written` | How do readers share one session with a cell? |
-//! | `main_port` | How is a connection to the main port served? |
+//! | `main_port` | How is a connection to the read port served? |
 //! | `cell_port` | How is a connection to a cell port served? |
 //! | `ends`, `relay`, `paths`, `watch_change` | How do a client's own frames get to a cell and back? |
 //! | `record`, `directory`, `known_sessions` | How does another gateway find a client's sessions? |
 //! | `fence` | Is the cell still on these servers, or has `zk split` paused or moved it? |
-//! | `simulation` | Does the main port keep its promises under faults? |
+//! | `simulation` | Does the read port keep its promises under faults? |
 //! | `meter`, `metrics`, `top`, `rate_limit` | What do the clients cost, and who must wait? |
 //! | `log`, `auditor`, `audit` | What has happened, and who wrote what? |
 //! | `check` | Is it safe to serve these cells? |
@@ -27,12 +27,10 @@ mod cache;
 mod cell;
 mod cell_port;
 mod check;
-mod directory;
 mod ends;
 mod fence;
 mod http;
 mod http_source;
-mod known_sessions;
 mod link;
 mod link_task;
 mod log;
@@ -44,12 +42,13 @@ mod metrics;
 mod monitor;
 mod open_ports;
 mod options;
+mod password;
 mod paths;
 mod peer;
 mod port;
+mod position;
 mod proxy_protocol;
 mod rate_limit;
-mod record;
 mod relay;
 mod running_cell;
 mod shared_link;
@@ -61,7 +60,6 @@ mod stream;
 mod tls;
 mod top;
 mod watch_change;
-mod written;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,9 +72,9 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
-use self::open_ports::{CellPort, OpenPorts, PortNumbers};
+use self::open_ports::{OpenPorts, PortNumbers, check_writable};
 pub use self::options::GatewayBuilder;
-use self::state::{Core, PortKind};
+use self::state::{CellPort, Core, PortKind};
 pub(super) use self::stream::SecurePort;
 use self::stream::Service;
 use super::socket;
@@ -97,7 +95,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often unused state is dropped.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A running gateway: a ZooKeeper proxy that shows all cells to any client as `/zk/<cell>/…`.
+/// A running gateway: a ZooKeeper proxy for clients in any language.
+///
+/// Its read port shows all cells as `/zk/<cell>/…`, and rejects writes. A [cell port](Self::bind_cell) shows one cell
+/// as `/`, and behaves like its servers.
 ///
 /// Any number of gateways can serve the same cells, and need no coordination. The
 /// guide `etc/docs/gateway.md` lists how they differ from ZooKeeper.
@@ -157,7 +158,7 @@ impl Gateway {
         if let Some(tls) = core.settings.tls.clone() {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
         }
-        // The cells limit the session timeouts, which cannot change without a reconnect.
+        // A client that comes earlier would be refused, because no cell is up.
         let deadline = Moment::after(START_TIMEOUT);
         while !core.upstreams().iter().all(|upstream| upstream.is_started()) && !deadline.is_past()
         {
@@ -167,7 +168,7 @@ impl Gateway {
         Ok(gateway)
     }
 
-    /// Returns the address at which the gateway listens.
+    /// Returns the address that was given to [`bind`](GatewayBuilder::bind): normally the read port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -183,12 +184,7 @@ impl Gateway {
     /// # Ok(()) }
     /// ```
     pub fn cell_ports(&self) -> Vec<(CellName, SocketAddr)> {
-        self.ports
-            .lock()
-            .cell_ports()
-            .iter()
-            .map(|port| (port.cell.clone(), port.address))
-            .collect()
+        self.core.cell_ports.lock().iter().map(|port| (port.cell.clone(), port.address)).collect()
     }
 
     /// Opens a cell port at `address`, where `/` is the root of `cell`. Returns the address.
@@ -198,13 +194,14 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`; `AddressInUse` or `Io` if the address cannot be used.
+    /// `UnknownCell`; `Config` for a replicated cell; `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind_cell(
         &mut self,
         cell: &CellName,
         address: impl ToSocketAddrs,
     ) -> Result<SocketAddr, Error> {
         let cell = self.core.cells().cell(cell)?.name;
+        check_writable(&self.core.cells(), &cell)?;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.ports
             .get_mut()
@@ -307,16 +304,17 @@ impl Gateway {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_server::Gateway;
-    /// use zkcells::{Cells, ConnExt, Mode, SessionOptions, ZkConn};
+    /// use zkcells::{CellName, Cells, ConnExt, Mode, SessionOptions, ZkConn};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
-    /// let old = Gateway::builder(cells.clone()).bind("127.0.0.1:0").await?;
+    /// let options = Gateway::builder(cells).with_root(CellName::new("nyc")?);
+    /// let old = options.clone().bind("127.0.0.1:0").await?;
     /// let address = old.address();
     /// let conn = ZkConn::connect(&address.to_string(), SessionOptions::default()).await?;
-    /// conn.create("/zk/nyc/leader", "", Mode::Ephemeral).await?;
+    /// conn.create("/leader", "", Mode::Ephemeral).await?;
     ///
     /// old.shutdown().await;
-    /// let _new = Gateway::builder(cells).bind(address).await?;
-    /// assert_eq!(conn.ephemerals("/zk/nyc").await?.len(), 1);
+    /// let _new = options.bind(address).await?;
+    /// assert_eq!(conn.ephemerals("/").await?.len(), 1);
     /// # Ok(()) }
     /// ```
     ///
@@ -353,7 +351,7 @@ async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {
 }
 
 impl GatewayBuilder {
-    /// Starts the gateway, which connects to all cells. It waits up to 1 s for them, and serves the others
+    /// Starts the gateway with its read port at `address`. It waits up to 1 s for the cells, and serves the others
     /// while one is down.
     ///
     /// It also opens the cell ports of the configuration (`gateway_port`), at the same IP address. If `address` has the
@@ -368,15 +366,21 @@ impl GatewayBuilder {
         let is_free_port = addresses.iter().any(|address| address.port() == 0);
         let numbers = if is_free_port { PortNumbers::Free } else { PortNumbers::Configured };
         let (listener, address) = socket::listen(&addresses[..]).await.map_err(listen_error)?;
+        self.root.iter().try_for_each(|cell| check_writable(&self.cells, cell))?;
         let mut gateway = Gateway::start(self, address, numbers).await?;
-        let kind = PortKind::Main(gateway.core.options.root.clone());
-        gateway.ports.get_mut().serve(listener, kind);
+        let ports = gateway.ports.get_mut();
+        match gateway.core.first_port() {
+            PortKind::Read => ports.serve(listener, PortKind::Read),
+            PortKind::Cell(cell) => {
+                ports.serve_cell(listener, CellPort { cell, address, number: address.port() })
+            }
+        }
         Ok(gateway)
     }
 
     /// Starts a gateway that has only [an HTTP port](Gateway::bind_http), at `address`, and no ZooKeeper port.
     ///
-    /// It creates no nodes for itself. Its `/metrics` lacks the metrics of the process.
+    /// Its `/metrics` lacks the metrics of the process.
     ///
     /// # Errors
     ///

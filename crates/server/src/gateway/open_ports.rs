@@ -12,10 +12,10 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use zkcells::{Address, CellConfig, CellName, Cells, Error, ErrorKind};
 
-use super::cell::{RootState, has_same_servers, root_on};
+use super::cell::{RootState, root_on};
 use super::check::check_ports;
 use super::port;
-use super::state::{Core, PortKind};
+use super::state::{CellPort, Core, PortKind};
 use crate::socket::{listen_at, listen_error};
 
 /// Which numbers the cell ports of the configuration get.
@@ -24,15 +24,6 @@ pub(super) enum PortNumbers {
     Configured,
     /// The system picks them.
     Free,
-}
-
-/// A cell port.
-#[derive(Clone)]
-pub(super) struct CellPort {
-    pub(super) cell: CellName,
-    pub(super) address: SocketAddr,
-    /// The number by which the configuration knows it. It differs from the address if free ports are used.
-    pub(super) number: u16,
 }
 
 /// The root of a cell on one ensemble.
@@ -47,7 +38,6 @@ pub(super) struct OpenPorts {
     core: Arc<Core>,
     ip: IpAddr,
     numbers: PortNumbers,
-    cell_ports: Vec<CellPort>,
     /// The roots of each cell that has been configured.
     roots: HashMap<CellName, Vec<Root>>,
     /// The cells whose root has been found.
@@ -63,15 +53,10 @@ impl OpenPorts {
             core,
             ip,
             numbers,
-            cell_ports: Vec::new(),
             roots: HashMap::new(),
             served: HashSet::new(),
             tasks: Vec::new(),
         }
-    }
-
-    pub(super) fn cell_ports(&self) -> &[CellPort] {
-        &self.cell_ports
     }
 
     /// Accepts the connections of `listener`.
@@ -83,7 +68,7 @@ impl OpenPorts {
     /// Accepts the connections of `listener` for a cell port.
     pub(super) fn serve_cell(&mut self, listener: TcpListener, port: CellPort) {
         self.serve(listener, PortKind::Cell(port.cell.clone()));
-        self.cell_ports.push(port);
+        self.core.cell_ports.lock().push(port);
     }
 
     /// Switches the gateway to `cells`, and opens their new ports. After an error, nothing has changed.
@@ -121,9 +106,13 @@ impl OpenPorts {
 
     /// Returns the listeners for the ports of `cells` that are not open yet.
     fn listen(&self, cells: &Cells) -> Result<Vec<(TcpListener, CellPort)>, Error> {
+        let open = self.core.cell_ports.lock().clone();
+        for port in &open {
+            check_writable(cells, &port.cell)?;
+        }
         let mut new = Vec::new();
         for (cell, number) in cells.gateway_ports() {
-            match self.cell_ports.iter().find(|port| port.number == number) {
+            match open.iter().find(|port| port.number == number) {
                 Some(port) if port.cell == cell => continue,
                 Some(port) => {
                     return Err(refusal(&cell, format!("port {number} is open for {}", port.cell)));
@@ -160,11 +149,26 @@ fn roots_of(cell: &CellConfig) -> Vec<Root> {
     ensembles.iter().map(root).collect()
 }
 
+/// Fails if `cell` is replicated. Clients of a cell port could not see its epochs, so their tokens would go back.
+pub(super) fn check_writable(cells: &Cells, cell: &CellName) -> Result<(), Error> {
+    if !cells.cell(cell).is_ok_and(|config| matches!(config.address, Address::Replicated(_))) {
+        return Ok(());
+    }
+    Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(
+        "a replicated cell cannot have a cell port; read it on the read port, and write with zk, the library or the HTTP API",
+    ))
+}
+
+fn shares_a_server(one: &Address, other: &Address) -> bool {
+    let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
+    one.hosts().iter().any(|host| other.hosts().contains(host))
+}
+
 /// Fails if one of the `new` roots of `cell` differs from the `known` root on its ensemble.
 fn check_roots(cell: &CellName, known: &[Root], new: &[Root]) -> Result<(), Error> {
     for (position, root) in new.iter().enumerate() {
         let mut old: Vec<_> =
-            known.iter().filter(|old| has_same_servers(&old.address, &root.address)).collect();
+            known.iter().filter(|old| shares_a_server(&old.address, &root.address)).collect();
         // Unknown servers may be the same ensemble under a new address, so compare by position.
         if old.is_empty() {
             old.extend(known.get(position));

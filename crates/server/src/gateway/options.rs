@@ -106,7 +106,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets how many paths a client of the main port may watch; by default 1,000,000. The paths may take 32 MiB. Further requests with a watch get
+    /// Sets how many paths a client of the read port may watch; by default 1,000,000. The paths may take 32 MiB. Further requests with a watch get
     /// `ThrottledOp`.
     pub fn with_max_watches(mut self, paths: usize) -> Self {
         self.max_watches = paths;
@@ -136,7 +136,7 @@ impl GatewayBuilder {
 
     /// Appends a line of JSON to the file at `path` for each write of a client; `-` is standard output.
     ///
-    /// A line has the client's address and identities, its session id and the cell's, the path and the result, but
+    /// A line has the client's address and identities, its session id, the path and the result, but
     /// never data. It is written after the reply has arrived, so `kill -9` can lose the last lines.
     /// [`Gateway::reload`](super::Gateway::reload) opens the file again, and [`bind`](Self::bind) fails with `Io`
     /// if it cannot be opened.
@@ -167,8 +167,8 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets the tick time of the main port; by default 2 s. Session timeouts are between 2 and 20 ticks, and no longer
-    /// than any cell grants. A server that owes a reply for 1.25 ticks, or at least 1 s, counts as down.
+    /// Sets the tick time of the read port; by default 2 s. Session timeouts are between 2 and 20 ticks.
+    /// A server that owes a reply for 1.25 ticks, or at least 1 s, counts as down.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = tick.max(Duration::from_millis(1));
         self
@@ -268,7 +268,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Makes the main port show only the nodes of `cell`, with `/` as its root.
+    /// Makes [`bind`](Self::bind) open a cell port of `cell`, in place of the read port.
     pub fn with_root(mut self, cell: CellName) -> Self {
         self.root = Some(cell);
         self
@@ -279,7 +279,7 @@ impl GatewayBuilder {
     /// | kind | reason |
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
-    /// | `Config` | The cell would reject session records, or clients could delete them. Or a file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
+    /// | `Config` | A file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |

@@ -1,19 +1,16 @@
 //! Translates requests and replies between a client and the servers of a cell.
 //!
-//! Only these change: paths, the client's own `ephemeralOwner`, the content of `/zookeeper/config`, and ACLs if
-//! the gateway has a client certificate. If `/zkcells` is a child of the cell's root, it is hidden.
+//! Only these change: paths, the content of `/zookeeper/config`, and ACLs if the gateway has a client certificate.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use zkcells::Stat;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::{create_flags, digest_id};
 use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 
 use super::cell::Upstream;
-use super::record::{Meaning, OWN_TOP, Tag};
 
 /// The node with the addresses of the servers. It reads as empty, or Curator would connect to them directly.
 pub(super) const CONFIG: &str = "/zookeeper/config";
@@ -26,47 +23,16 @@ pub(super) struct Mount {
     /// The spellings of the root: the cell's name, and `/zk/local` for the local cell.
     names: Vec<String>,
     server: String,
-    /// The path of `/zkcells` on the servers, if it is a child of the root.
-    hidden: Option<String>,
-    pub(super) meaning: Meaning,
-    pub(super) tag: Tag,
 }
 
 impl Mount {
-    /// Returns the mount of a cell whose servers have the gateway's own nodes below `own_top`.
-    pub(super) fn new(names: Vec<String>, meaning: Meaning, own_top: &str) -> Arc<Mount> {
-        let server = meaning.root.clone();
-        let hidden = below(&server, own_top).map(|_| own_top.into());
-        Arc::new(Mount { names, server, hidden, tag: meaning.tag(), meaning })
+    pub(super) fn new(names: Vec<String>, server: String) -> Arc<Mount> {
+        Arc::new(Mount { names, server })
     }
 
     /// Returns the client's path of the cell's root.
     pub(super) fn root(&self) -> &str {
         self.names.first().filter(|name| !name.is_empty()).map_or("/", String::as_str)
-    }
-
-    pub(super) fn hides_nodes(&self) -> bool {
-        self.hidden.is_some()
-    }
-
-    fn is_hidden(&self, on_server: &str) -> bool {
-        self.hidden.as_ref().is_some_and(|hidden| below(hidden, on_server).is_some())
-    }
-
-    /// Whether the node at `on_server` has a hidden child.
-    fn has_hidden_child(&self, on_server: &str) -> bool {
-        self.hides_nodes()
-            && (on_server == self.server || (on_server == "/" && self.server.is_empty()))
-    }
-
-    /// Whether `request`, which has a server-side path, counts nodes that clients must not see.
-    pub(super) fn counts_hidden_nodes(&self, request: &Request) -> bool {
-        matches!(request, Request::GetAllChildrenNumber { path } if self.has_hidden_child(path))
-    }
-
-    /// Returns a path that has no node, and whose parent has none either.
-    fn nowhere(&self) -> String {
-        format!("{}/hidden/node", self.hidden.as_deref().unwrap_or_default())
     }
 
     pub(super) fn spellings(&self) -> usize {
@@ -97,14 +63,13 @@ impl Mount {
     /// Returns the path on the servers. An invalid path stays invalid, and none leaves the cell's root.
     pub(super) fn to_server<'a>(&'a self, path: &'a str) -> Cow<'a, str> {
         let Some((_, rest)) = self.split(path) else { return INVALID.into() };
-        let on_server: Cow<'a, str> = match rest {
+        match rest {
             _ if self.is_root() && (self.server.is_empty() || path == CONFIG) => path.into(),
             "/" if self.is_root() => self.server.as_str().into(),
             _ if self.is_root() && !path.starts_with('/') => INVALID.into(),
             "" if self.server.is_empty() => "/".into(),
             _ => [&self.server, rest].concat().into(),
-        };
-        if self.is_hidden(&on_server) { self.nowhere().into() } else { on_server }
+        }
     }
 
     /// Like [`to_server`](Self::to_server), for a path to which the servers append a sequence number.
@@ -112,17 +77,11 @@ impl Mount {
         let Some((_, rest)) = self.split(path).filter(|(_, rest)| rest.starts_with('/')) else {
             return INVALID.into();
         };
-        let on_server = [&self.server, rest].concat();
-        let is_hidden =
-            on_server.rsplit_once('/').is_some_and(|(parent, _)| self.is_hidden(parent));
-        if is_hidden { self.nowhere() } else { on_server }
+        [&self.server, rest].concat()
     }
 
-    /// Returns the client's path for `path` on the servers. `None` outside the cell's root, and for a hidden node.
+    /// Returns the client's path for `path` on the servers. `None` outside the cell's root.
     pub(super) fn to_client(&self, spelling: usize, path: &str) -> Option<String> {
-        if self.is_hidden(path) {
-            return None;
-        }
         if self.is_root() && (self.server.is_empty() || path == CONFIG) {
             return Some(path.into());
         }
@@ -138,19 +97,20 @@ fn below<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     path.strip_prefix(root).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Removes `/zkcells` from the children of a cell's root.
-fn hide(children: &mut Vec<String>) {
-    children.retain(|name| Some(name.as_str()) != OWN_TOP.strip_prefix('/'));
+/// What the gateway knows about the identity that SASL has given a client. Only the server can name it.
+enum SaslIdentity {
+    None,
+    Unknown,
+    Known(String),
 }
 
 /// The translation for one client and one cell.
 pub(super) struct Translation {
     pub(super) upstream: Arc<Upstream>,
     pub(super) mount: Arc<Mount>,
-    /// The id of the client's dedicated session, and the id that the client knows.
-    pub(super) owner: Option<(i64, i64)>,
     /// The `digest` identities of the client. `None` once it has an identity that the gateway cannot name.
     identities: Option<Vec<String>>,
+    sasl: SaslIdentity,
 }
 
 impl Translation {
@@ -158,7 +118,7 @@ impl Translation {
     const MAX_IDENTITIES: (usize, usize) = (16, 128);
 
     pub(super) fn new(upstream: Arc<Upstream>, mount: Arc<Mount>) -> Self {
-        Translation { upstream, mount, owner: None, identities: Some(Vec::new()) }
+        Translation { upstream, mount, identities: Some(Vec::new()), sasl: SaslIdentity::None }
     }
 
     /// Prepares `request` for the servers. Returns the client's paths, which the reply needs.
@@ -174,7 +134,7 @@ impl Translation {
             }
             Request::GetEphemerals { prefix } => paths.push(std::mem::replace(prefix, "/".into())),
             Request::Auth { scheme, auth, .. } => self.authenticate(scheme, auth.0.as_deref()),
-            Request::Sasl { .. } => self.identities = None,
+            Request::Sasl { .. } => self.sasl = SaslIdentity::Unknown,
             request => paths.extend(self.operation(request)),
         }
         paths
@@ -236,6 +196,32 @@ impl Translation {
         }
     }
 
+    /// Whether `request` has an `auth` entry that stands for a SASL identity which the server has not named yet.
+    pub(super) fn needs_sasl_identity(&self, request: &Request) -> bool {
+        matches!(self.sasl, SaslIdentity::Unknown)
+            && self.upstream.has_certificate()
+            && has_auth_entry(request)
+    }
+
+    /// Takes the client's SASL identity from the `reply` to a `whoAmI`.
+    pub(super) fn on_who_am_i(&mut self, reply: &RawReply) {
+        if let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) {
+            let user = identities.into_iter().find(|it| it.scheme == "sasl").and_then(|it| it.user);
+            self.sasl = user.map_or(SaslIdentity::None, SaslIdentity::Known);
+        }
+    }
+
+    /// Returns the schemes and ids for which an `auth` entry stands; none if the gateway cannot name them all.
+    fn own_identities(&self) -> Vec<(&str, &str)> {
+        let Some(digests) = &self.identities else { return Vec::new() };
+        let digests = digests.iter().map(|id| ("digest", id.as_str()));
+        match &self.sasl {
+            SaslIdentity::None => digests.collect(),
+            SaslIdentity::Unknown => Vec::new(),
+            SaslIdentity::Known(user) => digests.chain([("sasl", user.as_str())]).collect(),
+        }
+    }
+
     /// Keeps the gateway's certificate out of an ACL, because all clients of the gateway present it.
     ///
     /// An ACL that cannot be stored safely becomes empty, so the servers reply `InvalidACL` in request order.
@@ -243,7 +229,7 @@ impl Translation {
         let Some(entries) = acl.as_mut().filter(|_| self.upstream.has_certificate()) else {
             return;
         };
-        let own = self.identities.as_deref().unwrap_or_default();
+        let own = self.own_identities();
         let is_unsafe = |entry: &Acl| match entry.scheme.as_str() {
             "auth" => own.is_empty(),
             "x509" => self.upstream.may_be_own_subject(&entry.id),
@@ -258,10 +244,10 @@ impl Translation {
             if entry.scheme != "auth" {
                 guarded.push(entry);
             } else if expanded.insert(entry.perms & 31) {
-                let of = |id: &String| Acl {
+                let of = |(scheme, id): &(&str, &str)| Acl {
                     perms: entry.perms,
-                    scheme: "digest".into(),
-                    id: id.clone(),
+                    scheme: (*scheme).into(),
+                    id: (*id).into(),
                 };
                 guarded.extend(own.iter().map(of));
             }
@@ -278,28 +264,16 @@ impl Translation {
         reply: &RawReply,
     ) {
         use OpCode::{
-            AddWatch, Delete, Exists, GetAcl, GetChildren, GetChildren2, SetAcl, SetData,
+            AddWatch, Delete, Exists, GetAcl, GetChildren, GetChildren2, GetData, SetAcl, SetData,
         };
-        let header = (xid, zxid, reply.code);
+        let relay =
+            |to| raw::put_reply_with(to, (xid, zxid, reply.code), |to| to.put_slice(&reply.body));
         match (op, paths.first().filter(|_| reply.code == ErrorCode::OK)) {
-            (GetChildren | GetChildren2, Some(path)) if self.has_hidden_child(path) => {
-                raw::put_reply(to, xid, zxid, &self.inbound(op, paths, reply));
-            }
-            (_, None) | (GetChildren | Delete | AddWatch, _) => {
-                raw::put_reply_with(to, header, |to| to.put_slice(&reply.body));
-            }
-            // These end in a stat, and what comes before it need not be decoded.
-            (Exists | SetData | GetAcl | SetAcl | GetChildren2, Some(path)) => {
-                match reply.split_stat() {
-                    Ok((before, mut stat)) => {
-                        self.stat(&mut stat, path);
-                        raw::put_reply_with(to, header, |to| {
-                            to.put_slice(&before);
-                            raw::put_stat(to, &stat);
-                        });
-                    }
-                    Err(code) => raw::put_reply(to, xid, zxid, &Err(code)),
-                }
+            (_, None) | (GetChildren | Delete | AddWatch, _) => relay(to),
+            (Exists | GetData | SetData | GetAcl | SetAcl | GetChildren2, Some(path))
+                if !self.is_config(path) =>
+            {
+                relay(to)
             }
             (OpCode::Sync, Some(path)) => {
                 raw::put_reply(to, xid, zxid, &Ok(Response::Sync { path: path.clone() }));
@@ -331,24 +305,23 @@ impl Translation {
     fn result(&self, response: &mut Response, asked: &str) {
         let to_client = |path: &str| self.mount.to_client(self.mount.spelling(asked), path);
         match response {
-            Response::Create { path } => *path = to_client(path).unwrap_or_default(),
-            Response::Create2 { path, stat }
-            | Response::CreateContainer { path, stat }
-            | Response::CreateTtl { path, stat } => {
-                *path = to_client(path).unwrap_or_default();
-                self.stat(stat, asked);
+            Response::Create { path }
+            | Response::Create2 { path, .. }
+            | Response::CreateContainer { path, .. }
+            | Response::CreateTtl { path, .. } => *path = to_client(path).unwrap_or_default(),
+            Response::GetData { data, stat } if self.is_config(asked) => {
+                *data = Some(Bytes::new());
+                stat.data_length = 0;
             }
-            Response::GetData { data, stat } => {
-                if self.is_config(asked) {
-                    *data = Some(Bytes::new());
-                }
-                self.stat(stat, asked);
-            }
-            Response::SetData { stat } | Response::Check { stat } => self.stat(stat, asked),
-            Response::GetChildren { children } if self.has_hidden_child(asked) => hide(children),
-            Response::GetChildren2 { children, stat } if self.has_hidden_child(asked) => {
-                hide(children);
-                stat.num_children = children.len().try_into().unwrap_or(i32::MAX);
+            Response::Exists { stat }
+            | Response::GetAcl { stat, .. }
+            | Response::GetChildren2 { stat, .. }
+            | Response::SetData { stat }
+            | Response::SetAcl { stat }
+            | Response::Check { stat }
+                if self.is_config(asked) =>
+            {
+                stat.data_length = 0
             }
             Response::GetEphemerals { paths } => {
                 let own = paths.iter().filter_map(|path| to_client(path));
@@ -358,31 +331,22 @@ impl Translation {
         }
     }
 
-    fn stat(&self, stat: &mut Stat, asked: &str) {
-        if let Some((_, known)) = self.owner.filter(|(real, _)| *real == stat.ephemeral_owner) {
-            stat.ephemeral_owner = known;
-        }
-        if self.is_config(asked) {
-            stat.data_length = 0;
-        }
-        if self.has_hidden_child(asked) && self.upstream.directory.has_top() {
-            stat.num_children = (stat.num_children - 1).max(0);
-        }
-    }
-
-    fn has_hidden_child(&self, path: &str) -> bool {
-        let is_root =
-            |(_, rest): (usize, &str)| rest.is_empty() || (rest == "/" && self.mount.is_root());
-        self.mount.hides_nodes() && self.mount.split(path).is_some_and(is_root)
-    }
-
-    /// Whether the client must not get the node at `path` as the servers have it, apart from its owner.
-    pub(super) fn rewrites(&self, path: &str) -> bool {
-        self.is_config(path) || self.has_hidden_child(path)
-    }
-
-    fn is_config(&self, path: &str) -> bool {
+    /// Whether `path` is the node that clients must see as empty.
+    pub(super) fn is_config(&self, path: &str) -> bool {
         path.ends_with("/config") && self.mount.to_server(path) == CONFIG
+    }
+}
+
+/// Whether an ACL in `request` has an `auth` entry.
+fn has_auth_entry(request: &Request) -> bool {
+    match request {
+        Request::Create { acl, .. }
+        | Request::Create2 { acl, .. }
+        | Request::CreateContainer { acl, .. }
+        | Request::CreateTtl { acl, .. }
+        | Request::SetAcl { acl, .. } => acl.iter().flatten().any(|entry| entry.scheme == "auth"),
+        Request::Multi { ops } => ops.0.iter().any(has_auth_entry),
+        _ => false,
     }
 }
 
@@ -391,20 +355,7 @@ mod tests {
     use super::*;
 
     fn mount(names: Vec<String>, root: &str) -> Arc<Mount> {
-        let root = root.trim_end_matches('/').into();
-        Mount::new(names, Meaning { cell: "nyc".into(), epoch: 0, root, local: None }, OWN_TOP)
-    }
-
-    #[test]
-    fn no_path_reaches_the_nodes_of_the_gateway() {
-        let whole = mount(vec!["/zk/nyc".into()], "/");
-        for path in ["/zk/nyc/zkcells", "/zk/nyc/zkcells/sessions"] {
-            assert_eq!(whole.to_server(path), whole.nowhere());
-        }
-        assert_eq!(whole.prefix_to_server("/zk/nyc/zkcells/"), whole.nowhere());
-        assert_eq!(whole.to_server("/zk/nyc/zkcells2"), "/zkcells2");
-        assert_eq!(whole.to_client(0, "/zkcells/sessions"), None);
-        assert!(!mount(vec!["/zk/nyc".into()], "/app").hides_nodes());
+        Mount::new(names, root.trim_end_matches('/').into())
     }
 
     #[test]

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use zkcells::EventKind;
 
 use super::cache::ReadResult;
+use super::position::Tag;
 use super::shared_link::SharedReply;
 
 /// A connection of a client, after its handshake.
@@ -38,9 +39,9 @@ pub(super) struct Peer {
 /// How a client reaches the cells.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionKind {
-    /// Through the main port and shared links only.
+    /// Through the read port and shared links only.
     Shared,
-    /// Through the main port, with a dedicated session in at least one cell.
+    /// Through the read port, with a dedicated session in at least one cell.
     Dedicated,
     CellPort,
 }
@@ -55,14 +56,12 @@ pub(super) enum Mail {
     Found { found: ReadResult, bytes: usize },
     /// The reply to the oldest forwarded request.
     Reply(SharedReply),
-    /// The client's record has appeared in the cell of this route.
-    RecordAppeared(usize),
-    /// The shared link of this route has broken, and the client had watches on it.
+    /// The client's watches on the shared link of this route cannot be restored.
     WatchesLost(usize),
     /// The shared link of this route has broken. Requests in flight there get no reply.
     LinkDown(usize),
-    /// The cell of this route has recovered.
-    LinkUp(usize),
+    /// The cell of this route has recovered, with this history.
+    LinkUp(usize, Option<Tag>),
     /// Cells were added or removed.
     CellsChanged,
     /// The gateway is shutting down.
@@ -114,7 +113,7 @@ impl Peer {
         std::mem::take(&mut *waiting)
     }
 
-    /// Closes the connection at once. The client's sessions stay open.
+    /// Closes the connection at once. The client can resume its session.
     pub(super) fn cut(&self) {
         self.is_cut.store(true, Ordering::SeqCst);
         self.waker.wake();

@@ -12,11 +12,11 @@ use zkcells::Moment;
 use zkcells_wire::ConnectRequest;
 
 use super::peer::Peer;
-use super::state::{Core, PortKind};
+use super::state::{CellPort, Core, PortKind};
 use super::stream::{ClientStream, Service};
 use super::top::Usage;
 use super::{cell_port, main_port, proxy_protocol};
-use crate::four_letter_words::ServerConfig;
+use crate::four_letter_words::{Health, ServerConfig};
 use crate::socket::Socket;
 use crate::{four_letter_words, socket};
 
@@ -128,9 +128,15 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
             secure_address: tls.map(|_| own),
             ..ServerConfig::new(own)
         };
-        four_letter_words::answer_as_gateway(word, core.port_health(&port), &config, || {
-            core.status()
-        })
+        let health = core.port_health(&port);
+        let mut reply =
+            four_letter_words::answer_as_gateway(word, health, &config, || core.status())?;
+        if word == "conf" && health != Health::Down {
+            for CellPort { cell, address, .. } in core.cell_ports.lock().iter() {
+                reply += &format!("cellPort.{cell}={}\n", address.port());
+            }
+        }
+        Some(reply)
     };
     let Some(request) = Box::pin(socket.handshake(answer)).await else {
         if !is_command && socket.unread() > 0 {
@@ -167,7 +173,7 @@ pub(super) async fn serve_session(
         return;
     }
     match port {
-        PortKind::Main(root) => Box::pin(main_port::serve(core, root, peer, socket, request)).await,
+        PortKind::Read => Box::pin(main_port::serve(core, peer, socket, request)).await,
         PortKind::Cell(cell) => {
             if let Some(upstream) = core.upstream(cell.as_str()) {
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;

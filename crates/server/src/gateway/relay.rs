@@ -1,23 +1,20 @@
 //! `Relay`: the requests of one client on its own link to one cell. It matches replies with them, and has no I/O.
 //!
-//! It also notes each write: for the audit log, for the readers of this gateway, and for the replicas of the cell.
+//! It also notes each write for the audit log, and sets the watch of the fence.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use zkcells::Moment;
 use zkcells_wire::raw::RawReply;
-use zkcells_wire::rules::create_flags;
-use zkcells_wire::{ErrorCode, OpCode, Request, Response, WatchEvent, raw};
+use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
 
 use super::auditor::{Auditor, Receipt};
 use super::cell::Upstream;
 use super::fence::Fence;
 use super::link::next_xid;
-use super::record::OWN_TOP;
-use super::written::WrittenPaths;
 
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;
@@ -25,7 +22,7 @@ pub(super) const MAX_IN_FLIGHT: usize = 1024;
 /// How many bytes of requests of one client may wait for replies. The last request may exceed the limit.
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
-/// The xid of the questions that the relay asks for itself. Other requests never have it.
+/// The xid of the `whoAmI` that the relay sends for the audit log. Other requests never have it.
 const OWN_XID: i32 = 0;
 
 /// The xid of the `exists` that sets the watch of the fence. It is among the first requests of a link.
@@ -33,15 +30,6 @@ const FENCE_XID: i32 = i32::MAX;
 
 /// How many bytes of frames may wait for that request, if the server has throttled it.
 const MAX_HELD_BYTES: usize = 64 << 20;
-
-/// A question that the relay asks just before a request of the client.
-#[derive(Clone, Copy)]
-enum Question {
-    /// The client's SASL identity, for the audit log.
-    WhoAmI,
-    /// The number of the gateway's own nodes, which clients must not count.
-    HiddenNodes,
-}
 
 /// The requests in flight on a link. Each carries a `T` that tells who gets the reply.
 pub(super) struct Relay<T> {
@@ -51,10 +39,6 @@ pub(super) struct Relay<T> {
     in_flight: VecDeque<Sent<T>>,
     in_flight_bytes: usize,
     last_xid: i32,
-    questions: VecDeque<Question>,
-    /// The reply to the last [`Question::HiddenNodes`].
-    hidden_nodes: i32,
-    replication: Option<Box<Replication>>,
     auditor: Option<Box<Auditor>>,
     has_who_am_i: bool,
     guard: Guard,
@@ -85,8 +69,6 @@ pub(super) struct Sent<T> {
     pub(super) receipt: Option<Receipt>,
     xid: i32,
     bytes: usize,
-    /// The request itself, if it is a write of the client, or counts hidden nodes.
-    request: Option<Box<Request>>,
 }
 
 /// A frame of the server.
@@ -96,29 +78,26 @@ pub(super) enum Incoming<T> {
 }
 
 impl<T> Relay<T> {
-    /// Returns the relay for the session with the id `session`.
-    pub(super) fn new(
-        upstream: &Arc<Upstream>,
-        (session, has_who_am_i): (i64, bool),
-        auditor: Option<Box<Auditor>>,
-    ) -> Self {
+    pub(super) fn new(upstream: &Arc<Upstream>) -> Self {
         Relay {
             output: BytesMut::new(),
             upstream: upstream.clone(),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_xid: 0,
-            questions: VecDeque::new(),
-            hidden_nodes: 0,
-            replication: upstream.is_replicated().then(Box::default),
-            auditor: auditor.map(|auditor| auditor.in_session(upstream, session)),
-            has_who_am_i,
+            auditor: None,
+            has_who_am_i: false,
             guard: if upstream.guards_links() { Guard::Due } else { Guard::Done },
         }
     }
 
+    /// Tells `auditor` of all writes. If the server `has_who_am_i`, it is asked for the client's SASL identity.
+    pub(super) fn with_auditor(self, auditor: Option<Box<Auditor>>, has_who_am_i: bool) -> Self {
+        Relay { auditor, has_who_am_i, ..self }
+    }
+
     pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && !self.is_unconfirmed()
+        self.in_flight.is_empty()
     }
 
     /// Returns when the oldest request in flight was sent.
@@ -134,11 +113,6 @@ impl<T> Relay<T> {
     /// Whether further requests must wait.
     pub(super) fn is_full(&self) -> bool {
         self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
-    }
-
-    fn ask(&mut self, question: Question, request: &Request) {
-        self.questions.push_back(question);
-        raw::put_request(&mut self.output, OWN_XID, request);
     }
 
     /// Sets the watch of the fence before the first request that needs it.
@@ -217,36 +191,20 @@ impl<T> Relay<T> {
         let before = self.output.len();
         if self.auditor.as_mut().is_some_and(|it| it.needs_who_am_i(&request)) && self.has_who_am_i
         {
-            self.ask(Question::WhoAmI, &Request::WhoAmI {});
+            raw::put_request(&mut self.output, OWN_XID, &Request::WhoAmI {});
         }
         if let Some(auditor) = &mut self.auditor {
             auditor.on_request(xid, &request, &paths);
         }
-        let counts_hidden = self.upstream.in_tree.counts_hidden_nodes(&request);
-        if counts_hidden {
-            let path = self.upstream.below_chroot(OWN_TOP);
-            self.ask(Question::HiddenNodes, &Request::GetAllChildrenNumber { path });
-        }
         raw::put_request(&mut self.output, xid, &request);
         let bytes = self.output.len() - before;
         self.in_flight_bytes += bytes;
-        let is_write = request.is_transaction() && !paths.is_empty();
-        let request = (is_write || counts_hidden).then(|| Box::new(request));
-        self.in_flight.push_back(Sent {
-            op,
-            at,
-            paths,
-            purpose,
-            receipt: None,
-            xid,
-            bytes,
-            request,
-        });
+        self.in_flight.push_back(Sent { op, at, paths, purpose, receipt: None, xid, bytes });
     }
 
     /// Takes a frame of the server. Returns `None` if it was for the relay itself.
     pub(super) fn receive(&mut self, payload: Bytes) -> io::Result<Option<Incoming<T>>> {
-        let mut reply = if self.guard == Guard::Done {
+        let reply = if self.guard == Guard::Done {
             RawReply::split(payload).map_err(io::Error::other)?
         } else {
             let Some(reply) = self.guarded(payload)? else { return Ok(None) };
@@ -259,7 +217,9 @@ impl<T> Relay<T> {
             return Ok(Some(Incoming::Event(reply.zxid, event)));
         }
         if reply.xid == OWN_XID {
-            self.on_answer(&reply);
+            if let Some(auditor) = &mut self.auditor {
+                auditor.on_who_am_i(&reply);
+            }
             return Ok(None);
         }
         // Replies to `auth` and `sasl` overtake others.
@@ -271,148 +231,6 @@ impl<T> Relay<T> {
         if self.in_flight.is_empty() {
             self.in_flight.shrink_to(4);
         }
-        if sent.op == OpCode::CloseSession {
-            self.upstream.written.note_anywhere(reply.zxid);
-        }
-        match sent.request.take().map(|request| (request, reply.decode(sent.op))) {
-            Some((_, Ok(Response::GetAllChildrenNumber { total }))) => {
-                let total = total.saturating_sub(self.hidden_nodes).max(0);
-                reply.body = Response::GetAllChildrenNumber { total }.encode();
-            }
-            Some((write, Ok(response))) => {
-                note_paths(&self.upstream.written, (&write, &response), reply.zxid);
-                if let Some(replication) = &mut self.replication {
-                    replication.note(&write, &response);
-                }
-            }
-            _ => {}
-        }
         Ok(Some(Incoming::Reply(sent, reply)))
-    }
-
-    fn on_answer(&mut self, reply: &RawReply) {
-        match (self.questions.pop_front(), &mut self.auditor) {
-            (Some(Question::WhoAmI), Some(auditor)) => auditor.on_who_am_i(reply),
-            (Some(Question::HiddenNodes), _) => {
-                self.hidden_nodes = match reply.decode(OpCode::GetAllChildrenNumber) {
-                    Ok(Response::GetAllChildrenNumber { total }) => total.saturating_add(1),
-                    Err(ErrorCode::NO_NODE) => 0,
-                    // The client may not count the records, but the two directories are there.
-                    _ => 2,
-                };
-            }
-            _ => {}
-        }
-    }
-
-    /// Whether replies have been returned for writes that the replicas may lack. The client must not get them.
-    pub(super) fn is_unconfirmed(&self) -> bool {
-        self.replication.as_ref().is_some_and(|it| it.written.is_some() || it.is_confirming)
-    }
-
-    /// Returns the writes that the replicas must confirm next, unless a confirmation is under way.
-    pub(super) fn begin_confirmation(&mut self) -> Option<Unconfirmed> {
-        let replication = self.replication.as_mut().filter(|it| !it.is_confirming)?;
-        replication.is_confirming = replication.written.is_some();
-        replication.written.take()
-    }
-
-    pub(super) fn end_confirmation(&mut self) {
-        if let Some(replication) = &mut self.replication {
-            replication.is_confirming = false;
-        }
-    }
-}
-
-/// Returns the path of the node that `response` says was created.
-pub(super) fn created_path(response: &Response) -> Option<&str> {
-    match response {
-        Response::Create { path }
-        | Response::Create2 { path, .. }
-        | Response::CreateContainer { path, .. }
-        | Response::CreateTtl { path, .. } => Some(path),
-        _ => None,
-    }
-}
-
-/// Notes the nodes that a write has changed in the transaction `zxid`.
-fn note_paths(written: &WrittenPaths, (request, response): (&Request, &Response), zxid: i64) {
-    if let (Request::Multi { ops }, Response::Multi { results }) = (request, response) {
-        for (op, result) in ops.0.iter().zip(&results.0) {
-            if let Ok(response) = result {
-                note_paths(written, (op, response), zxid);
-            }
-        }
-        return;
-    }
-    let created = created_path(response);
-    let Some(path) = created.or(request.path()).filter(|_| request.op() != OpCode::Check) else {
-        return;
-    };
-    written.note(path, zxid);
-    if let Some((parent, _)) = path.rsplit_once('/')
-        && (created.is_some() || request.op() == OpCode::Delete)
-    {
-        written.note(if parent.is_empty() { "/" } else { parent }, zxid);
-    }
-}
-
-/// Writes to a replicated cell that wait for its replicas.
-#[derive(Default)]
-pub(super) struct Unconfirmed {
-    /// The persistent nodes that were written.
-    pub(super) paths: Vec<String>,
-    pub(super) creates_ephemeral: bool,
-}
-
-/// The writes of one link to a replicated cell.
-#[derive(Default)]
-struct Replication {
-    /// The writes since the last confirmation began.
-    written: Option<Unconfirmed>,
-    is_confirming: bool,
-    /// The ephemeral nodes that this link has created. Replicas never get them, so a lock can be released
-    /// while a replica is down.
-    ephemerals: HashSet<String>,
-}
-
-impl Replication {
-    /// How many ephemeral nodes are remembered, and how long their paths may be. Writes to others wait for the replicas.
-    const MAX_EPHEMERALS: usize = 1024;
-    const MAX_PATH: usize = 1024;
-
-    /// Notes a successful write.
-    fn note(&mut self, request: &Request, response: &Response) {
-        let written = self.written.get_or_insert_default();
-        match (request, response) {
-            (Request::Multi { ops }, Response::Multi { results }) => {
-                for (op, result) in ops.0.iter().zip(&results.0) {
-                    result.iter().for_each(|response| self.note(op, response));
-                }
-            }
-            (
-                Request::Create { flags, .. } | Request::Create2 { flags, .. },
-                Response::Create { path } | Response::Create2 { path, .. },
-            ) if create_flags::is_ephemeral(*flags) => {
-                written.creates_ephemeral = true;
-                if self.ephemerals.len() < Self::MAX_EPHEMERALS && path.len() <= Self::MAX_PATH {
-                    self.ephemerals.insert(path.clone());
-                }
-            }
-            (
-                _,
-                Response::Create { path }
-                | Response::Create2 { path, .. }
-                | Response::CreateContainer { path, .. }
-                | Response::CreateTtl { path, .. },
-            ) => {
-                self.ephemerals.remove(path);
-                written.paths.push(path.clone());
-            }
-            (_, Response::SetData { stat } | Response::SetAcl { stat }) if stat.is_ephemeral() => {}
-            (Request::Delete { path, .. }, _) if self.ephemerals.remove(path) => {}
-            (Request::Check { .. }, _) => {}
-            (request, _) => written.paths.extend(request.path().map(String::from)),
-        }
     }
 }

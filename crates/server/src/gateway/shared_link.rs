@@ -7,7 +7,7 @@
 //! after the result that set the watch, and before any result that shows the change.
 
 use std::borrow::Cow;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::task::Waker;
@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use zkcells::{EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, List};
-use zkcells_wire::{ErrorCode, Request, raw};
+use zkcells_wire::{ErrorCode, Request, WatchEvent, raw};
 
 use super::cache::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::cell::GatewaySettings;
@@ -28,13 +28,12 @@ use super::fence::Fence;
 use super::link::next_xid;
 use super::metrics::CacheCounts;
 use super::peer::{Mail, Peer};
-use super::record::is_transaction;
-use super::written::WrittenPaths;
+use super::position::{Tag, is_transaction};
 
 /// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;
 
-/// Rule 12: how many bytes are read ahead for one client.
+/// Rule 8: how many bytes are read ahead for one client.
 const MAX_AHEAD_BYTES: usize = 128 << 10;
 
 /// The bytes of a read and its reply, without path and data.
@@ -68,6 +67,16 @@ pub(super) enum Phase {
 pub(super) struct SharedLinkStatus {
     pub(super) phase: Phase,
     since: Moment,
+    /// The history of the cell that the last link has shown, if there was a link.
+    pub(super) tag: Option<Tag>,
+}
+
+/// How a new link continues the last one.
+pub(super) enum Continuity {
+    /// It has set the watches of the last one again. These events were missed, each with its zxid.
+    Restored(Vec<(i64, WatchEvent)>),
+    /// It is the first link, or the cell may have another history now.
+    Broken,
 }
 
 impl SharedLinkStatus {
@@ -98,7 +107,7 @@ pub(super) struct ReadTerms {
     pub(super) now: Moment,
     /// The sequence number of the link's reply to the client's last `sync`.
     pub(super) synced: u64,
-    /// Whether the client accepts the cache of a cell that is down. Such a read sets no watch.
+    /// Whether the client accepts the cache of a cell that is down.
     pub(super) accepts_stale: bool,
 }
 
@@ -108,7 +117,7 @@ pub(super) enum ReadOutcome {
     StaleHit(ReadResult),
     /// The result will come as mail.
     Fetching,
-    /// Rule 13: the node is not worth an entry yet, so the read must be forwarded.
+    /// Rule 9: the node is not worth an entry yet, so the read must be forwarded.
     NotAdmitted,
     NotSent(NotSent),
 }
@@ -123,8 +132,6 @@ pub(super) enum NotSent {
 /// Who gets a reply.
 enum SharedPurpose {
     Nobody,
-    /// A `sync` that must reach this zxid.
-    CatchUp(i64),
     ChildWatches(Vec<Arc<str>>),
     DataWatch(Arc<str>),
     Fetch(Arc<str>, Part),
@@ -140,14 +147,10 @@ struct Requests {
     output: BytesMut,
     in_flight: VecDeque<(i32, SharedPurpose)>,
     last_xid: i32,
-    /// Each request that is sent from now on sees all writes up to this zxid.
-    caught_up_to: i64,
-    /// Rule 8: events wait for the next reply, which comes after all events of their transaction.
+    /// Rule 5: events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
     /// Since when the server has sent nothing although a reply is due.
     asked: Option<Moment>,
-    /// The clients that must learn when a record appears, by its path.
-    record_watchers: HashMap<String, i64>,
 }
 
 impl Requests {
@@ -155,14 +158,6 @@ impl Requests {
         let xid = next_xid(&mut self.last_xid, request.op());
         raw::put_request(&mut self.output, xid, request);
         self.in_flight.push_back((xid, purpose));
-    }
-
-    /// Makes the following requests see all writes up to `zxid`.
-    fn catch_up(&mut self, zxid: i64) {
-        if zxid > self.caught_up_to {
-            self.caught_up_to = zxid;
-            self.send(&Request::Sync { path: "/".into() }, SharedPurpose::CatchUp(zxid));
-        }
     }
 
     fn remove_watches(&mut self, path: &str) {
@@ -191,8 +186,6 @@ struct SharedLinkState {
     /// The same, unless that only marks the start of an epoch.
     last_transaction: i64,
     replies: u64,
-    /// When the cell last recovered with a lower zxid, and that zxid.
-    restored: Option<(Moment, i64)>,
     is_retired: bool,
 }
 
@@ -208,21 +201,20 @@ impl SharedLinkState {
     }
 
     fn freshness(&self, at: Moment) -> Freshness {
-        Freshness { at, reply: self.replies, zxid: self.zxid }
+        Freshness { at, reply: self.replies }
     }
 
-    /// Records a fetch that shows all writes up to `zxid`. Returns `None` if such a fetch is in flight.
+    /// Records a fetch. Returns `None` if such a fetch is in flight.
     fn begin_fetch(
         &mut self,
         node: (&str, Part),
-        (now, zxid): (Moment, i64),
+        now: Moment,
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> Option<NewFetch> {
-        if self.cache.join_fetch(node, zxid, waiter) {
+        if self.cache.join_fetch(node, waiter) {
             return None;
         }
-        self.requests.catch_up(zxid);
-        let sent = Freshness { zxid: self.requests.caught_up_to, ..self.freshness(now) };
+        let sent = self.freshness(now);
         let (path, armed) = self.cache.begin_fetch(node, sent, waiter);
         Some((path, node.1, armed))
     }
@@ -261,7 +253,7 @@ impl SharedLinkState {
     }
 
     fn fetch_for_nobody(&mut self, node: (&str, Part), now: Moment) {
-        let fetch = self.begin_fetch(node, (now, 0), None);
+        let fetch = self.begin_fetch(node, now, None);
         self.send_fetches(fetch);
     }
 
@@ -290,15 +282,13 @@ impl SharedLinkState {
         }
     }
 
-    /// Rule 8: applies the events that have come before a reply. Returns the paths of deleted nodes.
+    /// Rule 5: applies the events that have come before a reply. Returns the paths of deleted nodes.
     fn apply_staged_events(&mut self) -> Vec<Arc<str>> {
         let mut deleted = Vec::new();
         for (path, kind, zxid) in std::mem::take(&mut self.requests.staged) {
             self.cache.apply(&path, kind, zxid);
             if kind == EventKind::Deleted {
                 deleted.push(path);
-            } else if let Some(key) = self.requests.record_watchers.remove(&*path) {
-                self.cache.post(key, Mail::RecordAppeared);
             }
         }
         deleted
@@ -313,18 +303,13 @@ pub(super) struct SharedLink {
     pub(super) status_changed: Notify,
     /// Wakes the task that owns the socket.
     waker: AtomicWaker,
-    written: Arc<WrittenPaths>,
     settings: Arc<GatewaySettings>,
     fence: Option<Arc<Fence>>,
 }
 
 /// What clients and other parts of the gateway ask of the link.
 impl SharedLink {
-    pub(super) fn new(
-        settings: Arc<GatewaySettings>,
-        written: Arc<WrittenPaths>,
-        now: Moment,
-    ) -> Self {
+    pub(super) fn new(settings: Arc<GatewaySettings>, now: Moment) -> Self {
         let state = SharedLinkState {
             cache: LinkCache::new(settings.cached_bytes.clone()),
             counts: CacheCounts::default(),
@@ -338,15 +323,13 @@ impl SharedLink {
             zxid: 0,
             last_transaction: 0,
             replies: 0,
-            restored: None,
             is_retired: false,
         };
         SharedLink {
             state: Mutex::new(state),
-            status: Mutex::new(SharedLinkStatus { phase: Phase::Starting, since: now }),
+            status: Mutex::new(SharedLinkStatus { phase: Phase::Starting, since: now, tag: None }),
             status_changed: Notify::new(),
             waker: AtomicWaker::new(),
-            written,
             settings,
             fence: None,
         }
@@ -371,7 +354,7 @@ impl SharedLink {
 
     /// Whether the cell is down, and its cache may still be read.
     pub(super) fn has_stale_cache(&self, now: Moment) -> bool {
-        let SharedLinkStatus { phase, since } = self.status();
+        let SharedLinkStatus { phase, since, .. } = self.status();
         phase == Phase::Stale && now < since.plus(self.settings.cache.max_stale())
     }
 
@@ -383,13 +366,6 @@ impl SharedLink {
     /// Returns the newest zxid that the link has seen, and that all servers of the cell must reach.
     pub(super) fn last_transaction(&self) -> i64 {
         self.state.lock().last_transaction
-    }
-
-    /// Whether the cell has lost transactions since it was at `zxid`, as far as this gateway has seen.
-    pub(super) fn was_restored_since(&self, zxid: i64, now: Moment) -> bool {
-        // By then, each session from before the restore has been resumed or has expired.
-        let is_recent = |at: Moment| now < at.plus(self.settings.max_timeout * 2);
-        self.state.lock().restored.is_some_and(|(at, restart)| is_recent(at) && zxid < restart)
     }
 
     pub(super) fn subscribe(&self, peer: &Arc<Peer>, route: usize) {
@@ -407,36 +383,12 @@ impl SharedLink {
         (state.cache.take_watches(key), state.last_transaction)
     }
 
-    /// Makes the link tell the client `key` when the record at `path` on the servers appears. Returns `false`
-    /// unless the link is up.
-    pub(super) fn watch_record(&self, key: i64, path: &str) -> bool {
-        let requests = &mut self.state.lock().requests;
-        let is_up = self.status().phase == Phase::Up;
-        if is_up {
-            requests.record_watchers.insert(path.into(), key);
-            requests
-                .send(&Request::Exists { path: path.into(), watch: true }, SharedPurpose::Nobody);
-            self.waker.wake();
-        }
-        is_up
+    /// Returns how new an entry must be at the time `as_of`.
+    fn least_freshness(&self, as_of: Moment, synced: u64) -> Freshness {
+        Freshness { at: as_of.minus(self.settings.cache.acl_bound()), reply: synced }
     }
 
-    pub(super) fn unwatch_record(&self, key: i64, path: &str) {
-        let requests = &mut self.state.lock().requests;
-        if requests.record_watchers.get(path) == Some(&key) {
-            requests.record_watchers.remove(path);
-            requests.remove_watches(path);
-        }
-    }
-
-    /// Returns how new an entry for `path` must be, and up to which zxid the link must have all events.
-    fn least_freshness(&self, path: &str, as_of: Moment, synced: u64) -> (Freshness, i64) {
-        let at = as_of.minus(self.settings.cache.acl_bound());
-        let zxid = self.written.to(path);
-        (Freshness { at, reply: synced, zxid }, zxid.max(self.written.anywhere()))
-    }
-
-    /// Rule 7: answers the first read in a client's queue from the cache as it is now, and registers its watch.
+    /// Rule 4: answers the first read in a client's queue from the cache as it is now, and registers its watch.
     pub(super) fn read(
         &self,
         (peer, reader): (&Peer, CacheReader),
@@ -454,26 +406,24 @@ impl SharedLink {
         }
         let node = (&*read.path, read.part);
         let as_of = if is_up { terms.now } else { status.since };
-        let (least, needed) = self.least_freshness(node.0, as_of, terms.synced);
-        let found =
-            if state.zxid >= needed { state.cache.get(node.0, node.1, least) } else { None };
+        let found = state.cache.get(node.0, node.1, self.least_freshness(as_of, terms.synced));
         match found.map(|result| ReadResult { zxid: state.zxid, result }) {
-            Some(found) if is_up => {
-                state.cache.watch((reader, read.watch), node, &found.result);
-                state.counts.add_hit();
-                ReadOutcome::Hit(found)
-            }
             Some(found) => {
-                state.counts.add_stale_hit();
-                ReadOutcome::StaleHit(found)
+                state.cache.watch((reader, read.watch), node, &found.result);
+                if is_up {
+                    state.counts.add_hit();
+                    ReadOutcome::Hit(found)
+                } else {
+                    state.counts.add_stale_hit();
+                    ReadOutcome::StaleHit(found)
+                }
             }
             None if !is_up => ReadOutcome::NotSent(NotSent::Down),
             None if read.watch == WantedWatch::NoWatch && !state.cache.admits(node.0) => {
                 ReadOutcome::NotAdmitted
             }
             None => {
-                let fetch =
-                    state.begin_fetch(node, (terms.now, needed), Some((reader, read.watch)));
+                let fetch = state.begin_fetch(node, terms.now, Some((reader, read.watch)));
                 state.counts.add_miss();
                 state.send_fetches(fetch);
                 self.waker.wake();
@@ -484,7 +434,7 @@ impl SharedLink {
 
     /// Fetches what the next `reads` of a client will need, so that pipelined misses share their round trips.
     ///
-    /// Rule 12: a node's data or children are fetched only once its stat has shown that they fit the client's budget.
+    /// Rule 8: a node's data or children are fetched only once its stat has shown that they fit the client's budget.
     pub(super) fn read_ahead<'a>(
         &self,
         reads: impl Iterator<Item = NodeRead<'a>>,
@@ -498,19 +448,21 @@ impl SharedLink {
         }
         let mut fetches = Vec::new();
         let mut bytes = 0;
+        // In a small cache, the last of these entries would evict the first before its read.
+        let room = usize::try_from(self.settings.cache.max_bytes() / 4).unwrap_or(usize::MAX);
+        let least = self.least_freshness(terms.now, terms.synced);
         for NodeRead { path, part, watch } in reads {
-            let (least, needed) = self.least_freshness(&path, terms.now, terms.synced);
             let is_admitted = watch != WantedWatch::NoWatch || state.cache.admits(&path);
             if !is_admitted || state.cache.get(&path, part, least).is_some() {
                 continue;
             }
             let expected = state.cache.expected_bytes(&path, part);
             bytes += READ_OVERHEAD + path.len() + expected.unwrap_or_default();
-            if bytes > MAX_AHEAD_BYTES {
+            if bytes > MAX_AHEAD_BYTES.min(room) {
                 break;
             }
             let next = if expected.is_some() { part } else { Part::Stat };
-            if let Some(fetch) = state.begin_fetch((&path, next), (terms.now, needed), None) {
+            if let Some(fetch) = state.begin_fetch((&path, next), terms.now, None) {
                 if next == part {
                     state.counts.add_prefetch();
                 }
@@ -537,7 +489,6 @@ impl SharedLink {
         if self.status().phase != Phase::Up {
             return Err(NotSent::Down);
         }
-        state.requests.catch_up(self.written.needed_by(request));
         state.requests.send(request, SharedPurpose::Client(peer.key));
         self.waker.wake();
         Ok(())
@@ -587,7 +538,9 @@ impl SharedLink {
 /// What the task that owns the socket reports and asks.
 impl SharedLink {
     fn set_status(&self, phase: Phase, since: Moment) {
-        *self.status.lock() = SharedLinkStatus { phase, since };
+        let mut status = self.status.lock();
+        *status = SharedLinkStatus { phase, since, ..*status };
+        drop(status);
         self.status_changed.notify_waiters();
     }
 
@@ -606,31 +559,40 @@ impl SharedLink {
         let mut state = self.state.lock();
         if self.status().phase != Phase::Enforcing {
             state.cache.clear();
+            self.status.lock().tag = None;
             self.set_status(Phase::Enforcing, now);
-            state.cache.announce_recovery();
+            state.cache.announce_recovery(None);
         }
     }
 
-    /// Starts to use a new link, whose server has reached `zxid` after a `sync`.
-    ///
-    /// `known` is the highest zxid that the gateway had seen before that `sync`. Returns whether the cell is behind it.
-    pub(super) fn on_connected(&self, zxid: i64, known: i64, now: Moment) -> bool {
-        let mut state = self.state.lock();
-        let is_restored = zxid < known;
-        if is_restored {
-            state.restored = Some((now, zxid));
-            state.cache.cut_all();
-            self.written.clear();
-            // Sessions that are opened from now on must not look older than the restore.
-            state.last_transaction = zxid;
+    /// Starts to use a new link, whose server has reached `zxid` of the history `tag`.
+    pub(super) fn on_connected(
+        &self,
+        zxid: i64,
+        tag: Option<Tag>,
+        continuity: Continuity,
+        now: Moment,
+    ) {
+        let state = &mut *self.state.lock();
+        state.requests = Requests::default();
+        match continuity {
+            Continuity::Restored(missed) => {
+                for (zxid, event) in missed {
+                    if let Some(kind) = event.change() {
+                        state.cache.apply(&event.path.into(), kind, zxid);
+                    }
+                }
+            }
+            Continuity::Broken => {
+                state.last_transaction = 0;
+                state.refreshes.paths.clear();
+                state.cache.clear();
+            }
         }
         state.set_zxid(zxid);
-        state.requests = Requests { caught_up_to: zxid, ..Requests::default() };
-        state.refreshes.paths.clear();
-        state.cache.clear();
+        self.status.lock().tag = tag;
         self.set_status(Phase::Up, now);
-        state.cache.announce_recovery();
-        is_restored
+        state.cache.announce_recovery(tag);
     }
 
     /// Notes that the link has broken. If its server was silent, the outage has begun with that silence.
@@ -736,17 +698,11 @@ impl SharedLink {
         let (_, purpose) = expected.ok_or_else(|| io::Error::other("a reply came out of order"))?;
         let deleted = state.apply_staged_events();
         state.set_zxid(state.zxid.max(reply.zxid));
-        state.requests.caught_up_to = state.requests.caught_up_to.max(state.zxid);
         state.replies += 1;
         let number = state.replies;
         let is_ok = reply.code == ErrorCode::OK;
         let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
         match purpose {
-            SharedPurpose::CatchUp(zxid) if is_ok && reply.zxid < zxid => {
-                // The zxids are from another history of the ensemble, and no `sync` would ever reach them.
-                self.written.clear();
-                state.requests.caught_up_to = state.zxid;
-            }
             SharedPurpose::ChildWatches(paths) if is_ok => {
                 for path in paths.iter().filter(|path| !deleted.contains(path)) {
                     state.cache.arm(path, Kinds::CHILDREN);
@@ -781,9 +737,7 @@ impl SharedLink {
             }
             // The caller may be gone.
             SharedPurpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),
-            SharedPurpose::CatchUp(_) if !is_ok => state.requests.caught_up_to = state.zxid,
             SharedPurpose::Nobody
-            | SharedPurpose::CatchUp(_)
             | SharedPurpose::ChildWatches(_)
             | SharedPurpose::DataWatch(_) => {}
         }

@@ -16,11 +16,11 @@ use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 use super::audit::AuditLog;
 use super::cell::{GatewaySettings, Upstream};
 use super::http_source::{HttpClient, HttpSource, HttpSources};
-use super::known_sessions::KnownSessions;
 use super::log::{ClientLog, Warnings};
 use super::login::Login;
 use super::metrics::{ReplyCounts, Traffic};
 use super::options::GatewayBuilder;
+use super::password::Passwords;
 use super::peer::{Mail, Peer};
 use super::rate_limit::RateLimit;
 use super::running_cell::{MonitoredCell, RunningCell};
@@ -40,7 +40,9 @@ pub(super) struct Core {
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     pub(super) clients: Mutex<Clients>,
-    pub(super) sessions: KnownSessions,
+    pub(super) passwords: Passwords,
+    /// The open cell ports, in the order in which they were opened.
+    pub(super) cell_ports: Mutex<Vec<CellPort>>,
     /// The bytes of large replies that all connections hold.
     pub(super) excess_bytes: Arc<AtomicUsize>,
     /// The number of requests since the start. It never decreases, because Prometheus reads it.
@@ -66,10 +68,17 @@ pub(super) struct Core {
 /// The kind of a port.
 #[derive(Clone, Debug)]
 pub(super) enum PortKind {
-    /// The main port. It shows all cells, or one as `/`.
-    Main(Option<CellName>),
-    /// A cell port.
+    Read,
     Cell(CellName),
+}
+
+/// A cell port.
+#[derive(Clone)]
+pub(super) struct CellPort {
+    pub(super) cell: CellName,
+    pub(super) address: SocketAddr,
+    /// The number by which the configuration knows it. It differs from the address if free ports are used.
+    pub(super) number: u16,
 }
 
 /// The connections of all ports.
@@ -98,7 +107,6 @@ impl Core {
             cache: options.cache.clone(),
             max_timeout: options.tick.saturating_mul(20),
             local: cells.local().ok(),
-            has_zookeeper_ports: options.has_zookeeper_ports,
             #[cfg(test)]
             process: options.process.clone(),
             tls: tls.transpose()?.map(Arc::new),
@@ -113,7 +121,8 @@ impl Core {
         let core = Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
             clients: Mutex::default(),
-            sessions: KnownSessions::new(settings.max_timeout.saturating_mul(2)),
+            passwords: Passwords::new(),
+            cell_ports: Mutex::default(),
             excess_bytes: Arc::default(),
             received: AtomicU64::new(0),
             received_at_reset: AtomicU64::new(0),
@@ -174,7 +183,7 @@ impl Core {
         self.settings.http.get_or_open(auth, client, self.cells(), &self.settings)
     }
 
-    /// Returns how many bytes the caches of the main port and the HTTP port hold.
+    /// Returns how many bytes the caches of the read port and the HTTP port hold.
     pub(super) fn cache_bytes_in_use(&self) -> u64 {
         let upstreams = self.upstreams();
         let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.bytes()));
@@ -221,20 +230,26 @@ impl Core {
         self.clients.lock().peers.values().cloned().collect()
     }
 
-    /// Returns the session timeout for a client that asks for `millis`. Rule 5: no cell may grant less.
-    pub(super) fn grant(&self, millis: i32) -> Duration {
-        let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
-        let own = asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout);
-        self.upstreams().iter().map(|upstream| upstream.max_timeout()).fold(own, Duration::min)
+    /// Returns the number of the first cell port of `cell`.
+    pub(super) fn port_of(&self, cell: &CellName) -> Option<u16> {
+        self.cell_ports
+            .lock()
+            .iter()
+            .find(|port| port.cell == *cell)
+            .map(|port| port.address.port())
     }
 
-    /// Returns the health of the main port, which shows all cells or only `root`.
-    pub(super) fn health(&self, root: Option<&CellName>, now: Moment) -> Health {
+    /// Returns the session timeout for a client of the read port that asks for `millis`.
+    pub(super) fn grant(&self, millis: i32) -> Duration {
+        let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
+        asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout)
+    }
+
+    /// Returns the health of the read port.
+    pub(super) fn health(&self, now: Moment) -> Health {
         let cells = self.cells.lock();
-        let shown =
-            cells.1.values().filter(|cell| root.is_none_or(|root| *root == cell.config.name));
         let mut health = Health::Down;
-        for upstream in shown.map(RunningCell::upstream) {
+        for upstream in cells.1.values().map(RunningCell::upstream) {
             if upstream.is_up() {
                 return Health::Serving;
             }
@@ -245,11 +260,16 @@ impl Core {
         health
     }
 
+    /// Returns the kind of the gateway's first port.
+    pub(super) fn first_port(&self) -> PortKind {
+        self.options.root.clone().map_or(PortKind::Read, PortKind::Cell)
+    }
+
     /// Returns what health checks of `port` report.
     pub(super) fn port_health(&self, port: &PortKind) -> Health {
         match port {
             _ if self.is_draining() => Health::Down,
-            PortKind::Main(root) => self.health(root.as_ref(), Moment::now()),
+            PortKind::Read => self.health(Moment::now()),
             // A cell port has no cache.
             PortKind::Cell(cell) => match self.upstream(cell.as_str()) {
                 Some(upstream) if upstream.is_up() => Health::Serving,
@@ -338,6 +358,5 @@ impl Core {
     pub(super) fn tidy(&self) {
         self.settings.http.close_if_idle();
         self.rate_limit.iter().for_each(RateLimit::tidy);
-        self.sessions.tidy(Moment::now());
     }
 }

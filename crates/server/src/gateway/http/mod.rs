@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use zkcells::{Error, ErrorKind};
 
 use self::slots::Slots;
-use super::state::{Core, PortKind};
+use super::state::Core;
 use super::stream::Service;
 use super::{metrics, top};
 use crate::allowed_hosts;
@@ -214,9 +214,9 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
     }
 }
 
-/// Serves `/readyz`: the health of the main port.
+/// Serves `/readyz`: the health of the gateway's first port.
 async fn readiness(State(app): State<AppState>) -> (StatusCode, &'static str) {
-    match app.core.port_health(&PortKind::Main(app.core.options.root.clone())) {
+    match app.core.port_health(&app.core.first_port()) {
         Health::Serving => (StatusCode::OK, "ok\n"),
         // Clients that do not allow read-only mode are refused.
         Health::ReadOnly => (StatusCode::SERVICE_UNAVAILABLE, "read-only: all cells are down\n"),

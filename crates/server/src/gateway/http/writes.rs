@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::unstable::tree::write_in_batches;
-use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Moment, MultiOp, Version, ZkPath, tree};
-use zkcells_wire::{OpCode, Request};
+use zkcells::{ConnExt as _, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, tree};
+use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
 use super::extract::{NodePath, Params, Source};
@@ -106,11 +106,6 @@ impl Writer<'_> {
         let parts = paths.iter().map(part).collect();
         let mut guard = AuditGuard { auditor, op, parts, result: OUTCOME_UNKNOWN.into() };
         let written = write.await;
-        if let Some(upstream) = &upstream {
-            // Only a `sync` tells a zxid that includes the write. If the cell is down, there is nothing to read.
-            let synced = upstream.call(&[Request::Sync { path: "/".into() }], Moment::now()).await;
-            synced.iter().flatten().for_each(|it| upstream.written.note_anywhere(it.reply.zxid));
-        }
         guard.result = match &written {
             Ok(_) => "Ok".into(),
             // Some of the nodes may be gone.

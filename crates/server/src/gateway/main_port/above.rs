@@ -1,18 +1,12 @@
 //! `Above`: the read-only nodes above the cells, which no ensemble stores: `/`, `/zk`, `/zookeeper` and its `config`.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use zkcells::{Acl, Cells, EventKind, Perms, Stat};
 use zkcells_wire::server::watch_table::{Kinds, List, WatchTable};
-use zkcells_wire::{
-    ErrorCode, MultiRequest, MultiResult, OpCode, Request, Response, WatchEvent, raw,
-};
+use zkcells_wire::{ErrorCode, MultiRequest, OpCode, Request, Response, WatchEvent, raw};
 
 use super::Context;
 use super::client::Client;
-use super::queue::is_create;
-use super::routes::Place;
 use crate::gateway::cache::WatchUsage;
 use crate::gateway::paths::CONFIG;
 use crate::gateway::watch_change::WatchChange;
@@ -63,24 +57,10 @@ impl Above {
         })
     }
 
-    /// Returns the result of a request for a path outside all cells, without setting a watch.
+    /// Returns the result of a read of a path outside all cells, without setting a watch.
     pub(super) fn read(client: &Client, request: &Request) -> Result<Response, ErrorCode> {
         let path = request.path().unwrap_or_default();
-        let is_create = is_create(request);
-        let Some(children) = Self::children(client, path) else {
-            let is_write = is_create
-                || matches!(request.op(), OpCode::Delete | OpCode::SetData | OpCode::SetAcl);
-            if is_write && !path.starts_with('/') {
-                return Err(ErrorCode::BAD_ARGUMENTS);
-            }
-            let has_parent =
-                path.rsplit_once('/').is_some_and(|it| Self::children(client, it.0).is_some());
-            return Err(if is_create && has_parent {
-                ErrorCode::NO_AUTH
-            } else {
-                ErrorCode::NO_NODE
-            });
-        };
+        let children = Self::children(client, path).ok_or(ErrorCode::NO_NODE)?;
         let stat =
             Stat { num_children: children.len().try_into().unwrap_or(i32::MAX), ..Stat::default() };
         Ok(match request {
@@ -91,13 +71,8 @@ impl Above {
             Request::GetAcl { .. } => {
                 Response::GetAcl { acl: vec![Acl::world(Perms::READ).into()], stat }
             }
-            Request::Check { version: -1 | 0, .. } => Response::Check { stat },
-            Request::Check { .. } => return Err(ErrorCode::BAD_VERSION),
-            // It would have to count the nodes of all cells.
-            Request::GetAllChildrenNumber { .. } => return Err(ErrorCode::UNIMPLEMENTED),
-            // Libraries that create all parents ignore only this error.
-            _ if is_create => return Err(ErrorCode::NODE_EXISTS),
-            _ => return Err(ErrorCode::NO_AUTH),
+            // `getAllChildrenNumber` would have to count the nodes of all cells.
+            _ => return Err(ErrorCode::UNIMPLEMENTED),
         })
     }
 
@@ -129,37 +104,6 @@ impl Above {
         result
     }
 
-    /// Answers a multi whose operations are in several `places`, or above the cells. It succeeds only if it checks
-    /// nodes above the cells.
-    pub(super) fn multi(
-        client: &Client,
-        ops: &MultiRequest,
-        places: &[Place],
-    ) -> Result<Response, ErrorCode> {
-        if ops.0.iter().any(is_read) {
-            return Err(ErrorCode::MARSHALLING);
-        }
-        let results = ops.0.iter().zip(places).map(|(op, place)| match place {
-            _ if Some(place) != places.first() => Err(ErrorCode::BAD_ARGUMENTS),
-            // The multi fails at a later operation.
-            Place::Cell(_) | Place::Unknown(_) => Err(ErrorCode::OK),
-            Place::Above => Self::read(client, op),
-        });
-        let mut results: Vec<_> = results.collect();
-        let has_failed =
-            |result: &Result<_, _>| result.as_ref().is_err_and(|code| *code != ErrorCode::OK);
-        if let Some(failed) = results.iter().position(has_failed) {
-            for (index, result) in results.iter_mut().enumerate() {
-                match index.cmp(&failed) {
-                    Ordering::Less => *result = Err(ErrorCode::OK),
-                    Ordering::Equal => {}
-                    Ordering::Greater => *result = Err(ErrorCode::RUNTIME_INCONSISTENCY),
-                }
-            }
-        }
-        Ok(Response::Multi { results: MultiResult(results) })
-    }
-
     /// Restores a watch outside all cells. The list of cells may have changed while the client was disconnected.
     pub(super) fn restore(&mut self, cx: &mut Context, list: List, path: &str) {
         let pzxid = i64::from(path == Cells::PREFIX);
@@ -183,5 +127,5 @@ impl Above {
 }
 
 fn put_event(cx: &mut Context, kind: EventKind, path: &str) {
-    raw::put_event(&mut cx.output.frames, -1, &WatchEvent::of(kind, path.into()));
+    raw::put_event(&mut cx.output, -1, &WatchEvent::of(kind, path.into()));
 }

@@ -1,4 +1,4 @@
-//! The task of a connection to the main port. It owns the sockets and the timer, and decides nothing.
+//! The task of a connection to the read port. It owns the sockets and the timer, and decides nothing.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -8,99 +8,64 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use futures::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep};
+use zkcells::Moment;
 use zkcells::unstable::Backoff;
-use zkcells::{CellName, Moment};
 use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, OpCode, Request, raw};
 
 use super::client::Client;
 use super::machine::Machine;
-use super::{Command, Dial, Greeting, Input, Outcome, Stop};
-use crate::gateway::cell::{Unavailable, Upstream};
-use crate::gateway::directory;
+use super::{Command, Dial, Input, Stop};
 use crate::gateway::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use crate::gateway::link::Obstacle;
 use crate::gateway::meter::Meter;
 use crate::gateway::peer::Peer;
-use crate::gateway::record::Password;
 use crate::gateway::state::Core;
-use crate::gateway::stream::{ClientStream, has_left};
+use crate::gateway::stream::ClientStream;
 use crate::socket::Socket;
 
 /// How many bytes are read while the machine takes no requests. Reading shows when the client leaves.
 const EARLY_INPUT: usize = 64 << 10;
 
-/// How long a search waits for further cells once it has found a record.
-const SEARCH_GRACE: Duration = Duration::from_millis(200);
-
-/// The outcome of a command, with the link that it has opened for a route.
-type Completion = (Outcome, Option<(usize, LinkEnd)>);
+/// A new link, with its route and the server's reply to the handshake.
+type NewLink = (usize, LinkEnd, ConnectResponse);
 
 struct Connection {
     machine: Machine,
     core: Arc<Core>,
     peer: Arc<Peer>,
     client: ClientEnd,
-    /// Whether the client has closed its socket after `closeSession`.
-    has_left: bool,
     /// The links of the dedicated sessions, each with its route.
     links: Vec<(usize, LinkEnd)>,
-    command: Option<BoxFuture<'static, Completion>>,
+    dial: Option<BoxFuture<'static, Option<NewLink>>>,
     timer: Pin<Box<Sleep>>,
     timer_due: Moment,
     excess: ExcessShare,
 }
 
-/// Makes a connection the only one of its session at this gateway.
-struct Claim {
-    core: Arc<Core>,
-    peer: Arc<Peer>,
-    session: i64,
-}
-
-impl Drop for Claim {
-    fn drop(&mut self) {
-        self.core.sessions.release(self.session, &self.peer, Moment::now());
-    }
-}
-
 /// Answers the handshake `request`, and serves the client until its connection closes.
-///
-/// `root` is the cell that the port shows as `/`, if it does not show all cells.
 pub(in crate::gateway) async fn serve(
     core: Arc<Core>,
-    root: Option<CellName>,
     peer: Arc<Peer>,
     mut socket: Socket<ClientStream>,
     request: ConnectRequest,
 ) {
-    let presented =
-        Password::of(request.session_id, request.passwd.0.as_deref().unwrap_or_default());
-    if request.session_id != 0 && presented.is_none() {
+    let password = match request.session_id {
+        0 => core.passwords.issue(),
+        session => core.passwords.check(session, request.passwd.0.as_deref().unwrap_or_default()),
+    };
+    let Some(password) = password else {
         socket.put(&ConnectResponse::expired(&request).encode());
         return Box::pin(socket.close()).await;
-    }
-    let password = presented.as_ref().map_or_else(Password::random, Password::with_new_ticket);
-    // After a pause of this process, the client may have a newer connection, which this one must not replace.
-    let Some(password) = password.filter(|_| presented.is_none() || !has_left(&socket)) else {
-        return;
     };
     let now = Moment::now();
-    let session = password.session_id();
-    core.sessions.claim(session, &peer, now);
-    let _claim = Claim { core: core.clone(), peer: peer.clone(), session };
-    let meter = Meter::new(&core, &peer, root.as_ref().map(CellName::as_str));
-    let passwords = (password, presented.map(|presented| presented.ticket));
-    let (client, evidence) =
-        Client::new((core.clone(), peer.clone()), root, &request, passwords, now);
+    let client = Client::new(core.clone(), peer.clone(), &request, password);
     drop(request);
-    let Some(machine) = Machine::new(client, evidence, now) else { return };
+    let Some(machine) = Machine::new(client, now) else { return };
     let mut connection = Box::new(Connection {
-        client: ClientEnd::new(socket, meter),
-        has_left: false,
+        client: ClientEnd::new(socket, Meter::new(&core, &peer, None)),
         links: Vec::new(),
-        command: None,
+        dial: None,
         timer: Box::pin(sleep(Duration::ZERO)),
         timer_due: now,
         excess: ExcessShare::new(core.excess_bytes.clone()),
@@ -118,12 +83,12 @@ impl Connection {
             self.peer.register(cx.waker());
             self.machine.handle(Input::Time(Moment::now()))?;
             let mut has_news = self.read_links(cx)?;
-            has_news |= self.poll_command(cx)?;
+            has_news |= self.poll_dial(cx)?;
             has_news |= self.read_client(cx)?;
             let was_accepting = self.machine.accepts_requests();
             self.machine.advance()?;
             has_news |= !was_accepting && self.machine.accepts_requests();
-            has_news |= self.start_commands()?;
+            has_news |= self.start_commands();
             has_news |= self.write(cx)?;
             if !has_news && self.poll_timer(cx).is_pending() {
                 return Poll::Pending;
@@ -146,7 +111,7 @@ impl Connection {
         let mut unread: usize = self.links.iter().map(|(_, link)| link.unread()).sum();
         for (route, link) in &mut self.links {
             while self.machine.relay(*route).is_some()
-                && self.machine.accepts_frames(*route)
+                && !self.machine.is_backlogged()
                 && let others = unread - link.unread()
                 && let Poll::Ready(arrival) = link.poll_next(cx)
             {
@@ -167,15 +132,16 @@ impl Connection {
         Ok(has_news)
     }
 
-    fn poll_command(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
-        let Some(Poll::Ready((outcome, link))) = self.command.as_mut().map(|it| it.poll_unpin(cx))
-        else {
+    fn poll_dial(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
+        let Some(Poll::Ready(opened)) = self.dial.as_mut().map(|it| it.poll_unpin(cx)) else {
             return Ok(false);
         };
-        self.command = None;
-        self.machine.handle(Input::Outcome(outcome))?;
-        if let Some((route, link)) = link.filter(|(route, _)| self.machine.relay(*route).is_some())
-        {
+        self.dial = None;
+        let Some((route, link, greeting)) = opened else {
+            return self.machine.handle(Input::Dialed(None)).map(|()| true);
+        };
+        self.machine.handle(Input::Dialed(Some(greeting)))?;
+        if self.machine.relay(route).is_some() {
             self.links.reserve_exact(1);
             self.links.push((route, link));
         }
@@ -191,10 +157,7 @@ impl Connection {
                 count += 1;
                 continue;
             }
-            if has_read
-                || self.has_left
-                || (!is_accepting && self.client.socket.unread() >= EARLY_INPUT)
-            {
+            if has_read || (!is_accepting && self.client.socket.unread() >= EARLY_INPUT) {
                 break;
             }
             match self.client.socket.poll_fill(cx) {
@@ -203,9 +166,6 @@ impl Connection {
                     has_read = true;
                     self.machine.handle(Input::ClientBytes)?;
                 }
-                Poll::Ready(Err(_)) if self.machine.wants_close() => self.has_left = true,
-                // The unread requests may end in a `closeSession`.
-                Poll::Ready(Err(_)) if !is_accepting && self.client.socket.unread() > 0 => break,
                 Poll::Ready(Err(_)) => return Err(Stop::Abort),
             }
         }
@@ -236,38 +196,21 @@ impl Connection {
     }
 
     /// Starts the machine's commands. Returns whether there were any.
-    fn start_commands(&mut self) -> Result<bool, Stop> {
+    fn start_commands(&mut self) -> bool {
         let commands = self.machine.take_commands();
         let has_commands = !commands.is_empty();
-        let is_gone = || !self.machine.wants_close() && has_left(&self.client.socket);
         for command in commands {
-            let outcome = match command {
-                Command::HangUp(route) => {
-                    self.links.retain(|(own, _)| *own != route);
-                    continue;
+            match command {
+                Command::Dial(command) => self.dial = Some(dial(command).boxed()),
+                Command::HangUp(route, mut last) => {
+                    for (_, mut link) in self.links.extract_if(.., |(own, _)| *own == route) {
+                        link.send_last(last.split());
+                    }
                 }
-                Command::CheckClient if is_gone() => return Err(Stop::Abort),
-                // A client that has left may use another gateway, and must keep its sessions there.
-                Command::Dial(dial) if dial.handshake.session_id != 0 && is_gone() => {
-                    return Err(Stop::Abort);
-                }
-                Command::Dial(command) => {
-                    self.command = Some(dial(command).boxed());
-                    continue;
-                }
-                Command::CheckClient => std::future::ready(Outcome::Done).boxed(),
-                Command::Pause(pause) => sleep(pause).map(|()| Outcome::Done).boxed(),
-                Command::LookUp(upstream, paths, deadline) => {
-                    look_up(upstream, paths, deadline).boxed()
-                }
-                Command::Search(cells) => search(cells).boxed(),
-                Command::PrepareDirectory(upstream, deadline) => {
-                    prepare_directory(upstream, deadline).boxed()
-                }
-            };
-            self.command = Some(outcome.map(|outcome| (outcome, None)).boxed());
+            }
         }
-        Ok(has_commands)
+        self.dial.take_if(|_| !self.machine.is_dialing());
+        has_commands
     }
 
     /// Writes to the links and to the client. Returns whether that may have unblocked the machine.
@@ -276,7 +219,7 @@ impl Connection {
         for (route, link) in &mut self.links {
             let Some(relay) = self.machine.relay(*route) else { continue };
             match link.flush(relay, cx) {
-                Ok(is_confirmed) => has_news |= is_confirmed,
+                Ok(has_released) => has_news |= has_released,
                 Err(_) => {
                     has_news = true;
                     self.machine.handle(Input::LinkBroke(*route))?;
@@ -288,84 +231,36 @@ impl Connection {
         match self.client.flush(cx) {
             Ok(0) => return Ok(has_news),
             Ok(_) => {}
-            Err(_) if self.machine.wants_close() => self.client.discard(),
             Err(_) => return Err(Stop::Abort),
         }
         self.machine.handle(Input::Sent(self.client.unsent()))?;
         Ok(has_news || is_blocked)
     }
 
-    /// Rule 3: drops the links without closing their sessions, so that the client can resume them anywhere.
     async fn end(&mut self, stop: Stop) {
-        self.command = None;
-        self.machine.end(stop);
-        for (route, mut link) in std::mem::take(&mut self.links) {
-            if let Some(relay) = self.machine.relay(route) {
-                link.send_last(relay);
-            }
-        }
-        let last = self.machine.take_output();
-        self.machine.leave_cells();
-        if stop != Stop::Abort {
-            self.client.send(last);
+        self.machine.end();
+        self.start_commands();
+        self.dial = None;
+        if stop == Stop::Disconnect {
+            self.client.send(self.machine.take_output());
             self.client.close().await;
         }
     }
 }
 
-async fn look_up(upstream: Arc<Upstream>, paths: Vec<String>, deadline: Moment) -> Outcome {
-    directory::look_up(&upstream, &paths, deadline)
-        .await
-        .map_or(Outcome::Unavailable, Outcome::LookedUp)
-}
-
-async fn search(cells: Vec<(Arc<Upstream>, String, Moment)>) -> Outcome {
-    let look = |(upstream, path, deadline): (Arc<Upstream>, String, Moment)| async move {
-        let lookup = directory::look_up(&upstream, &[path], deadline).await?;
-        Ok::<_, Unavailable>(
-            lookup.records.into_iter().flatten().next().map(|data| (upstream, data)),
-        )
-    };
-    let mut lookups: FuturesUnordered<_> = cells.into_iter().map(look).collect();
-    let mut found = Vec::new();
-    let mut is_complete = true;
+/// Tries to open a link until the deadline, unless the cell is full.
+async fn dial(Dial { route, upstream, handshake, deadline }: Dial) -> Option<NewLink> {
+    let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
     loop {
-        let limit = if found.is_empty() { Duration::MAX } else { SEARCH_GRACE };
-        match timeout(limit, lookups.next()).await {
-            Ok(Some(Ok(record))) => found.extend(record),
-            Ok(Some(Err(Unavailable))) => is_complete = false,
-            Ok(None) => return Outcome::Searched(found, is_complete),
-            Err(_) => return Outcome::Searched(found, false),
+        match upstream.open(&handshake, deadline).await {
+            Ok((link, permit)) => {
+                let greeting = link.session()?;
+                return Some((route, LinkEnd::new(link, permit), greeting));
+            }
+            Err(refusal) if refusal.obstacle == Obstacle::Full || deadline.is_past() => {
+                return None;
+            }
+            Err(_) => sleep(pauses.next_delay().min(deadline.remaining())).await,
         }
     }
-}
-
-async fn prepare_directory(upstream: Arc<Upstream>, deadline: Moment) -> Outcome {
-    // This only waits for the link. The preparation fails if that is still down.
-    let _ = upstream.call(&[], deadline).await;
-    directory::prepare(&upstream).await.map_or(Outcome::Unavailable, |()| Outcome::Done)
-}
-
-async fn dial(Dial { route, upstream, handshake, deadline, patience }: Dial) -> Completion {
-    let attempts = async {
-        let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
-        loop {
-            match upstream.open(&handshake, deadline).await {
-                Ok(opened) => return Some(opened),
-                Err(refusal) if refusal.obstacle == Obstacle::Full || deadline.is_past() => {
-                    return None;
-                }
-                Err(_) => sleep(pauses.next_delay().min(deadline.remaining())).await,
-            }
-        }
-    };
-    let opened = tokio::select! {
-        biased;
-        () = upstream.until_down_for(patience) => None,
-        opened = attempts => opened,
-    };
-    let Some((link, permit)) = opened else { return (Outcome::Unavailable, None) };
-    let Some(response) = link.session() else { return (Outcome::Unavailable, None) };
-    let greeting = Greeting { response, opened: link.opened, has_who_am_i: link.has_who_am_i };
-    (Outcome::Dialed(greeting), Some((route, LinkEnd::new((link, permit), upstream))))
 }

@@ -1,35 +1,34 @@
 //! `Dispatcher`: starts a client's requests in order, and picks the link for each.
 //!
-//! Rule 2: a request starts when all earlier ones are answered, or were sent on the same link. So replies,
-//! events and writes keep their order.
+//! Rule 2: a request starts when all earlier ones are answered, or were sent on the same link. So replies
+//! and events keep their order.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use zkcells::CellName;
+use zkcells::{CellName, Moment};
 use zkcells_wire::raw::RawReply;
-use zkcells_wire::rules::create_flags;
 use zkcells_wire::server::watch_table::{List, WatchLists};
 use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 
 use super::above::{Above, check_multi_read, removal, removal_reply};
-use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, Step, Work, is_barrier};
+use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, Step, Work};
 use super::routes::{Harm, Place, Reading, Route};
 use super::session::{Purpose, Stage};
-use super::setup::Setup;
 use super::spread::{self, Spread};
-use super::takeover::Takeover;
+use super::writes::{Rejections, is_write};
 use super::{Context, Stop};
 use crate::gateway::cache::{CacheReader, ReadResult, WantedWatch, WatchUsage};
-use crate::gateway::record::{ClientPosition, Standing};
+use crate::gateway::position::{ClientPosition, Standing};
 use crate::gateway::shared_link::{NodeRead, NotSent, ReadOutcome, ReadTerms, SharedReply};
 use crate::gateway::watch_change::WatchChange;
 
 /// How many requests of one client may be in flight on a shared link.
 const MAX_FORWARDED: usize = 64;
 
-/// Rule 12: for how many nodes a client may have values of unknown size in flight on a shared link.
+/// Rule 8: for how many nodes a client may have values of unknown size in flight on a shared link.
 const MAX_UNKNOWN_SIZES: usize = 4;
 
 /// A client that waits for more such values reads in bulk.
@@ -51,8 +50,8 @@ const MAX_CREDENTIAL_BYTES: usize = 16 << 10;
 /// In how many unknown cells one client may restore watches.
 const MAX_UNWATCHED_CELLS: usize = 4096;
 
-/// The directory in which the participants of Apache Helix announce themselves.
-const HELIX_DIRECTORY: &str = "/LIVEINSTANCES/";
+/// The pause after a server has throttled the `sync` that comes before the first use of a cell.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
 const TOO_MANY_WATCHES: &str =
     "it watches too many paths; raise --max-watches, unless the paths take 32 MiB";
@@ -63,12 +62,10 @@ pub(super) enum Next {
     Continue,
     /// There is no request, or it must wait for an input.
     Wait,
-    /// A route must be made ready first.
-    SetUp(Setup),
-    /// Sessions that the client does not know about must be found first.
-    Adopt(Takeover),
-    /// The client has asked with this xid to close its session.
-    Close(i32),
+    /// This route needs a dedicated session first.
+    Dial(usize, Need),
+    /// This route must give up its dedicated session first.
+    HangUp(usize),
 }
 
 /// Who serves a step.
@@ -87,8 +84,9 @@ pub(super) struct Dispatcher {
     above: Above,
     /// An upper bound on the client's watches.
     watch_estimate: WatchUsage,
-    /// Whether all cells have been searched for sessions that the client does not know about.
-    has_searched: bool,
+    rejections: Rejections,
+    /// When a throttled `sync` may be sent again.
+    throttled_until: Option<Moment>,
     /// Whether the client has used a cell that this gateway does not know.
     has_missed_a_cell: bool,
     /// The unknown cells whose watches were not restored. If a reload adds one, a read could overtake its event.
@@ -146,52 +144,66 @@ impl Dispatcher {
         let Some(step) = self.queue.next() else { return Ok(Next::Wait) };
         let need = need(cx, index, step);
         let route = &mut cx.routes[index];
-        route.has_synced |= step.request().is_some_and(is_barrier);
+        route.has_synced |= step.is_sync();
         if !self.unwatched_cells.is_empty() && self.unwatched_cells.remove(route.upstream().name())
         {
             route.harm = Harm::Deaf;
         }
-        let may_read_stale =
-            need == Need::SharedLink && cx.client.accepts_stale() && !route.upstream().is_up();
-        let stage = route.session.as_ref().map(|session| session.stage);
-        if stage == Some(Stage::Closing) {
-            return Ok(Next::Wait);
-        }
-        if route.harm == Harm::Deaf && !may_read_stale {
-            return if is_idle { self.fail(cx) } else { Ok(Next::Wait) };
-        }
-        if need == Need::ReadOnlySession && step.need() == Need::Record {
-            return Ok(if is_idle {
-                self.finish(cx, &Err(ErrorCode::NOT_READ_ONLY))
-            } else {
-                Next::Wait
-            });
-        }
-        match Setup::plan(cx, index, need, step) {
-            Some(setup) if is_idle => Ok(Next::SetUp(setup)),
-            Some(_) => Ok(Next::Wait),
-            None if stage.is_some() => Ok(self.start_on_session(cx, is_idle)),
-            None => self.start_on_shared_link(cx),
+        let may_read_stale = need == Need::SharedLink
+            && cx.client.accepts_stale()
+            && route.upstream().shared.has_stale_cache(cx.clock.now);
+        let is_deaf = route.harm == Harm::Deaf && !may_read_stale;
+        // A new dedicated session catches up by itself, but only the shared link can check the position of a client.
+        let must_catch_up = !route.is_entered
+            && !may_read_stale
+            && (need == Need::SharedLink || cx.client.is_resumed)
+            && need != Need::ReadOnlySession
+            && !route.upstream().is_enforcing();
+        let must_dial = need > Need::SharedLink && route.session.is_none();
+        if !is_idle && (is_deaf || must_catch_up || must_dial) {
+            Ok(Next::Wait)
+        } else if is_deaf {
+            self.fail(cx)
+        } else if must_catch_up {
+            self.catch_up(cx)
+        } else if must_dial {
+            Ok(Next::Dial(index, need))
+        } else if route.session.is_some() {
+            Ok(self.start_on_session(cx, is_idle))
+        } else {
+            self.start_on_shared_link(cx)
         }
     }
 
     /// Answers the first step, which has reached no cell.
     fn finish(&mut self, cx: &mut Context, result: &Result<Response, ErrorCode>) -> Next {
-        let Some(Step { xid, work, .. }) = self.queue.pop() else { return Next::Wait };
-        if let Work::Request(write) = &work
-            && (write.is_transaction() || matches!(write, Request::Reconfig { .. }))
-            && let Some(mut auditor) = cx.client.auditor()
-        {
-            cx.client.credentials.iter().for_each(|auth| auditor.note_credentials(auth));
-            auditor.on_refusal(write, cx.client.root.as_ref().map(CellName::as_str), result);
-        }
+        let Some(Step { xid, .. }) = self.queue.pop() else { return Next::Wait };
         cx.reply(xid, result);
         Next::Continue
     }
 
-    /// Rule 10: fails the first step, because its cell is unavailable, and makes the client reconnect.
+    /// Rule 7: whether the requests for the route `index` must stop waiting for its cell, which is silent `since`.
     ///
-    /// Recipes start again only after a reconnect, and Curator gives up its session if none follows.
+    /// They wait less if they hold up a request for another cell.
+    pub(super) fn has_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
+        let mount = cx.routes[index].mount();
+        let is_elsewhere = |step: &Step| match &step.work {
+            Work::Part(other, _) | Work::Watches(other, ..) | Work::Watch(other, ..) => {
+                *other != index
+            }
+            Work::Request(request) => {
+                request.path().is_some_and(|path| mount.split(path).is_none())
+            }
+            Work::Reply(_) | Work::Collect(_) => false,
+        };
+        let mut patience = cx.client.patience();
+        if !cx.routes[index].upstream().is_up() && self.queue.iter().any(is_elsewhere) {
+            patience = patience.min(cx.client.core.settings.max_silence());
+        }
+        cx.clock.has_reached(since.plus(patience))
+    }
+
+    /// Rule 7: fails the first step, because its cell is unavailable, and makes the client reconnect.
     pub(super) fn fail(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         let Some(step) = self.queue.first() else { return Ok(Next::Wait) };
         cx.client.core.unsent.fetch_add(1, Ordering::Relaxed);
@@ -202,7 +214,6 @@ impl Dispatcher {
             cx.clock.leave_within(cx.client.timeout * 2 / 3);
             return Ok(Next::Continue);
         }
-        cx.clock.leave_within(cx.client.timeout / 4);
         if let Target::Cell(index) = target(cx, step) {
             let route = &mut cx.routes[index];
             route.harm = route.harm.max(Harm::Failed);
@@ -211,6 +222,7 @@ impl Dispatcher {
                 route.upstream().name()
             ));
         }
+        cx.on_connection_loss()?;
         if let Work::Part(index, _) = step.work {
             self.queue.pop();
             self.spread.add(index, Err(ErrorCode::CONNECTION_LOSS), 0)?;
@@ -228,7 +240,7 @@ impl Dispatcher {
     pub(super) fn on_cells_changed(&mut self, cx: &mut Context) {
         self.above.on_cells_changed(cx);
         if self.has_missed_a_cell {
-            cx.clock.leave_within(std::time::Duration::ZERO);
+            cx.clock.leave_within(Duration::ZERO);
         }
     }
 
@@ -268,10 +280,10 @@ fn target(cx: &mut Context, step: &Step) -> Target {
         Work::Reply(_) | Work::Collect(_) | Work::Request(Request::GetEphemerals { .. }) => {
             return Target::Gateway;
         }
+        Work::Request(write) if is_write(write) => return Target::Gateway,
         Work::Request(request) => request,
     };
-    let is_multi = matches!(request, Request::Multi { .. } | Request::MultiRead { .. });
-    let Some(path) = request.path().or(is_multi.then_some("")) else { return Target::Gateway };
+    let Some(path) = request.path() else { return Target::Gateway };
     let first = cx.routes.locate(&cx.client, path);
     let others = spread::places(cx, request).into_iter().filter(|place| *place != first);
     let other = others.max_by_key(|place| matches!(place, Place::Unknown(_)));
@@ -294,18 +306,10 @@ fn need(cx: &Context, index: usize, step: &Step) -> Need {
     if is_read_only {
         return Need::ReadOnlySession;
     }
-    // After a `sync`, a write that the client does not see must never be applied.
-    let needs_fence = client.is_in_doubt(cx.clock.now)
-        && !route.rejects_fence
-        && (client.has_synced_all || step.request().is_some_and(is_barrier));
-    if needs_fence {
-        return own.max(Need::Fence);
-    }
     if own > Need::SharedLink || route.session.is_some() {
         return own;
     }
-    let counts_hidden_nodes = matches!(step.request(), Some(Request::GetAllChildrenNumber { path }) if route.translation.rewrites(path));
-    if !client.credentials.is_empty() || counts_hidden_nodes || route.upstream().is_enforcing() {
+    if !client.credentials.is_empty() || route.upstream().is_enforcing() {
         Need::Session
     } else if matches!(route.reading, Reading::Bulk { .. }) && route.upstream().is_up() {
         Need::Bulk
@@ -315,17 +319,10 @@ fn need(cx: &Context, index: usize, step: &Step) -> Need {
 }
 
 /// Returns the cell's zxid up to which a client at `seen` has events; 0 unless it is the client's main cell.
-fn zxid_seen(cx: &Context, route: &Route, seen: Option<ClientPosition>) -> i64 {
-    /// More zxids than a cell uses between two connections of a client.
-    const HEADROOM: i64 = 1 << 42;
-    let upstream = route.upstream();
-    let own = route.session.as_ref().map_or(0, |session| session.zxid.max(session.record.zxid));
-    // Without a shared link, nothing has told the cell's zxid yet.
-    let newest =
-        if upstream.is_enforcing() { own + HEADROOM } else { own.max(upstream.shared.zxid()) };
-    match seen.map(|seen| cx.client.standing(seen, upstream, newest)) {
-        Some(Standing::At(zxid)) => zxid,
-        _ => 0,
+fn zxid_seen(cx: &Context, route: &Route, seen: ClientPosition) -> i64 {
+    match route.standing(&cx.client, seen) {
+        Standing::At(zxid) => zxid,
+        Standing::Unknown | Standing::Ahead => 0,
     }
 }
 
@@ -336,7 +333,7 @@ impl Dispatcher {
         let Some(step) = self.queue.next() else { return Next::Wait };
         let is_returning = matches!(route.reading, Reading::Bulk { repeats: REPEATS_TO_RETURN.. })
             && step.cached_read().is_some()
-            && route.could_share(&cx.client, cx.clock.now);
+            && route.could_share(&cx.client);
         let kinds = step.request().and_then(|request| removal(&cx.client, request));
         let other_spelling =
             kinds.and_then(|_| route.mount().other_spelling(step.request()?.path()?));
@@ -345,8 +342,7 @@ impl Dispatcher {
             return Next::Wait;
         }
         if is_returning {
-            session.close(cx.clock.now);
-            return Next::Wait;
+            return Next::HangUp(self.current);
         }
         if let (Some(Ok(kinds)), Some(other), Some(path)) =
             (kinds, other_spelling, step.request().and_then(Request::path))
@@ -358,8 +354,8 @@ impl Dispatcher {
             let was_read = |(path, ..): (&str, _, _)| {
                 route.upstream().shared.note_bypass(&route.mount().to_server(path))
             };
-            let is_repeat = route.could_share(&cx.client, cx.clock.now)
-                && step.cached_read().is_some_and(was_read);
+            let is_repeat =
+                route.could_share(&cx.client) && step.cached_read().is_some_and(was_read);
             route.reading = Reading::Bulk { repeats: if is_repeat { repeats + 1 } else { 0 } };
         }
         self.relay(cx);
@@ -372,7 +368,6 @@ impl Dispatcher {
         let Some(Step { xid, work, .. }) = self.queue.pop() else { return };
         match work {
             Work::Request(request) => {
-                warn_of_helix(cx, &request);
                 let purpose = Purpose::Client(xid, WatchChange::of(&request));
                 cx.routes[self.current].send(request, purpose, now);
             }
@@ -389,20 +384,6 @@ impl Dispatcher {
     }
 }
 
-/// Helix addresses a participant by the `ephemeralOwner` of its node, and fails without any error if that differs.
-fn warn_of_helix(cx: &Context, request: &Request) {
-    if let Request::Create { path, flags, .. } | Request::Create2 { path, flags, .. } = request
-        && create_flags::is_ephemeral(*flags)
-        && path.contains(HELIX_DIRECTORY)
-    {
-        cx.client.core.settings.warnings.emit(
-            "a client looks like Apache Helix or Pinot, which never bring a partition online through the main port; \
-             use a cell port (--port CELL=PORT)"
-                .into(),
-        );
-    }
-}
-
 /// Returns the read of `step` with its path on the servers, if the cache of `route` can answer it.
 fn node_read<'a>(route: &'a Route, step: &'a Step) -> Option<NodeRead<'a>> {
     let (path, part, watch) = step.cached_read().filter(|_| step.bytes <= MAX_SHARED_REQUEST)?;
@@ -412,6 +393,43 @@ fn node_read<'a>(route: &'a Route, step: &'a Step) -> Option<NodeRead<'a>> {
 
 /// Requests on the shared link.
 impl Dispatcher {
+    /// Makes the shared link catch up before the client's first use of it, as a new session would.
+    fn catch_up(&mut self, cx: &mut Context) -> Result<Next, Stop> {
+        if let (Some(until), Some(step)) = (self.throttled_until, self.queue.first()) {
+            if self.has_given_up(cx, self.current, step.arrived) {
+                self.throttled_until = None;
+                return self.fail(cx);
+            }
+            if !cx.clock.has_reached(until) {
+                return Ok(Next::Wait);
+            }
+        }
+        let shared = &cx.routes[self.current].upstream().shared;
+        if let Err(why) = shared.forward(&cx.client.peer, &Request::Sync { path: "/".into() }) {
+            return self.on_not_sent(cx, &why);
+        }
+        self.queue.in_flight = InFlight::CatchUp;
+        Ok(Next::Wait)
+    }
+
+    fn on_caught_up(&mut self, cx: &mut Context, SharedReply { reply, number }: &SharedReply) {
+        self.queue.in_flight = InFlight::Nothing;
+        self.throttled_until = None;
+        if reply.code != ErrorCode::OK {
+            self.throttled_until = Some(cx.clock.now.plus(THROTTLED_PAUSE));
+            return;
+        }
+        let route = &mut cx.routes[self.current];
+        route.is_entered = true;
+        if route.has_synced || cx.client.has_synced_all {
+            route.synced = *number;
+        }
+        // The cell was restored. The position must not claim events that are still to come.
+        if route.standing(&cx.client, cx.client.position) == Standing::Ahead {
+            cx.client.position = ClientPosition::default();
+        }
+    }
+
     fn start_on_shared_link(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         let Some(step) = self.queue.next() else { return Ok(Next::Wait) };
         let route = &cx.routes[self.current];
@@ -454,13 +472,10 @@ impl Dispatcher {
         let watch = read.watch;
         match shared.read((&cx.client.peer, reader), &read, terms) {
             ReadOutcome::Hit(found) => self.finish_read(cx, found),
-            ReadOutcome::StaleHit(_) if matches!(watch, WantedWatch::Restored(..)) => {
-                return self.fail(cx);
-            }
             ReadOutcome::StaleHit(found) => {
-                if watch == WantedWatch::Watch {
-                    cx.routes[self.current].harm = Harm::Deaf;
-                    cx.clock.leave_within(cx.client.timeout * 2 / 3);
+                if watch != WantedWatch::NoWatch {
+                    let deadline = cx.clock.now.plus(cx.client.timeout * 2 / 3);
+                    cx.routes[self.current].watch_deadline.get_or_insert(deadline);
                 }
                 self.finish_read(cx, found);
             }
@@ -476,10 +491,13 @@ impl Dispatcher {
     }
 
     fn on_not_sent(&mut self, cx: &mut Context, why: &NotSent) -> Result<Next, Stop> {
-        let give_up = cx.client.give_up_at(cx.routes[self.current].upstream(), cx.clock.now);
+        let down_since = cx.routes[self.current].upstream().shared.status().down_since();
+        let since = down_since.unwrap_or(cx.clock.now);
         let is_first = self.queue.in_flight == InFlight::Nothing;
         match why {
-            NotSent::Down if is_first && cx.clock.has_reached(give_up) => self.fail(cx),
+            NotSent::Down if is_first && self.has_given_up(cx, self.current, since) => {
+                self.fail(cx)
+            }
             // Mail, or the time, makes the machine run again.
             NotSent::Down | NotSent::MailFirst => Ok(Next::Wait),
         }
@@ -494,7 +512,7 @@ impl Dispatcher {
     fn finish_read(&mut self, cx: &mut Context, found: ReadResult) {
         let Some(Step { xid, work: Work::Request(request), .. }) = self.queue.pop() else { return };
         let route = &cx.routes[self.current];
-        cx.client.position.advance(route.mount().tag, found.zxid);
+        cx.client.position.advance(route.tag, found.zxid);
         let (body, stat) = match found.result {
             Ok(found) => found,
             Err(code) => return cx.reply(xid, &Err(code)),
@@ -506,18 +524,14 @@ impl Dispatcher {
             }
         };
         let zxid = cx.client.position.encode();
-        let Some(path) = request.path().filter(|path| route.translation.rewrites(path)) else {
-            return raw::put_reply_with(
-                &mut cx.output.frames,
-                (xid, zxid, ErrorCode::OK),
-                put_body,
-            );
+        let Some(path) = request.path().filter(|path| route.translation.is_config(path)) else {
+            return raw::put_reply_with(&mut cx.output, (xid, zxid, ErrorCode::OK), put_body);
         };
         let mut whole = BytesMut::new();
         put_body(&mut whole);
         let reply = RawReply { xid, zxid, code: ErrorCode::OK, body: whole.freeze() };
         route.translation.put_reply(
-            &mut cx.output.frames,
+            &mut cx.output,
             (xid, zxid),
             (request.op(), &[path.into()]),
             &reply,
@@ -558,7 +572,7 @@ impl Dispatcher {
         Ok(Next::Continue)
     }
 
-    /// Rule 12: whether the waiting requests would get too many values of unknown size from the shared link.
+    /// Rule 8: whether the waiting requests would get too many values of unknown size from the shared link.
     fn reads_in_bulk(&self, route: &Route) -> bool {
         if self.queue.next().is_some_and(|step| step.unknown_sizes() > MAX_UNKNOWN_SIZES) {
             return true;
@@ -587,22 +601,27 @@ impl Dispatcher {
         false
     }
 
-    /// Answers the first step, which was forwarded.
+    /// Takes the reply to the oldest request on the shared link.
     pub(super) fn on_forwarded(
         &mut self,
         cx: &mut Context,
-        SharedReply { reply, number }: &SharedReply,
+        shared: &SharedReply,
     ) -> Result<(), Stop> {
+        if self.queue.in_flight == InFlight::CatchUp {
+            self.on_caught_up(cx, shared);
+            return Ok(());
+        }
+        let SharedReply { reply, number } = shared;
         let Some(Step { xid, work, .. }) = self.queue.pop() else { return Ok(()) };
         let is_part = matches!(work, Work::Part(..));
         let (Work::Request(mut request) | Work::Part(_, mut request)) = work else { return Ok(()) };
         let route = &mut cx.routes[self.current];
         route.reading.on_reply(reply.body.len(), cx.clock.now);
-        if is_barrier(&request) {
+        if request.op() == OpCode::Sync {
             route.synced = *number;
         }
         let paths = route.translation.outbound(&mut request);
-        cx.client.position.advance(route.mount().tag, reply.zxid);
+        cx.client.position.advance(route.tag, reply.zxid);
         if is_part {
             return self.spread.add(
                 self.current,
@@ -611,7 +630,7 @@ impl Dispatcher {
             );
         }
         let header = (xid, cx.client.position.encode());
-        route.translation.put_reply(&mut cx.output.frames, header, (request.op(), &paths), reply);
+        route.translation.put_reply(&mut cx.output, header, (request.op(), &paths), reply);
         Ok(())
     }
 
@@ -665,51 +684,50 @@ impl Dispatcher {
         let request = match &step.work {
             Work::Reply(Err(code @ ErrorCode::UNIMPLEMENTED)) => {
                 cx.client.log_refusal("a request has an unknown opcode");
-                raw::put_reply(&mut cx.output.frames, xid, -1, &Err(*code));
-                return Err(Stop::Finish);
+                raw::put_reply(&mut cx.output, xid, -1, &Err(*code));
+                return Err(Stop::Disconnect);
             }
             Work::Reply(result) => return Ok(self.finish(cx, &result.clone())),
+            Work::Collect(write) if is_write(write) => {
+                if !cx.clock.has_reached(self.rejections.due(step.arrived)) {
+                    return Ok(Next::Wait);
+                }
+                let code = self.spread.reject(cx, write);
+                self.rejections.add(&cx.client, write, code, cx.clock.now);
+                return Ok(self.finish(cx, &Err(code)));
+            }
             Work::Collect(request) => {
-                let result = self.spread.collect(cx, request.clone());
+                let result = self.spread.collect(cx, request);
                 return Ok(self.finish(cx, &result));
             }
             _ => step.request().ok_or(Stop::Disconnect)?,
         };
         let result = match request {
-            Request::CloseSession {} | Request::GetEphemerals { .. }
-                if cx.client.is_in_doubt(cx.clock.now) && !self.has_searched =>
-            {
-                self.has_searched = true;
-                return Ok(Next::Adopt(Takeover::search(cx)));
+            Request::CloseSession {} => {
+                cx.reply(xid, &Ok(Response::CloseSession {}));
+                return Err(Stop::Disconnect);
             }
-            Request::CloseSession {} => return Ok(Next::Close(xid)),
             Request::Auth { .. } => return self.authenticate(cx),
             // A SASL exchange belongs to one connection, and the client may use several cells.
             Request::Sasl { .. } => {
-                cx.client
-                    .log_refusal("the main port has no SASL; use a cell port (--port CELL=PORT)");
-                raw::put_sasl_failure(&mut cx.output.frames, xid);
-                return Err(Stop::Finish);
+                cx.client.log_refusal("the read port has no SASL; use a cell port");
+                raw::put_sasl_failure(&mut cx.output, xid);
+                return Err(Stop::Disconnect);
             }
             Request::SetWatches { .. } | Request::SetWatches2 { .. } => {
                 return self.restore_watches(cx);
             }
-            Request::Reconfig { .. } => Err(ErrorCode::RECONFIG_DISABLED),
+            Request::GetEphemerals { .. } => Ok(Response::GetEphemerals { paths: Vec::new() }),
             Request::WhoAmI {} => Ok(who_am_i(cx)),
             Request::MultiRead { ops } if check_multi_read(ops).is_err() => {
                 Err(ErrorCode::MARSHALLING)
             }
-            Request::GetEphemerals { .. } | Request::MultiRead { .. } => {
-                return Ok(self.spread_out(cx));
-            }
-            barrier if is_barrier(barrier) => {
+            Request::MultiRead { .. } => return Ok(self.spread_out(cx)),
+            Request::Sync { .. } => {
                 cx.client.has_synced_all = true;
                 return Ok(self.spread_out(cx));
             }
-            Request::Multi { ops } => {
-                let places = spread::places(cx, request);
-                Above::multi(&cx.client, ops, &places)
-            }
+            write if is_write(write) => return Ok(self.spread_out(cx)),
             request => self.above.answer(&cx.client, request),
         };
         Ok(self.finish(cx, &result))
@@ -747,10 +765,10 @@ impl Dispatcher {
         let is_new = has_effect && !credentials.contains(&request);
         if is_new && (credentials.len() >= MAX_CREDENTIALS || bytes > MAX_CREDENTIAL_BYTES) {
             cx.client.log_refusal("its credentials are too many or too long");
-            raw::put_reply(&mut cx.output.frames, xid, 0, &Err(ErrorCode::AUTH_FAILED));
-            return Err(Stop::Finish);
+            raw::put_reply(&mut cx.output, xid, 0, &Err(ErrorCode::AUTH_FAILED));
+            return Err(Stop::Disconnect);
         }
-        raw::put_reply(&mut cx.output.frames, xid, 0, &Ok(Response::Auth {}));
+        raw::put_reply(&mut cx.output, xid, 0, &Ok(Response::Auth {}));
         if !is_new {
             return Ok(Next::Continue);
         }
@@ -758,11 +776,10 @@ impl Dispatcher {
         for index in cx.routes.indexes() {
             let route = &mut cx.routes[index];
             match &route.session {
-                Some(session) if session.stage == Stage::Closing => {}
                 Some(_) => route.send(request.clone(), Purpose::Credentials, cx.clock.now),
                 // Servers send events only to clients that may read the node, so the watches must move.
                 None if route.shared_watches().paths > 0 => {
-                    moves.push((Work::Watches(index, Box::default(), None), 0))
+                    moves.push((Work::Watches(index, Box::default(), cx.client.position), 0))
                 }
                 None => {}
             }
@@ -783,7 +800,7 @@ impl Dispatcher {
         if !self.has_room_for_watches(cx, WatchUsage::default()) {
             cx.client.log_refusal(TOO_MANY_WATCHES);
             cx.reply(xid, &Err(ErrorCode::THROTTLED_OP));
-            return Err(Stop::Finish);
+            return Err(Stop::Disconnect);
         }
         self.watch_estimate =
             [self.watch_estimate, WatchUsage { paths: lists.iter().count(), bytes }]
@@ -823,7 +840,7 @@ impl Dispatcher {
     }
 }
 
-/// Rule 12: counts a watch that the shared link would have to fetch.
+/// Rule 8: counts a watch that the shared link would have to fetch.
 fn weigh_restored_watch(route: &mut Route, path: &str) {
     if route.session.is_some() || route.reading == Reading::Crowded {
         return;

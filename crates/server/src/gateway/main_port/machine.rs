@@ -1,141 +1,76 @@
-//! `Machine`: all decisions for one connection to the main port. Inputs and the time go in, frames and commands come out.
+//! `Machine`: all decisions for one connection to the read port. Inputs and the time go in, frames and commands come out.
 //!
-//! ```text
-//!  a new session ─────────────────┐      ┌──▶ SettingUp ──┐
-//!                                 ▼      │                │
-//!  a resume ──▶ Resuming ──▶  Serving ◀──┴──▶ Adopting  ◀─┘   (both return to Serving)
-//!                  │              │
-//!                  └── expired ──▶ Closing ◀── closeSession
-//! ```
-//!
-//! In any activity, the connection can [`Stop`]. That closes its links, and leaves its sessions open (rule 3).
+//! A session has no state beyond its connection, so a resumed one starts like a new one.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes};
-use zkcells::{EventKind, Moment};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use zkcells::Moment;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, Hidden, Request, Response, WatchEvent, raw, xid};
 
-use super::client::{Client, Evidence, ReadOnly};
+use super::client::{Client, ReadOnly};
 use super::clock::Clock;
 use super::dispatch::{Dispatcher, Next};
-use super::queue::{Step, Work};
-use super::routes::{Harm, Routes};
-use super::session::{Binding, Purpose, Stage};
-use super::setup::Setup;
-use super::takeover::{Takeover, Verdict};
-use super::{Action, Command, Context, Input, Outcome, Setback, Stop};
+use super::queue::{Need, Step, Work};
+use super::routes::{Harm, Reading, Routes};
+use super::session::{Purpose, Stage};
+use super::{Command, Context, Dial, Input, Stop};
 use crate::four_letter_words::Health;
-use crate::gateway::ends::Batch;
+use crate::gateway::link::handshake;
 use crate::gateway::peer::{Mail, SessionKind};
-use crate::gateway::record::{DIRECTORY, Standing};
 use crate::gateway::relay::{Incoming, Relay, Sent};
 
 /// A dedicated session that a client has only for reading much is closed after this time without a request.
 const IDLE_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the machine does besides relaying frames. Requests start only while it is `Serving`.
-enum Activity {
-    /// The handshake has not been answered.
-    Resuming(Box<Takeover>),
-    Serving,
-    SettingUp(Box<Setup>),
-    Adopting(Box<Takeover>),
-    /// It waits until all dedicated sessions are closed.
-    Closing(Farewell),
-}
-
-/// The last frame of a session.
-#[derive(Clone, Copy)]
-enum Farewell {
-    /// The reply to the `closeSession` with this xid.
-    Closed(i32),
-    /// The reply to the handshake.
-    Expired,
-    /// None. The client learns of the end in its next handshake.
-    Silent,
-}
-
-/// The frames on their way to the client, behind those in `Context::output`.
-#[derive(Default)]
-struct Outflow {
-    released: Batch,
-    /// The bytes that the socket has not taken yet.
-    unsent: usize,
-    pongs_due: usize,
-    /// When the newest of those pings has arrived.
-    pinged: Option<Moment>,
-    /// Since when frames have waited for a proof.
-    held_since: Option<Moment>,
-}
+/// How long a client that only reads much waits for a dedicated session. Then it stays on the shared link.
+const BULK_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Machine {
     cx: Context,
     dispatcher: Dispatcher,
-    activity: Activity,
-    /// Whether the activity waits for an [`Outcome`].
-    is_waiting: bool,
+    /// The route for which a link is being opened, and why. No request starts meanwhile.
+    dialing: Option<(usize, Need)>,
     commands: Vec<Command>,
-    outflow: Outflow,
-    /// Whether the client has sent anything since its greeting, and so has the ticket of this connection.
-    has_spoken: bool,
-    /// Whether the client has sent `closeSession`. It is carried out even if the client does not wait.
-    wants_close: bool,
+    /// The bytes that the client's socket has not taken yet.
+    unsent: usize,
+    pongs_due: usize,
 }
 
 /// What the driver asks and tells.
 impl Machine {
-    /// Starts to answer the handshake of `client`.
+    /// Answers the handshake of `client`.
     ///
     /// Returns `None` if the connection must close without a reply, so that the client tries another gateway.
-    pub(super) fn new(client: Client, evidence: Evidence, now: Moment) -> Option<Machine> {
+    pub(super) fn new(mut client: Client, now: Moment) -> Option<Machine> {
+        let health = client.core.health(now);
         // Like a server without a quorum.
-        if !client.is_served_at(client.health(now)) {
-            client.core.refuse(client.peer.address, "all cells of the port are down");
+        if !client.is_served_at(health) {
+            client.core.refuse(client.peer.address, "all cells are down");
             return None;
         }
-        let cx = Context {
-            client,
-            routes: Routes::default(),
-            clock: Clock::new(now),
-            output: Batch::default(),
-        };
-        let mut machine = Machine {
-            cx,
-            dispatcher: Dispatcher::default(),
-            activity: Activity::Serving,
-            is_waiting: false,
-            commands: Vec::new(),
-            outflow: Outflow::default(),
-            has_spoken: false,
-            wants_close: false,
-        };
-        if machine.cx.client.is_resumed() {
-            machine.activity =
-                Activity::Resuming(Box::new(Takeover::resume(&mut machine.cx, evidence).ok()?));
-        } else {
-            machine.greet();
+        if health == Health::ReadOnly {
+            client.read_only = ReadOnly::Announced;
         }
-        Some(machine)
+        let output = greeting(&client);
+        Some(Machine {
+            cx: Context { client, routes: Routes::default(), clock: Clock::new(now), output },
+            dispatcher: Dispatcher::default(),
+            dialing: None,
+            commands: Vec::new(),
+            unsent: 0,
+            pongs_due: 0,
+        })
     }
 
     pub(super) fn handle(&mut self, input: Input) -> Result<(), Stop> {
         match input {
             Input::Time(now) => return self.on_time(now),
-            Input::ClientBytes => {
-                // A client that reads slowly has frames to read, although its socket takes no more for a while.
-                if self.outflow.unsent > 0 {
-                    self.cx.clock.on_sent();
-                }
-                self.cx.clock.on_heard(self.cx.client.timeout);
-            }
+            Input::ClientBytes => self.cx.clock.last_heard = self.cx.clock.now,
             Input::Request(xid, request, bytes) => return self.on_request(xid, request, bytes),
-            Input::Sent(unsent) => {
-                self.outflow.unsent = unsent;
-                self.cx.clock.on_sent();
-            }
+            Input::Sent(unsent) => self.unsent = unsent,
             Input::LinkBytes(index) => {
                 if let Some(session) = &mut self.cx.routes[index].session {
                     session.on_bytes(self.cx.clock.now);
@@ -143,7 +78,7 @@ impl Machine {
             }
             Input::LinkFrame(index, payload) => return self.on_link_frame(index, payload),
             Input::LinkBroke(index) => return self.lose_link(index),
-            Input::Outcome(outcome) => return self.complete(outcome),
+            Input::Dialed(greeting) => return self.on_dialed(greeting),
         }
         Ok(())
     }
@@ -156,13 +91,9 @@ impl Machine {
         self.drop_silent_links()?;
         while self.step()? {}
         self.answer_pings();
-        self.release();
-        self.tend_sessions();
-        self.cx
-            .client
-            .peer
-            .watches
-            .store(self.dispatcher.own_watches(&self.cx).paths, Ordering::Relaxed);
+        self.tend_routes();
+        let watches = self.dispatcher.own_watches(&self.cx).paths;
+        self.cx.client.peer.watches.store(watches, Ordering::Relaxed);
         self.check_departure()
     }
 
@@ -170,10 +101,10 @@ impl Machine {
         std::mem::take(&mut self.commands)
     }
 
-    /// Takes the frames that may be sent to the client.
-    pub(super) fn take_output(&mut self) -> Batch {
-        self.outflow.unsent += self.outflow.released.frames.len();
-        std::mem::take(&mut self.outflow.released)
+    /// Takes the frames for the client.
+    pub(super) fn take_output(&mut self) -> BytesMut {
+        self.unsent += self.cx.output.len();
+        std::mem::take(&mut self.cx.output)
     }
 
     /// Returns the relay of a route, whose output must be sent on its link.
@@ -189,28 +120,22 @@ impl Machine {
         self.cx.clock.wake_at()
     }
 
-    pub(super) fn wants_close(&self) -> bool {
-        self.wants_close
+    pub(super) fn is_dialing(&self) -> bool {
+        self.dialing.is_some()
     }
 
     pub(super) fn accepts_requests(&self) -> bool {
-        self.is_greeted() && !self.dispatcher.queue.is_full() && !self.is_leaving()
-    }
-
-    /// Whether there is room for another frame of a route. A full output that waits for a session's sign of life must
-    /// not keep that reply from being read.
-    pub(super) fn accepts_frames(&self, index: usize) -> bool {
-        let is_awaited = || {
-            self.cx.routes.session(index).is_some_and(|it| {
-                it.holds_output(self.recent(self.outflow.held_since)) && !it.relay.is_unconfirmed()
-            })
-        };
-        !self.is_backlogged() || (self.outflow.unsent == 0 && is_awaited())
+        !self.dispatcher.queue.is_full() && !self.is_leaving()
     }
 
     /// Returns the size of the frames for the client that have not been sent.
     pub(super) fn backlog(&self) -> usize {
-        self.cx.output.frames.len() + self.outflow.released.frames.len() + self.outflow.unsent
+        self.cx.output.len() + self.unsent
+    }
+
+    /// Whether there is no room for another frame.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.backlog() > self.cx.client.core.options.limits.unsent
     }
 
     /// Whether only the client's socket keeps the machine from going on.
@@ -218,95 +143,57 @@ impl Machine {
         self.is_backlogged() || self.is_leaving() || self.cx.client.core.is_draining()
     }
 
-    /// Prepares the last frames of a connection that ends with `stop`.
-    pub(super) fn end(&mut self, stop: Stop) {
-        self.release();
-        let cx = &mut self.cx;
-        if stop == Stop::Finish
-            && !cx.routes.sessions().any(|session| session.relay.is_unconfirmed())
-        {
-            self.outflow.released.append(std::mem::take(&mut cx.output));
-        }
-        // So the session timeout counts from the client's last frame, as on a server.
-        for session in cx.routes.sessions_mut().filter(|session| session.owes_ping(&cx.clock)) {
-            session.ping(&cx.clock, cx.client.timeout);
-        }
-        cx.client.remember_departure(cx.clock.last_heard);
-    }
-
-    /// Gives up the routes with their watches. The machine takes no further input.
-    pub(super) fn leave_cells(&mut self) {
+    /// Closes all dedicated sessions, and gives up the routes with their watches. The machine takes no further input.
+    pub(super) fn end(&mut self) {
+        self.cx.routes.indexes().for_each(|index| self.hang_up(index));
         self.cx.routes = Routes::default();
     }
 }
 
-/// The client's side: its handshake, its requests, and the frames for it.
+/// Returns the reply to the handshake of `client`.
+fn greeting(client: &Client) -> BytesMut {
+    let timeout = i32::try_from(client.timeout.as_millis()).unwrap_or(i32::MAX);
+    let session_id = client.password.session_id();
+    *client.peer.session.lock() = (session_id, timeout.into());
+    // Clients would refuse a port that is always read-only, or search for a writable server.
+    let read_only = match client.read_only {
+        ReadOnly::Unknown => None,
+        mode => Some(mode == ReadOnly::Announced),
+    };
+    let passwd = Hidden::from(&client.password.bytes()[..]);
+    let greeting = ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
+    let mut frame = BytesMut::new();
+    raw::put_frame(&mut frame, |to| to.put_slice(&greeting.encode()));
+    frame
+}
+
+/// The client's side: its requests, and the end of its connection.
 impl Machine {
-    fn is_greeted(&self) -> bool {
-        !matches!(self.activity, Activity::Resuming(_) | Activity::Closing(Farewell::Expired))
-    }
-
-    fn greet(&mut self) {
-        let client = &mut self.cx.client;
-        if client.allows_read_only() && client.health(self.cx.clock.now) == Health::ReadOnly {
-            client.read_only = ReadOnly::Announced;
-        }
-        let timeout = i32::try_from(client.timeout.as_millis()).unwrap_or(i32::MAX);
-        *client.peer.session.lock() = (client.id, timeout.into());
-        client.issue_ticket();
-        let session = (client.id, client.password.bytes());
-        self.put_greeting(timeout, session);
-    }
-
-    fn put_greeting(&mut self, timeout: i32, (session_id, password): (i64, Vec<u8>)) {
-        let read_only = match self.cx.client.read_only {
-            ReadOnly::Unknown => None,
-            mode => Some(mode == ReadOnly::Announced),
-        };
-        let passwd = Hidden::from(&password[..]);
-        let greeting =
-            ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
-        raw::put_frame(&mut self.cx.output.frames, |to| to.put_slice(&greeting.encode()));
-    }
-
     /// Whether the client has no outstanding requests or unsent replies.
     fn is_quiet(&self) -> bool {
-        matches!(self.activity, Activity::Serving)
-            && self.dispatcher.queue.is_empty()
+        self.dispatcher.queue.is_empty()
             && self.dispatcher.is_idle(&self.cx)
-            && self.backlog() + self.outflow.pongs_due == 0
-    }
-
-    fn is_backlogged(&self) -> bool {
-        self.backlog() > self.cx.client.core.options.limits.unsent
+            && self.backlog() + self.pongs_due == 0
     }
 
     fn is_leaving(&self) -> bool {
-        !self.wants_close && self.cx.clock.leave_at().is_some_and(|at| at <= self.cx.clock.now)
+        self.cx.clock.leave_at().is_some_and(|at| at <= self.cx.clock.now)
     }
 
     fn on_time(&mut self, now: Moment) -> Result<(), Stop> {
-        let is_quiet = self.is_quiet();
         let Context { client, clock, .. } = &mut self.cx;
-        clock.advance_to(now, is_quiet);
-        if client.peer.is_cut() || clock.abandoned_at(client.timeout, is_quiet) <= now {
-            return Err(Stop::Abort);
-        }
-        Ok(())
+        clock.now = now;
+        let is_silent = clock.last_heard.plus(client.timeout) <= now;
+        if client.peer.is_cut() || is_silent { Err(Stop::Abort) } else { Ok(()) }
     }
 
-    /// Rule 10: disconnects a client that must reconnect, once its requests are answered or T/12 later.
+    /// Rule 7: disconnects a client that must reconnect, once its requests are answered or T/12 later.
     fn check_departure(&mut self) -> Result<(), Stop> {
         let is_quiet = self.is_quiet();
         let Context { client, clock, .. } = &mut self.cx;
-        clock.has_reached(clock.abandoned_at(client.timeout, is_quiet));
-        let is_due = match clock.leave_at().filter(|_| !self.wants_close) {
-            Some(at) => {
-                clock.has_reached(at)
-                    && (is_quiet || clock.has_reached(at.plus(client.timeout / 12)))
-            }
-            None => false,
-        };
+        let is_due = clock.leave_at().is_some_and(|at| {
+            clock.has_reached(at) && (is_quiet || clock.has_reached(at.plus(client.timeout / 12)))
+        });
         if is_due || (is_quiet && client.core.is_draining()) {
             Err(Stop::Disconnect)
         } else {
@@ -321,198 +208,51 @@ impl Machine {
         bytes: usize,
     ) -> Result<(), Stop> {
         let cx = &mut self.cx;
-        cx.clock.on_heard(cx.client.timeout);
-        if !std::mem::replace(&mut self.has_spoken, true) && cx.client.is_resumed() {
-            cx.client.core.sessions.confirm(cx.client.id, cx.client.password.ticket);
-        }
+        cx.clock.last_heard = cx.clock.now;
         let work = match request {
             Ok(Request::Ping {}) => {
                 // Another gateway may still reach the cells.
                 let has_link = cx.routes.sessions().any(|session| session.stage != Stage::ReadOnly);
-                if !has_link && !cx.client.is_served_at(cx.client.health(cx.clock.now)) {
+                if !has_link && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
                 }
-                self.outflow.pongs_due += 1;
-                self.outflow.pinged = Some(cx.clock.now);
+                self.pongs_due += 1;
                 return Ok(());
             }
             Ok(request) => Work::Request(request),
             Err(code) => Work::Reply(Err(code)),
         };
-        self.wants_close |= matches!(work, Work::Request(Request::CloseSession {}));
         self.dispatcher.queue.push(Step { xid, arrived: cx.clock.now, bytes, work });
         Ok(())
     }
 
-    /// Returns the time after which a session must have been asked, for a frame that has waited since `due`.
-    ///
-    /// With one bound session, a slow proof only delays the frame, as a slow server would. With more, the proofs of the
-    /// others would age meanwhile.
-    fn recent(&self, due: Option<Moment>) -> Moment {
-        let has_several =
-            self.cx.routes.sessions().filter(|session| session.is_bound()).nth(1).is_some();
-        due.filter(|_| !has_several).unwrap_or(self.cx.clock.now).minus(self.cx.client.timeout / 6)
-    }
-
-    /// Rule 4: a ping is answered only when each bound session has answered a recent request.
     fn answer_pings(&mut self) {
-        if self.outflow.pongs_due == 0 || self.is_backlogged() {
-            return;
-        }
-        let recent = self.recent(self.outflow.pinged);
-        if self.cx.routes.sessions().any(|session| session.lacks_proof(recent)) {
-            return;
-        }
-        self.outflow.held_since = self.outflow.held_since.or(self.outflow.pinged);
-        while self.outflow.pongs_due > 0 && !self.is_backlogged() {
+        while self.pongs_due > 0 && !self.is_backlogged() {
             self.cx.reply(xid::PING, &Ok(Response::Ping {}));
-            self.outflow.pongs_due -= 1;
+            self.pongs_due -= 1;
         }
     }
 
-    /// Rule 4: releases the output only while each bound session is known to be alive.
-    ///
-    /// So a client reports "disconnected" before any cell can expire one of its sessions, and leaves a frozen server.
-    fn release(&mut self) {
-        if self.cx.output.frames.is_empty() {
-            return;
-        }
-        self.outflow.held_since.get_or_insert(self.cx.clock.now);
-        let recent = self.recent(self.outflow.held_since);
-        if self.cx.routes.sessions().any(|session| session.holds_output(recent)) {
-            return;
-        }
-        self.outflow.held_since = None;
-        self.outflow.released.append(std::mem::take(&mut self.cx.output));
-        self.cx.routes.sessions_mut().for_each(|session| session.on_output_released());
-    }
-}
-
-/// The activities.
-impl Machine {
-    /// Takes the next step of the activity. Returns `false` if it must wait for an input.
+    /// Starts the next request, or what it needs first. Returns `false` if the machine must wait for an input.
     fn step(&mut self) -> Result<bool, Stop> {
-        if self.is_waiting {
+        if let Some((index, need)) = self.dialing {
+            let is_hopeless = self.is_hopeless_to_dial(index, need);
+            return if is_hopeless { self.on_dialed(None).map(|()| true) } else { Ok(false) };
+        }
+        if self.is_backlogged() {
             return Ok(false);
         }
-        let is_backlogged = self.is_backlogged();
-        let action = match &mut self.activity {
-            Activity::Serving if is_backlogged => return Ok(false),
-            Activity::Serving => return self.start_request(),
-            Activity::Closing(_) if self.cx.routes.sessions().next().is_some() => return Ok(false),
-            Activity::Closing(farewell) => {
-                let farewell = *farewell;
-                return Err(self.say(farewell));
-            }
-            Activity::Resuming(takeover) | Activity::Adopting(takeover) => {
-                takeover.act(&mut self.cx).map_err(Setback::Stop)
-            }
-            Activity::SettingUp(setup) => setup.act(&mut self.cx),
-        };
-        match action.and_then(|action| self.perform(action)) {
-            Ok(()) => Ok(true),
-            Err(setback) => self.on_setback(setback).map(|()| true),
-        }
-    }
-
-    fn start_request(&mut self) -> Result<bool, Stop> {
-        self.activity = match self.dispatcher.start_next(&mut self.cx)? {
-            Next::Continue => return Ok(true),
+        match self.dispatcher.start_next(&mut self.cx)? {
+            Next::Continue => {}
             Next::Wait => return self.take_mail(),
-            Next::SetUp(setup) => Activity::SettingUp(Box::new(setup)),
-            Next::Adopt(takeover) => Activity::Adopting(Box::new(takeover)),
-            Next::Close(xid) => self.close_sessions(Farewell::Closed(xid)),
-        };
+            Next::Dial(index, need) => self.dial(index, need)?,
+            Next::HangUp(index) => self.hang_up(index),
+        }
         Ok(true)
-    }
-
-    fn perform(&mut self, action: Action<Verdict>) -> Result<(), Setback> {
-        match action {
-            Action::Command(command) => {
-                self.commands.push(command);
-                self.is_waiting = true;
-            }
-            Action::Call(index, request) => {
-                let is_audited =
-                    matches!(&self.activity, Activity::SettingUp(setup) if setup.is_audited());
-                let paths = Vec::from_iter(request.path().filter(|_| is_audited).map(String::from));
-                let session = self.cx.routes[index].session.as_mut().ok_or(Setback::Unavailable)?;
-                session.send(request, paths, Purpose::Procedure, self.cx.clock.now);
-                self.is_waiting = true;
-            }
-            Action::Finish(Verdict::Alive) => {
-                if !self.is_greeted() {
-                    self.greet();
-                }
-                self.activity = match Setup::of_unlisted(&self.cx) {
-                    Some(setup) => Activity::SettingUp(Box::new(setup)),
-                    None => Activity::Serving,
-                };
-            }
-            Action::Finish(Verdict::Expired) => {
-                let farewell = if self.is_greeted() { Farewell::Silent } else { Farewell::Expired };
-                self.activity = self.close_sessions(farewell);
-            }
-        }
-        Ok(())
-    }
-
-    fn complete(&mut self, outcome: Outcome) -> Result<(), Stop> {
-        // The mail was posted before the outcome, and may void it.
-        self.take_mail()?;
-        self.is_waiting = false;
-        let completed = match &mut self.activity {
-            Activity::Resuming(takeover) | Activity::Adopting(takeover) => {
-                takeover.complete(&mut self.cx, outcome).map_err(Setback::Stop)
-            }
-            Activity::SettingUp(setup) => setup.complete(&mut self.cx, outcome),
-            Activity::Serving | Activity::Closing(_) => Ok(()),
-        };
-        completed.or_else(|setback| self.on_setback(setback))?;
-        // Events from the shared link come before any frame of a session that has just replaced it.
-        self.take_mail().map(drop)
-    }
-
-    fn on_setback(&mut self, setback: Setback) -> Result<(), Stop> {
-        match (setback, &self.activity) {
-            (Setback::Stop(stop), _) => Err(stop),
-            (Setback::Unavailable, Activity::SettingUp(setup)) if setup.is_for_request => {
-                self.activity = Activity::Serving;
-                self.dispatcher.fail(&mut self.cx).map(drop)
-            }
-            (Setback::Unavailable, _) => Err(Stop::Disconnect),
-        }
-    }
-
-    /// Starts to close all dedicated sessions.
-    fn close_sessions(&mut self, farewell: Farewell) -> Activity {
-        self.is_waiting = false;
-        for index in self.cx.routes.indexes() {
-            match &mut self.cx.routes[index].session {
-                // Its server would refuse the request, so it has to expire.
-                Some(session) if session.stage == Stage::Unauthenticated => self.hang_up(index),
-                Some(session) => session.close(self.cx.clock.now),
-                None => {}
-            }
-        }
-        Activity::Closing(farewell)
-    }
-
-    fn say(&mut self, farewell: Farewell) -> Stop {
-        self.cx.client.core.sessions.forget(self.cx.client.id);
-        match farewell {
-            Farewell::Closed(xid) => self.cx.reply(xid, &Ok(Response::CloseSession {})),
-            Farewell::Expired => {
-                self.cx.output = Batch::default();
-                self.put_greeting(0, (0, vec![0; 16]));
-            }
-            Farewell::Silent => return Stop::Disconnect,
-        }
-        Stop::Finish
     }
 }
 
-/// The cells' side: mail of the shared links, and frames of the dedicated sessions.
+/// The cells' side: mail of the shared links, and the dedicated sessions.
 impl Machine {
     /// Handles the messages of the shared links. Returns whether there were any.
     fn take_mail(&mut self) -> Result<bool, Stop> {
@@ -527,12 +267,11 @@ impl Machine {
         match mail {
             Mail::Event { route, spelling, kind, zxid, path } => {
                 if let Some(path) = cx.routes[route].mount().to_client(spelling, &path) {
-                    raw::put_event(&mut cx.output.frames, zxid, &WatchEvent::of(kind, path));
+                    raw::put_event(&mut cx.output, zxid, &WatchEvent::of(kind, path));
                 }
             }
             Mail::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
             Mail::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
-            Mail::RecordAppeared(index) => return self.on_record_appeared(index),
             Mail::WatchesLost(index) => {
                 cx.routes[index].harm = Harm::Deaf;
                 cx.clock.leave_within(Duration::ZERO);
@@ -540,14 +279,16 @@ impl Machine {
             Mail::LinkDown(index) => {
                 self.dispatcher.on_link_down(index);
                 let route = &mut cx.routes[index];
-                if route.watched_record.take().is_some() && route.session.is_none() {
-                    route.is_entered = false;
-                }
+                route.watch_deadline = Some(cx.client.give_up_at(route.upstream(), cx.clock.now));
             }
-            Mail::LinkUp(index) => {
+            Mail::LinkUp(index, tag) => {
+                let route = &mut cx.routes[index];
+                route.watch_deadline = None;
+                // A dedicated session may still be on servers of the former history.
+                route.tag = tag.filter(|_| route.session.is_none() || route.tag == tag);
                 let is_read_only =
-                    cx.routes.session(index).is_some_and(|it| it.stage == Stage::ReadOnly);
-                if is_read_only || cx.routes[index].harm > Harm::None {
+                    route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
+                if is_read_only || route.harm > Harm::None {
                     cx.clock.leave_within(Duration::ZERO);
                 }
             }
@@ -557,111 +298,110 @@ impl Machine {
         Ok(())
     }
 
-    /// Disconnects the client if a former gateway has stored its record, and so may have written. The client must not
-    /// see that write before the next connection has adopted its session.
-    fn on_record_appeared(&self, index: usize) -> Result<(), Stop> {
-        let is_own = self.cx.routes[index].binding() != Binding::None
-            || matches!(&self.activity, Activity::SettingUp(setup) if setup.is_storing_for(index));
-        if is_own { Ok(()) } else { Err(Stop::Disconnect) }
+    /// Starts to open a dedicated session for the route `index`.
+    fn dial(&mut self, index: usize, need: Need) -> Result<(), Stop> {
+        self.dialing = Some((index, need));
+        if self.is_hopeless_to_dial(index, need) {
+            return self.on_dialed(None);
+        }
+        let Context { client, routes, clock, .. } = &self.cx;
+        let mut handshake = handshake(client.timeout, None);
+        handshake.read_only = Some(need == Need::ReadOnlySession);
+        let limit = if need == Need::Bulk { BULK_DIAL_TIMEOUT } else { Duration::MAX };
+        self.commands.push(Command::Dial(Dial {
+            route: index,
+            upstream: routes[index].upstream().clone(),
+            handshake,
+            deadline: clock.now.plus(limit.min(client.patience())),
+        }));
+        Ok(())
+    }
+
+    /// Whether the cell of the route `index` has refused this client before, or has been down for too long.
+    fn is_hopeless_to_dial(&mut self, index: usize, need: Need) -> bool {
+        let route = &self.cx.routes[index];
+        let down_since = route.upstream().shared.status().down_since();
+        let down_since = down_since.filter(|_| need != Need::ReadOnlySession);
+        route.harm >= Harm::Refused
+            || down_since
+                .is_some_and(|since| self.dispatcher.has_given_up(&mut self.cx, index, since))
+    }
+
+    fn on_dialed(&mut self, greeting: Option<ConnectResponse>) -> Result<(), Stop> {
+        // The mail was posted before the session was opened.
+        self.take_mail()?;
+        let Some((index, need)) = self.dialing.take() else { return Ok(()) };
+        let Context { client, routes, clock, .. } = &mut self.cx;
+        let route = &mut routes[index];
+        match greeting.filter(|greeting| greeting.timeout > 0) {
+            Some(greeting) => route.install(client, &greeting, clock.now),
+            None if need == Need::Bulk => route.reading = Reading::Crowded,
+            None => {
+                route.harm = route.harm.max(Harm::Refused);
+                self.dispatcher.fail(&mut self.cx)?;
+            }
+        }
+        // Events from the shared link come before any frame of a session that has just replaced it.
+        self.take_mail().map(drop)
     }
 
     fn on_link_frame(&mut self, index: usize, payload: Bytes) -> Result<(), Stop> {
-        let Context { client, routes, clock, output } = &mut self.cx;
+        let Context { routes, output, .. } = &mut self.cx;
         let route = &mut routes[index];
         let Some(session) = &mut route.session else { return Ok(()) };
         match session.relay.receive(payload) {
             Ok(None) => Ok(()),
-            Ok(Some(Incoming::Event(_, event)))
-                if is_own_record(client, route.translation.upstream.name(), &event) =>
-            {
-                self.on_record_appeared(index)
-            }
             Ok(Some(Incoming::Event(zxid, event))) => {
-                session.deliver(
-                    &route.translation.mount,
-                    (zxid, event),
-                    &mut output.frames,
-                    clock.now,
-                );
+                session.deliver(&route.translation.mount, (zxid, event), output);
                 Ok(())
             }
             Ok(Some(Incoming::Reply(sent, reply))) => {
-                session.on_reply(&sent, (reply.zxid, reply.code), clock.now);
-                self.on_reply(index, sent, reply)
+                session.on_reply(&sent, reply.code);
+                self.on_reply(index, &sent, &reply)
             }
             Err(_) => self.lose_link(index),
         }
     }
 
-    fn on_reply(&mut self, index: usize, sent: Sent<Purpose>, reply: RawReply) -> Result<(), Stop> {
+    fn on_reply(
+        &mut self,
+        index: usize,
+        sent: &Sent<Purpose>,
+        reply: &RawReply,
+    ) -> Result<(), Stop> {
         let cx = &mut self.cx;
         let route = &cx.routes[index];
-        cx.output.receipts.extend(sent.receipt);
         match (sent.purpose, reply.code) {
             (Purpose::Client(xid, _), _) => {
-                cx.client.position.advance(route.mount().tag, reply.zxid);
+                cx.client.position.advance(route.tag, reply.zxid);
                 let header = (xid, cx.client.position.encode());
-                route.translation.put_reply(
-                    &mut cx.output.frames,
-                    header,
-                    (sent.op, &sent.paths),
-                    &reply,
-                );
+                route.translation.put_reply(&mut cx.output, header, (sent.op, &sent.paths), reply);
                 Ok(())
             }
             (_, code @ (ErrorCode::AUTH_FAILED | ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH)) => {
-                Err(self.on_rejected(index, code))
+                self.on_rejected(index, code);
+                Err(Stop::Disconnect)
             }
             (Purpose::Part, _) => {
-                let result = route.translation.inbound(sent.op, &sent.paths, &reply);
+                let result = route.translation.inbound(sent.op, &sent.paths, reply);
                 self.dispatcher.on_part(index, result, reply.body.len())
             }
-            (Purpose::Procedure, _) => self.complete(Outcome::Replied(reply)),
-            (Purpose::Close, _) => {
-                self.hang_up(index);
+            (Purpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => Ok(()),
+            (Purpose::Credentials | Purpose::Watches, ErrorCode::OK) | (Purpose::Nobody, _) => {
                 Ok(())
             }
-            (Purpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => {
-                self.on_caught_up(index, reply.zxid)
+            (Purpose::CatchUp(_) | Purpose::Credentials | Purpose::Watches, _) => {
+                self.lose_link(index)
             }
-            (Purpose::RecordWatch, ErrorCode::OK | ErrorCode::NO_AUTH) => {
-                self.on_record_appeared(index)
-            }
-            (Purpose::RecordWatch, ErrorCode::NO_NODE)
-            | (Purpose::Credentials | Purpose::Watches, ErrorCode::OK)
-            | (Purpose::Nobody, _) => Ok(()),
-            (
-                Purpose::CatchUp(_)
-                | Purpose::Credentials
-                | Purpose::Watches
-                | Purpose::RecordWatch,
-                _,
-            ) => self.lose_link(index),
         }
-    }
-
-    /// Rule 11, for a cell without a shared link: ends the session of a client that has seen more than the cell has.
-    fn on_caught_up(&mut self, index: usize, zxid: i64) -> Result<(), Stop> {
-        let client = &self.cx.client;
-        let upstream = self.cx.routes[index].upstream();
-        if upstream.is_enforcing()
-            && client.standing(client.position, upstream, zxid) == Standing::Ahead
-        {
-            client.log_refusal(format!("it has seen a later zxid than {} has", upstream.name()));
-            // The replies to the requests behind the `sync` must not reach the client.
-            self.close_sessions(Farewell::Silent);
-            return Err(Stop::Abort);
-        }
-        Ok(())
     }
 
     /// Tells the client that a cell has rejected its credentials, or demands some.
-    fn on_rejected(&mut self, index: usize, code: ErrorCode) -> Stop {
+    fn on_rejected(&mut self, index: usize, code: ErrorCode) {
         let cx = &mut self.cx;
         if code == ErrorCode::AUTH_FAILED {
             cx.client.log_refusal("a cell has rejected its credentials");
-            raw::put_reply(&mut cx.output.frames, xid::AUTH, 0, &Err(code));
-            return Stop::Finish;
+            return raw::put_reply(&mut cx.output, xid::AUTH, 0, &Err(code));
         }
         cx.client.log_refusal("a cell demands authentication");
         // The client's oldest request gets the error.
@@ -675,24 +415,20 @@ impl Machine {
         if let Some(xid) = in_flight.or(self.dispatcher.queue.first().map(|step| step.xid)) {
             cx.reply(xid, &Err(code));
         }
-        Stop::Finish
     }
 
-    /// Closes the link of a route, and leaves its session as it is.
+    /// Closes the dedicated session of a route, if it has one.
     fn hang_up(&mut self, index: usize) {
-        self.cx.routes[index].remove_session();
-        self.commands.push(Command::HangUp(index));
+        let Some(mut session) = self.cx.routes[index].remove_session() else { return };
+        self.commands.push(Command::HangUp(index, session.close(self.cx.clock.now)));
         if self.cx.routes.sessions().next().is_none() {
             *self.cx.client.peer.kind.lock() = SessionKind::Shared;
         }
     }
 
-    /// Handles the failure of a link. Only a session in which the client has written takes the connection with it.
+    /// Handles the failure of a link. The client must reconnect only if it loses watches or replies with it.
     fn lose_link(&mut self, index: usize) -> Result<(), Stop> {
         let Some(session) = self.cx.routes.session(index) else { return Ok(()) };
-        if session.is_bound() {
-            return Err(Stop::Disconnect);
-        }
         let has_watches = session.has_watches();
         let purposes: Vec<Purpose> = session.relay.purposes().copied().collect();
         self.hang_up(index);
@@ -701,70 +437,64 @@ impl Machine {
             cx.routes[index].harm = Harm::Deaf;
             cx.clock.leave_within(Duration::ZERO);
         }
-        for purpose in purposes {
+        for purpose in
+            purposes.into_iter().filter(|it| matches!(it, Purpose::Client(..) | Purpose::Part))
+        {
+            cx.on_connection_loss()?;
+            cx.routes[index].harm = cx.routes[index].harm.max(Harm::Failed);
             let failure = Err(ErrorCode::CONNECTION_LOSS);
             match purpose {
-                Purpose::Client(xid, _) => self.cx.reply(xid, &failure),
-                Purpose::Part => self.dispatcher.on_part(index, failure, 0)?,
-                Purpose::Procedure => self.complete(Outcome::Unavailable)?,
-                _ => continue,
+                Purpose::Client(xid, _) => cx.reply(xid, &failure),
+                _ => self.dispatcher.on_part(index, failure, 0)?,
             }
-            let route = &mut self.cx.routes[index];
-            route.harm = route.harm.max(Harm::Failed);
-            self.cx.clock.leave_within(self.cx.client.timeout / 4);
         }
         Ok(())
     }
 
-    /// Gives up the unbound sessions whose servers have stopped replying. Rule 4 does that for bound ones.
+    /// Gives up the dedicated sessions whose servers have stopped replying.
     fn drop_silent_links(&mut self) -> Result<(), Stop> {
         let is_backlogged = self.is_backlogged();
         for index in self.cx.routes.indexes() {
-            let Context { client, routes, clock, .. } = &mut self.cx;
-            let route = &mut routes[index];
-            let Some(session) = route.session.as_mut().filter(|session| !session.is_bound()) else {
-                continue;
-            };
+            let Some(session) = &mut self.cx.routes[index].session else { continue };
             if is_backlogged {
-                session.on_bytes(clock.now);
+                session.on_bytes(self.cx.clock.now);
             }
             let Some(since) = session.silent_since() else { continue };
-            let upstream = &route.translation.upstream;
-            let is_down = !upstream.is_up() && session.stage != Stage::ReadOnly;
-            let limit = if is_down { client.patience(upstream) } else { client.timeout / 3 };
-            if clock.has_reached(since.plus(limit)) {
+            let has_given_up = if session.is_idle() {
+                // Only a ping is late, which holds up no request.
+                self.cx.clock.has_reached(since.plus(self.cx.client.patience()))
+            } else {
+                self.dispatcher.has_given_up(&mut self.cx, index, since)
+            };
+            if has_given_up {
                 self.lose_link(index)?;
             }
         }
         Ok(())
     }
 
-    /// Pings the dedicated sessions, and closes those that are no longer needed.
-    fn tend_sessions(&mut self) {
-        let is_proof_wanted = self.outflow.pongs_due > 0 || !self.cx.output.frames.is_empty();
-        let is_unused =
-            matches!(self.activity, Activity::Serving) && self.dispatcher.queue.is_empty();
-        let Context { client, routes, clock, .. } = &mut self.cx;
-        for index in routes.indexes() {
-            let could_share = is_unused && routes[index].could_share(client, clock.now);
-            let Some(session) = &mut routes[index].session else { continue };
+    /// Pings the dedicated sessions, closes those that are no longer needed, and tells watchers of an outage.
+    fn tend_routes(&mut self) {
+        let is_unused = self.dispatcher.queue.is_empty();
+        for index in self.cx.routes.indexes() {
+            let Context { client, routes, clock, .. } = &mut self.cx;
+            let route = &mut routes[index];
+            let is_overdue = route.watch_deadline.take_if(|at| clock.has_reached(*at)).is_some();
+            if is_overdue && route.shared_watches().paths > 0 {
+                clock.leave_within(Duration::ZERO);
+            }
+            let could_share = is_unused && route.could_share(client);
+            let Some(session) = &mut route.session else { continue };
+            session.keep_alive(clock, client.timeout);
+            if let Some(since) = session.silent_since() {
+                clock.has_reached(since.plus(client.patience()));
+            }
             if could_share
                 && session.is_idle()
                 && session.last_used.plus(IDLE_SESSION_TIMEOUT) <= clock.now
             {
-                session.close(clock.now);
-            }
-            session.keep_alive(clock, client.timeout, is_proof_wanted);
-            if let Some(since) = session.silent_since().filter(|_| !session.is_bound()) {
-                clock.has_reached(since.plus(client.timeout / 3));
+                self.hang_up(index);
             }
         }
     }
-}
-
-/// Whether `event` says that the client's record 0 has appeared in `cell`.
-fn is_own_record(client: &Client, cell: &str, event: &WatchEvent) -> bool {
-    event.change() == Some(EventKind::Created)
-        && event.path.contains(DIRECTORY)
-        && event.path.ends_with(&client.password.record_path(cell, 0))
 }

@@ -1,11 +1,11 @@
-//! A connection to the main port: a state machine without I/O, and the task that drives it.
+//! A connection to the read port: a state machine without I/O, and the task that drives it.
 //!
-//! `etc/docs/main-port.md` has the diagrams and the numbered rules. T is the client's session timeout.
+//! `etc/docs/read-port.md` has the diagrams and the numbered rules. T is the client's session timeout.
 //!
 //! ```text
 //!   client frames ──┐                 ┌──▶ frames for the client, and for its links
 //!   link frames ────┤                 │
-//!   outcomes ───────┼─ Input ─▶ Machine ──▶ Command: look up, dial, hang up, …
+//!   dialed links ───┼─ Input ─▶ Machine ──▶ Command: dial, hang up
 //!   the time ───────┘              ▲ │
 //!                             mail │ ▼ reads
 //!                            shared links
@@ -14,11 +14,9 @@
 //! | module | what it decides |
 //! |---|---|
 //! | `connection` | nothing: it moves bytes, and carries out commands |
-//! | `machine` | what happens at each input, and when frames may go to the client |
-//! | `takeover` | whether a session resumes, and which dedicated sessions it has |
-//! | `setup` | the steps that make a route ready for a request |
+//! | `machine` | what happens at each input, and when the client is disconnected |
 //! | `dispatch`, `queue` | when a request starts, and on which link |
-//! | `spread`, `above` | the replies to requests that belong to no single cell |
+//! | `spread`, `above`, `writes` | the replies to requests that no single cell answers |
 //! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
 
 mod above;
@@ -30,25 +28,20 @@ mod machine;
 mod queue;
 mod routes;
 mod session;
-mod setup;
 mod spread;
-mod takeover;
+mod writes;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use zkcells::Moment;
-use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, Request, Response, raw};
 
-use self::client::Client;
+use self::client::{Client, ReadOnly};
 use self::clock::Clock;
 pub(super) use self::connection::serve;
 use self::routes::Routes;
-use super::cell::{Unavailable, Upstream};
-use super::directory::Lookup;
-use super::ends::Batch;
+use super::cell::Upstream;
 
 /// What the machine is told.
 enum Input {
@@ -64,24 +57,16 @@ enum Input {
     LinkBytes(usize),
     LinkFrame(usize, Bytes),
     LinkBroke(usize),
-    /// The command that the machine waits for is done.
-    Outcome(Outcome),
+    /// The dial for which the machine waits has ended, with the server's reply if it has succeeded.
+    Dialed(Option<ConnectResponse>),
 }
 
-/// What the machine asks for. Each command but `HangUp` has an [`Outcome`], and only one of them is under way at a time.
+/// What the machine asks for.
 enum Command {
-    /// Sync, and read these records. Wait for a cell that is down until the deadline.
-    LookUp(Arc<Upstream>, Vec<String>, Moment),
-    /// Look up one record in each of these cells, all at once.
-    Search(Vec<(Arc<Upstream>, String, Moment)>),
-    /// Make sure that the cell has the directory of records.
-    PrepareDirectory(Arc<Upstream>, Moment),
+    /// Open a link. Only one dial is under way at a time, and it is dropped when the machine stops waiting for it.
     Dial(Dial),
-    /// Close the connection if the client has closed its side, even behind unread requests.
-    CheckClient,
-    Pause(Duration),
-    /// Close the link of this route.
-    HangUp(usize),
+    /// Send these last frames on the link of this route, and close it.
+    HangUp(usize, BytesMut),
 }
 
 /// The command to open a link for a route.
@@ -90,37 +75,6 @@ struct Dial {
     upstream: Arc<Upstream>,
     handshake: ConnectRequest,
     deadline: Moment,
-    /// The dial also fails when the cell's shared link has been down this long.
-    patience: Duration,
-}
-
-/// The result of a [`Command`], or of a request that the gateway has sent for itself.
-enum Outcome {
-    LookedUp(Lookup),
-    /// The cells that have the record, with its data; and whether all cells have answered.
-    Searched(Vec<(Arc<Upstream>, Bytes)>, bool),
-    Dialed(Greeting),
-    Replied(RawReply),
-    /// A command without a result is done.
-    Done,
-    /// The cell is down or full.
-    Unavailable,
-}
-
-/// A server's reply to a handshake.
-struct Greeting {
-    response: ConnectResponse,
-    /// When the handshake was sent.
-    opened: Moment,
-    has_who_am_i: bool,
-}
-
-/// What a procedure of several steps does next.
-enum Action<T> {
-    Command(Command),
-    /// Send this request, which has server-side paths, on the dedicated session of this route.
-    Call(usize, Request),
-    Finish(T),
 }
 
 /// How a connection ends.
@@ -128,30 +82,8 @@ enum Action<T> {
 enum Stop {
     /// At once, and nothing more is sent.
     Abort,
-    /// After the frames that may be sent.
+    /// After the frames so far.
     Disconnect,
-    /// After all frames, which end in a final reply.
-    Finish,
-}
-
-/// Why a request cannot start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Setback {
-    /// Its cell is down or full. The request fails, and was not sent.
-    Unavailable,
-    Stop(Stop),
-}
-
-impl From<Stop> for Setback {
-    fn from(stop: Stop) -> Setback {
-        Setback::Stop(stop)
-    }
-}
-
-impl From<Unavailable> for Setback {
-    fn from(_: Unavailable) -> Setback {
-        Setback::Unavailable
-    }
 }
 
 /// The state that all parts of the machine share.
@@ -159,20 +91,22 @@ struct Context {
     client: Client,
     routes: Routes,
     clock: Clock,
-    /// The frames for the client that have not been released yet.
-    output: Batch,
+    /// The frames for the client that the connection has not taken yet.
+    output: BytesMut,
 }
 
 impl Context {
     /// Adds a reply that shows nothing new of any cell.
     fn reply(&mut self, xid: i32, result: &Result<Response, ErrorCode>) {
-        raw::put_reply(&mut self.output.frames, xid, self.client.position.encode(), result);
+        raw::put_reply(&mut self.output, xid, self.client.position.encode(), result);
     }
-}
 
-impl Greeting {
-    /// Returns the granted session timeout; zero if the session has expired.
-    fn timeout(&self) -> Duration {
-        Duration::from_millis(self.response.timeout.try_into().unwrap_or_default())
+    /// Rule 7: makes the client reconnect soon, because one of its requests fails with `ConnectionLoss`.
+    ///
+    /// Recipes start again only after a reconnect, and Curator gives up its session if none follows.
+    fn on_connection_loss(&mut self) -> Result<(), Stop> {
+        self.clock.leave_within(self.client.timeout / 4);
+        // go-zookeeper has such a handshake. It does not know that code, and retries only after a real disconnect.
+        if self.client.read_only == ReadOnly::Unknown { Err(Stop::Disconnect) } else { Ok(()) }
     }
 }

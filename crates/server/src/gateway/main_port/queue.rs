@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use zkcells::Moment;
 use zkcells_wire::server::watch_table::{List, WatchLists};
-use zkcells_wire::{ErrorCode, OpCode, Request, Response};
+use zkcells_wire::{ErrorCode, Request, Response};
 
 use crate::gateway::cache::{Part, WantedWatch};
-use crate::gateway::record::ClientPosition;
+use crate::gateway::position::ClientPosition;
 use crate::gateway::relay::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 
 /// A longer request needs a dedicated session, so that it does not delay other clients.
@@ -25,10 +25,6 @@ pub(super) enum Need {
     /// A session on a server without a quorum.
     ReadOnlySession,
     Session,
-    /// A session with a record 0 in its cell.
-    Fence,
-    /// A session among the client's records.
-    Record,
 }
 
 /// A request of the client, or a part of one.
@@ -49,18 +45,9 @@ pub(super) enum Work {
     /// The reply to that request, from the results of its parts.
     Collect(Request),
     /// The part of a `setWatches` for one route, with the header zxid that the client has seen.
-    Watches(usize, Box<WatchLists>, Option<ClientPosition>),
+    Watches(usize, Box<WatchLists>, ClientPosition),
     /// One watch to restore on the shared link of a route, with the cell's zxid that the client has seen.
     Watch(usize, List, String, i64),
-}
-
-/// Whether `request` makes its server catch up: a `sync`, or a multi that only checks versions.
-pub(super) fn is_barrier(request: &Request) -> bool {
-    match request {
-        Request::Sync { .. } => true,
-        Request::Multi { ops } => ops.0.iter().all(|op| op.op() == OpCode::Check),
-        _ => false,
-    }
 }
 
 impl Step {
@@ -72,13 +59,16 @@ impl Step {
         }
     }
 
+    pub(super) fn is_sync(&self) -> bool {
+        matches!(self.request(), Some(Request::Sync { .. }))
+    }
+
     /// Returns what the step needs of its route, whoever its client is.
     pub(super) fn need(&self) -> Need {
         let is_plain = |(list, path): (List, &String)| {
             !matches!(list, List::Persistent | List::Recursive) && path.len() < MAX_SHARED_REQUEST
         };
         match (self.request(), &self.work) {
-            (Some(write), _) if write.is_transaction() && !is_barrier(write) => Need::Record,
             (Some(Request::AddWatch { .. }), _) => Need::Session,
             (Some(Request::MultiRead { ops }), _) if ops.0.len() > MAX_SHARED_READS => {
                 Need::Session
@@ -118,22 +108,6 @@ impl Step {
             _ => 0,
         }
     }
-
-    /// Returns the path of the first node that the request creates.
-    pub(super) fn created_path(&self) -> Option<&str> {
-        let ops = match self.request()? {
-            Request::Multi { ops } => &ops.0[..],
-            request => std::slice::from_ref(request),
-        };
-        ops.iter().find(|op| is_create(op)).and_then(Request::path)
-    }
-}
-
-pub(super) fn is_create(request: &Request) -> bool {
-    matches!(
-        request.op(),
-        OpCode::Create | OpCode::Create2 | OpCode::CreateContainer | OpCode::CreateTtl
-    )
 }
 
 /// What the steps at the front of the queue wait for. They stay in the queue, to start again if the link breaks.
@@ -141,6 +115,8 @@ pub(super) fn is_create(request: &Request) -> bool {
 pub(super) enum InFlight {
     #[default]
     Nothing,
+    /// The first step waits for the `sync` that comes before the first use of a cell.
+    CatchUp,
     /// The first step waits for the shared link to fetch its node.
     Fetch,
     /// This many steps wait for their replies on the shared link.
@@ -189,13 +165,14 @@ impl Queue {
     pub(super) fn forwarded(&self) -> usize {
         match self.in_flight {
             InFlight::Forwarded(count) => count,
-            InFlight::Nothing | InFlight::Fetch => 0,
+            InFlight::Nothing | InFlight::CatchUp | InFlight::Fetch => 0,
         }
     }
 
-    /// Returns the step that starts next. There is none while a fetch is in flight.
+    /// Returns the step that starts next. There is none while the first one waits for something else than its reply.
     pub(super) fn next(&self) -> Option<&Step> {
-        self.steps.get(self.forwarded()).filter(|_| self.in_flight != InFlight::Fetch)
+        let is_blocked = matches!(self.in_flight, InFlight::CatchUp | InFlight::Fetch);
+        self.steps.get(self.forwarded()).filter(|_| !is_blocked)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Step> {

@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use tracing::{Level, info};
 use zkcells::{CellName, Moment};
-use zkcells_wire::Request;
 use zkcells_wire::server::watch_table::WatchLists;
+use zkcells_wire::{ConnectResponse, Request};
 
-use super::Greeting;
 use super::client::Client;
-use super::session::{Binding, DedicatedSession, Purpose, Stage};
+use super::session::{DedicatedSession, Purpose, Stage};
 use crate::gateway::cache::WatchUsage;
 use crate::gateway::cell::{Subscription, Upstream};
 use crate::gateway::paths::{Mount, Translation};
 use crate::gateway::peer::SessionKind;
-use crate::gateway::record::{SessionRecord, is_transaction};
+use crate::gateway::position::{ClientPosition, Standing, Tag, is_transaction};
 use crate::gateway::relay::Relay;
 
 /// The top nodes that libraries probe for. With the chroot `/zk`, they look like unknown cells.
@@ -25,7 +24,7 @@ const NOT_CELLS: [&str; 4] = ["zookeeper", "keeper", "zk", "zkcells"];
 /// A reply of this size delays the events of other clients noticeably.
 const LARGE_REPLY: usize = 64 << 10;
 
-/// Rule 12: a client that causes this many bytes of large replies gets a dedicated session.
+/// Rule 8: a client that causes this many bytes of large replies gets a dedicated session.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
 /// After this time without a large reply, the earlier ones are forgotten.
@@ -102,30 +101,20 @@ pub(super) enum Harm {
 pub(super) struct Route {
     pub(super) translation: Translation,
     pub(super) session: Option<Box<DedicatedSession>>,
-    /// Whether the shared link has caught up for this client, and has been asked for the client's record.
+    /// Whether the shared link has caught up for this client.
     pub(super) is_entered: bool,
     /// Whether the client has sent a `sync` for this cell.
     pub(super) has_synced: bool,
     /// The number of the shared link's reply to the client's last `sync`. Older entries are not used.
     pub(super) synced: u64,
-    /// Whether the cell's root is known to exist.
-    pub(super) has_root: bool,
-    /// Whether the cell has rejected a fence, so that it would reject the record of a former gateway, too.
-    pub(super) rejects_fence: bool,
+    /// The history of the cell to which the replies belong, as of the mail that the client has taken.
+    pub(super) tag: Option<Tag>,
     pub(super) reading: Reading,
     pub(super) harm: Harm,
-    /// The path of the client's record, while the shared link watches it.
-    pub(super) watched_record: Option<String>,
+    /// Rule 7: when the client is disconnected if it has watches on the shared link, and that is still down.
+    pub(super) watch_deadline: Option<Moment>,
     key: i64,
     _subscription: Subscription,
-}
-
-impl Drop for Route {
-    fn drop(&mut self) {
-        if let Some(path) = &self.watched_record {
-            self.upstream().shared.unwatch_record(self.key, path);
-        }
-    }
 }
 
 impl Route {
@@ -137,34 +126,28 @@ impl Route {
         &self.translation.mount
     }
 
-    pub(super) fn binding(&self) -> Binding {
-        self.session.as_ref().map_or(Binding::None, |session| session.binding)
-    }
-
-    pub(super) fn set_binding(&mut self, binding: Binding) {
-        if let Some(session) = &mut self.session {
-            session.binding = binding;
-        }
-    }
-
-    /// Whether the route has a dedicated session only because the client has read much, or was in doubt.
-    pub(super) fn could_share(&self, client: &Client, now: Moment) -> bool {
+    /// Whether the route has a dedicated session only because the client has read much.
+    pub(super) fn could_share(&self, client: &Client) -> bool {
         let is_plain = |it: &DedicatedSession| it.stage == Stage::Open && !it.has_watches();
         self.session.as_deref().is_some_and(is_plain)
-            && (self.binding() == Binding::None
-                || (self.binding() == Binding::Fence && !client.is_in_doubt(now)))
             && client.credentials.is_empty()
             && !self.upstream().is_enforcing()
+    }
+
+    /// Compares the position `seen` of a client with the cell, as the shared link has last seen it.
+    pub(super) fn standing(&self, client: &Client, seen: ClientPosition) -> Standing {
+        match self.tag {
+            Some(tag) if seen.tag == Some(tag) && client.is_tag_of_one_cell(tag) => {
+                seen.standing(tag, self.upstream().shared.zxid())
+            }
+            _ => Standing::Unknown,
+        }
     }
 
     /// Sends a request with the client's paths on the dedicated session.
     pub(super) fn send(&mut self, mut request: Request, purpose: Purpose, now: Moment) {
         let paths = self.translation.outbound(&mut request);
         let Some(session) = &mut self.session else { return };
-        let upstream = &self.translation.upstream;
-        if upstream.written.newest() > session.zxid {
-            session.catch_up_to(upstream.written.needed_by(&request), now);
-        }
         session.last_used = now;
         session.send(request, paths, purpose, now);
     }
@@ -180,29 +163,20 @@ impl Route {
     }
 
     /// Moves the client from the shared link to the session of `greeting`, with its credentials and its watches.
-    pub(super) fn install(&mut self, client: &mut Client, greeting: Greeting, now: Moment) {
-        let Greeting { response, opened, has_who_am_i } = greeting;
+    pub(super) fn install(&mut self, client: &mut Client, greeting: &ConnectResponse, now: Moment) {
         let upstream = self.upstream().clone();
         let (watches, zxid) = upstream.shared.detach(self.key);
-        let id = response.session_id;
-        let record = SessionRecord {
-            meaning: self.mount().meaning.clone(),
-            session: id,
-            password: response.passwd.0.unwrap_or_default().to_vec(),
-            zxid,
-            is_copy: false,
-        };
-        let stage = match response.read_only {
+        let id = greeting.session_id;
+        let stage = match greeting.read_only {
             Some(true) => Stage::ReadOnly,
             _ if upstream.is_enforcing() => Stage::Unauthenticated,
             _ => Stage::Open,
         };
-        let relay = Relay::new(&upstream, (id, has_who_am_i), client.auditor());
+        let relay = Relay::new(&upstream);
         let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
-        self.session =
-            Some(Box::new(DedicatedSession::new((relay, record), stage, catch_up, opened)));
+        let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
+        self.session = Some(Box::new(DedicatedSession::new(relay, stage, catch_up, timeout, now)));
         self.is_entered = true;
-        self.translation.owner = Some((id, client.id));
         client.leave_caches();
         *client.peer.kind.lock() = SessionKind::Dedicated;
         for auth in &client.credentials {
@@ -221,12 +195,12 @@ impl Route {
 
     /// Returns the client to the shared link, and the dedicated session to the caller.
     pub(super) fn remove_session(&mut self) -> Option<Box<DedicatedSession>> {
+        let session = self.session.take()?;
         self.upstream().shared.with_cache(|cache| cache.set_has_own_link(self.key, false));
         // The shared link may lag behind what the session has shown.
         self.is_entered = false;
         self.reading = Reading::LIGHT;
-        self.translation.owner = None;
-        self.session.take()
+        Some(session)
     }
 
     pub(super) fn shared_watches(&self) -> WatchUsage {
@@ -282,18 +256,14 @@ impl Routes {
         self.0.iter().filter_map(|route| route.session.as_deref())
     }
 
-    pub(super) fn sessions_mut(&mut self) -> impl Iterator<Item = &mut DedicatedSession> {
-        self.0.iter_mut().filter_map(|route| route.session.as_deref_mut())
-    }
-
     /// Returns where `path` is, and adds a route if it is in a cell that the client has not used.
     pub(super) fn locate(&mut self, client: &Client, path: &str) -> Place {
         if let Some(index) = self.0.iter().position(|route| route.mount().split(path).is_some()) {
             return Place::Cell(index);
         }
         let named = || CellName::new(path.strip_prefix("/zk/")?.split('/').next()?).ok();
-        let Some(name) = client.root.clone().or_else(named) else { return Place::Above };
-        match client.upstream(name.as_str()) {
+        let Some(name) = named() else { return Place::Above };
+        match client.core.upstream(name.as_str()) {
             Some(upstream) => {
                 let index = self.to(client, upstream);
                 // A name can be valid, and still not be spelled as the cell is.
@@ -303,13 +273,13 @@ impl Routes {
                     Place::Above
                 }
             }
-            None if client.root.is_none() && NOT_CELLS.contains(&name.as_str()) => Place::Above,
+            None if NOT_CELLS.contains(&name.as_str()) => Place::Above,
             None => Place::Unknown(name),
         }
     }
 
     /// Returns the route to `upstream`, and adds it if necessary.
-    pub(super) fn to(&mut self, client: &Client, upstream: Arc<Upstream>) -> usize {
+    fn to(&mut self, client: &Client, upstream: Arc<Upstream>) -> usize {
         if let Some(index) =
             self.0.iter().position(|route| route.upstream().name() == upstream.name())
         {
@@ -318,18 +288,18 @@ impl Routes {
         let index = self.0.len();
         self.0.reserve_exact(1);
         self.0.push(Route {
-            translation: Translation::new(upstream.clone(), client.mount(&upstream).clone()),
+            translation: Translation::new(upstream.clone(), upstream.in_tree.clone()),
             session: None,
             is_entered: false,
             has_synced: false,
             synced: 0,
-            has_root: false,
-            rejects_fence: false,
             reading: Reading::LIGHT,
             harm: Harm::None,
-            watched_record: None,
+            watch_deadline: None,
             key: client.peer.key,
             _subscription: upstream.subscribe(&client.peer, index),
+            // It is read after the subscription, so that no change of it is missed.
+            tag: upstream.shared.status().tag,
         });
         index
     }

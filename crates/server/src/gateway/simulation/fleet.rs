@@ -117,7 +117,7 @@ pub(super) struct Configuration {
     pub(super) local: usize,
     /// A cell that the gateway does not know.
     pub(super) missing: Option<usize>,
-    /// The cell whose cell port the gateway serves, in place of the main port.
+    /// The cell whose cell port the gateway serves, in place of the read port.
     pub(super) cell_port: Option<usize>,
     /// For a control: the links of clients do not watch the state of a split.
     pub(super) lacks_fence: bool,
@@ -340,7 +340,7 @@ impl Fleet {
 
 async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, cell_port: Option<usize>) {
     let cell = cell_port.map(|cell| CellName::new(CELLS[cell]).unwrap());
-    let port = cell.map_or(PortKind::Main(None), PortKind::Cell);
+    let port = cell.map_or(PortKind::Read, PortKind::Cell);
     let mut socket = Socket::new(ClientStream::Simulated(Box::new(stream)));
     if let Some(request) = socket.handshake(|_| None).await {
         let client = (key, address(1));

@@ -1,4 +1,4 @@
-//! A deterministic simulation of the main port, on Tokio's paused clock.
+//! A deterministic simulation of the read port, on Tokio's paused clock.
 //!
 //! A run lasts one virtual minute. It has up to three real gateways, three aged cells in memory, and six clients. Faults
 //! happen in its first half, and everything must have recovered at its end. The seed decides all of it.

@@ -32,11 +32,11 @@ const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one I
 /// The arguments of `zk gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Any ZooKeeper client that connects sees all cells: /zk/nyc/…, /zk/sjc/… Read-only clients share a
-cache and one session per cell. A client that writes, authenticates or sets a persistent watch gets
-its own session in that cell, so raise maxClientCnxns. A cell port relays each client's session
-unchanged, without the cache. Give the cell a gateway_port in the configuration, or add --port
-CELL=PORT.
+The read port shows all cells to any ZooKeeper client: /zk/nyc/…, /zk/sjc/… Its clients share a
+cache and one session per cell, and cannot write. A cell port shows one cell as /, and behaves like
+its servers: use it for writes and locks. Give the cell a gateway_port in the configuration, or add
+--port CELL=PORT. Each of its clients needs a connection to the cell, so raise maxClientCnxns.
+With --server, there is no read port, and the default port is a cell port.
 
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
 its clients resume their sessions at another. On SIGTERM, the gateway disconnects each client when
@@ -46,12 +46,12 @@ The first line of output ends with the connect string: `listening on 127.0.0.1:2
 gets it in $ZK_SERVER, and the gateway stops when the command exits.
 
 Examples:
-  zk gateway --port 2181 --port nyc=2182    all cells, and nyc alone with / as its root
+  zk gateway --port 2181 --port nyc=2182    read all cells on 2181, and write to nyc on 2182
   zk gateway --http 127.0.0.1:8080          with the web UI, health checks and /metrics")]
 #[command(mut_arg("max_frame", |arg| arg.help(MAX_FRAME_HELP)))]
 #[command(mut_arg("max_per_address", |arg| arg.help(MAX_PER_ADDRESS_HELP)))]
 pub(crate) struct GatewayArgs {
-    /// The port for all cells; 0 picks a free one, also for each gateway_port. Each additional CELL=PORT relays to CELL alone, with / as its root
+    /// The read port; 0 picks a free one, also for each gateway_port. Each CELL=PORT opens a cell port for CELL
     #[arg(long, value_name = "[CELL=]PORT", default_value = "2181", value_parser = parse_port)]
     port: Vec<PortArg>,
     /// A command to run against the gateway
@@ -162,15 +162,15 @@ pub(super) async fn run(
     let metrics = metrics.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
     let is_single_ensemble = root.is_some();
     let options = args.options(&cells, root);
-    let mut main_ports = args.port.iter().filter(|port| port.cell.is_none());
-    let main_port = main_ports.next().map_or(2181, |port| port.number);
-    if main_ports.next().is_some() {
+    let mut plain_ports = args.port.iter().filter(|port| port.cell.is_none());
+    let first_port = plain_ports.next().map_or(2181, |port| port.number);
+    if plain_ports.next().is_some() {
         let err = Error::new("gateway", "--port", ErrorKind::BadArguments);
-        return Err(err.with_detail(
-            "only one port can serve all cells; name a cell for the others: nyc=2182",
-        ));
+        return Err(
+            err.with_detail("there is only one read port; name a cell for the others: nyc=2182")
+        );
     }
-    let address = (args.protocol.address, main_port).into();
+    let address = (args.protocol.address, first_port).into();
     let mut gateway = options.clone().bind(address).await.map_err(at(address))?;
     for PortArg { cell, number } in &args.port {
         let Some(cell) = cell else { continue };
@@ -232,8 +232,11 @@ pub(super) async fn run(
     Ok(0)
 }
 
+/// Describes the cell ports, apart from the default port.
 fn cell_ports(gateway: &Gateway) -> Vec<String> {
-    gateway.cell_ports().iter().map(|(cell, address)| format!("{cell} on {address}")).collect()
+    let further =
+        gateway.cell_ports().into_iter().filter(|(_, address)| *address != gateway.address());
+    further.map(|(cell, address)| format!("{cell} on {address}")).collect()
 }
 
 fn reload(gateway: &Gateway) {
