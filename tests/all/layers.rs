@@ -41,6 +41,35 @@ const LAYERS: &[&str] = &[
     "unstable",
 ];
 
+/// The same for the servers. The HTTP interface comes before the gateway's cache and ports, so it cannot use them.
+const SERVER_LAYERS: &[&str] = &[
+    "limits",
+    "socket",
+    "allowed_hosts",
+    "four_letter_words",
+    "top",
+    "members",
+    "connection",
+    "gateway::simulation::network",
+    "listener",
+    "ensemble",
+    "control",
+    "dns",
+    "gateway::mount",
+    "gateway::observe",
+    "web",
+    "gateway::cache",
+    "gateway::upstream",
+    "gateway::check",
+    "gateway::options",
+    "gateway::password",
+    "gateway::state",
+    "gateway::ports",
+    "gateway::reports",
+    "gateway",
+    "gateway::simulation",
+];
+
 /// A path of the crate without `crate::`, such as `["conn", "zk", "ZkConn"]`.
 type ItemPath = Vec<String>;
 
@@ -114,10 +143,12 @@ impl Source {
         origins.filter(|origin| *origin != name && !origin.is_empty()).collect()
     }
 
-    fn upward_imports(&self) -> Vec<String> {
+    fn upward_imports(&self, layers: &[&str]) -> Vec<String> {
         let layer = |name: &ItemPath| {
             let path = name.join("::") + "::";
-            let layer = LAYERS.iter().rposition(|layer| path.starts_with(&format!("{layer}::")));
+            let matching =
+                layers.iter().enumerate().filter(|(_, it)| path.starts_with(&format!("{it}::")));
+            let layer = matching.max_by_key(|(_, it)| it.len()).map(|(index, _)| index);
             layer.unwrap_or_else(|| panic!("{path} is not in the table of layers"))
         };
         let mut wrong = Vec::new();
@@ -189,7 +220,8 @@ fn absolute(module: &[String], path: &str) -> ItemPath {
 
 #[test]
 fn imports_point_down() {
-    let wrong = Source::of("src").upward_imports();
+    let mut wrong = Source::of("src").upward_imports(LAYERS);
+    wrong.extend(Source::of("crates/server/src").upward_imports(SERVER_LAYERS));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -266,7 +298,7 @@ fn a_cycle_through_a_reexport_is_caught() {
         ("tree/walk.rs", "use std::fmt;\nfn walk() { crate::view::read() }"),
         ("view/mod.rs", "use crate::{\n    tree::{self, walk as list},\n};"),
     ]);
-    assert_eq!(source.upward_imports(), ["tree::walk uses view"]);
+    assert_eq!(source.upward_imports(LAYERS), ["tree::walk uses view"]);
     assert_eq!(
         source.cycles_across_folders(),
         ["tree/walk.rs -> view/mod.rs", "view/mod.rs -> tree/walk.rs"]

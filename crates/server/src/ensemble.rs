@@ -17,7 +17,7 @@ use zkcells_wire::OpCode;
 use zkcells_wire::server::status::MemberMode;
 
 use super::connection::ServerState;
-use super::gateway::SecurePort;
+use super::listener::stream::SecurePort;
 use super::socket::listen_error;
 use super::{connection, socket};
 

@@ -23,8 +23,11 @@ mod ensemble;
 mod four_letter_words;
 mod gateway;
 mod limits;
+mod listener;
+mod members;
 mod socket;
 pub mod top;
+mod web;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,9 +50,10 @@ pub use self::dns::Dns;
 pub use self::ensemble::Member;
 use self::ensemble::ServedEnsemble;
 use self::four_letter_words::ServerConfig;
-use self::gateway::SecurePort;
+pub use self::gateway::observe::recorder::record_metrics;
 pub use self::gateway::{Gateway, GatewayBuilder};
 pub use self::limits::Limits;
+use self::listener::stream::SecurePort;
 use self::socket::listen_error;
 
 /// The maximum number of members. A member's id is the first byte of its session ids.

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use zkcells::{Error, ErrorKind};
 use zkcells_os::net::bind;
 use zkcells_wire::{ConnectRequest, ErrorCode, frame, raw};
+use zkcells_wire::{OpCode, xid};
 
 /// The maximum number of bytes per read.
 const READ_BYTES: usize = 64 << 10;
@@ -223,6 +224,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             ConnectRequest::decode(self.frame(HANDSHAKE_BYTES).await.ok()?).ok()
         };
         timeout(HANDSHAKE_TIMEOUT, reading).await.ok()?
+    }
+}
+
+/// Returns the xid for the next request for `op`. `last` counts the ordinary requests.
+pub(crate) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
+    match op {
+        OpCode::Ping => xid::PING,
+        OpCode::Auth => xid::AUTH,
+        OpCode::SetWatches | OpCode::SetWatches2 => xid::SET_WATCHES,
+        _ => {
+            *last = last.checked_add(1).unwrap_or(1);
+            *last
+        }
     }
 }
 

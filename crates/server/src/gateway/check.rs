@@ -17,7 +17,7 @@ use zkcells::{
 };
 use zkcells_wire::rules::in_network;
 
-use super::link::explain_full;
+use super::upstream::link::explain_full;
 
 /// The maximum number of concurrent ACL reads per cell.
 const MAX_CONCURRENT_READS: usize = 1000;

@@ -1,65 +1,32 @@
 //! The gateway: a ZooKeeper proxy that relays frames, and lets the servers decide.
 //!
-//! `etc/docs/gateway.md` is the guide. `etc/docs/main-port.md` explains the design, and states the rules to which the
-//! comments here refer.
+//! `etc/docs/gateway.md` is the guide. `etc/docs/read-port.md` explains the design, and states the rules to which the
+//! comments here refer. A module imports only from those below it in this table.
 //!
 //! | module | question |
 //! |---|---|
-//! | `port`, `state`, `peer`, `proxy_protocol` | Who is connected, and is the gateway healthy? |
-//! | `open_ports` | Which ports are open, and may a reload change what they show? |
-//! | `stream`, `tls` | How are the connections of clients encrypted? |
-//! | `cell`, `link`, `link_task` | How is a cell reached? |
-//! | `shared_link`, `cache`, `written` | How do readers share one session with a cell? |
-//! | `main_port` | How is a connection to the read port served? |
-//! | `cell_port` | How is a connection to a cell port served? |
-//! | `ends`, `relay`, `paths`, `watch_change` | How do a client's own frames get to a cell and back? |
-//! | `record`, `directory`, `known_sessions` | How does another gateway find a client's sessions? |
-//! | `fence` | Is the cell still on these servers, or has `zk split` paused or moved it? |
-//! | `simulation` | Does the read port keep its promises under faults? |
-//! | `meter`, `metrics`, `top`, `rate_limit` | What do the clients cost, and who must wait? |
-//! | `log`, `auditor`, `audit` | What has happened, and who wrote what? |
-//! | `check` | Is it safe to serve these cells? |
-//! | `http`, `http_source` | What do browsers and monitoring get? |
+//! | `simulation` | Do the ports keep their promises under faults? |
+//! | `reports` | What do `/readyz`, `/metrics` and `zk top` learn about the gateway? |
+//! | `ports` | How is a connection served? |
+//! | `state`, `password` | Who is connected, and is the gateway healthy? |
+//! | `options`, `check` | Is it safe to serve these cells? |
+//! | `upstream` | How is a cell reached? |
+//! | `cache` | How do readers share one session with a cell? |
+//! | `observe` | What do the clients cost, and who wrote what? |
+//! | `mount` | Which path on the servers does a client mean? |
 
-mod audit;
-mod auditor;
 mod cache;
-mod cell;
-mod cell_port;
 mod check;
-mod ends;
-mod fence;
-mod http;
-mod http_source;
-mod link;
-mod link_task;
-mod log;
-mod login;
-mod main_port;
-mod members;
-mod meter;
-mod metrics;
-mod monitor;
-mod open_ports;
+pub(crate) mod mount;
+pub(crate) mod observe;
 mod options;
 mod password;
-mod paths;
-mod peer;
-mod port;
-mod position;
-mod proxy_protocol;
-mod rate_limit;
-mod relay;
-mod running_cell;
-mod shared_link;
+mod ports;
+mod reports;
 #[cfg(test)]
-mod simulation;
+pub(crate) mod simulation;
 mod state;
-mod stream;
-#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
-mod tls;
-mod top;
-mod watch_change;
+mod upstream;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,13 +39,14 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
-use self::open_ports::{OpenPorts, PortNumbers, check_writable};
 pub use self::options::GatewayBuilder;
+use self::ports::open_ports::{OpenPorts, PortNumbers, check_writable};
 use self::state::{CellPort, Core, PortKind};
-pub(super) use self::stream::SecurePort;
-use self::stream::Service;
 use super::socket;
 use super::socket::listen_error;
+use crate::listener::stream::Service;
+use crate::web;
+use crate::web::site::Site;
 
 /// How long a new gateway waits for its cells before it accepts clients.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -122,6 +90,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Gateway {
     address: SocketAddr,
     core: Arc<Core>,
+    site: Arc<Site>,
     runtime: Handle,
     ports: Mutex<OpenPorts>,
     /// The tasks that serve HTTP and tidy up.
@@ -144,18 +113,21 @@ impl Gateway {
             *root = options.cells.cell(root)?.name;
         }
         let core = Core::start(options)?;
+        let site = site_of(&core).inspect_err(|_| core.stop())?;
         let tidied = core.clone();
+        let sources = site.sources.clone();
         let tidy = async move {
             loop {
                 sleep(TIDY_INTERVAL).await;
                 tidied.tidy();
+                sources.close_if_idle();
             }
         };
         let runtime = Handle::current();
         let tasks = vec![tokio::spawn(tidy).abort_handle()];
         let ports = Mutex::new(OpenPorts::new(core.clone(), address.ip(), numbers));
-        let mut gateway = Gateway { address, core: core.clone(), runtime, ports, tasks };
-        if let Some(tls) = core.settings.tls.clone() {
+        let mut gateway = Gateway { address, core: core.clone(), site, runtime, ports, tasks };
+        if let Some(tls) = core.tls.clone() {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
         }
         // A client that comes earlier would be refused, because no cell is up.
@@ -239,8 +211,8 @@ impl Gateway {
         metrics: impl Fn() -> String + Send + Sync + 'static,
     ) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let routes = http::routes(self.core.clone(), Arc::new(metrics));
-        let serving = http::serve(listener, self.core.clone(), routes, Service::Http);
+        let routes = web::routes(self.site.clone(), Arc::new(metrics));
+        let serving = web::serve(listener, self.site.clone(), routes, Service::Http);
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
@@ -270,8 +242,8 @@ impl Gateway {
         metrics: impl Fn() -> String + Send + Sync + 'static,
     ) -> Result<SocketAddr, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
-        let routes = http::monitoring::routes(self.core.clone(), Arc::new(metrics));
-        let serving = http::serve(listener, self.core.clone(), routes, Service::Monitoring);
+        let routes = web::monitoring::routes(self.site.clone(), Arc::new(metrics));
+        let serving = web::serve(listener, self.site.clone(), routes, Service::Monitoring);
         self.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(address)
     }
@@ -286,9 +258,10 @@ impl Gateway {
     /// errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
-        let login = self.core.login.reload();
+        let login = self.site.login.reload();
         let cells = self.core.cells().reload().and_then(|cells| self.ports.lock().configure(cells));
-        let certificates = self.core.settings.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
+        self.site.replace_cells(self.core.cells());
+        let certificates = self.core.tls.as_ref().map_or(Ok(()), |tls| tls.reload());
         self.core.audit.iter().for_each(|log| log.reopen());
         let mut errors = [cells, login, certificates].into_iter().filter_map(Result::err);
         let first = errors.next();
@@ -340,6 +313,15 @@ impl Gateway {
     }
 }
 
+/// Returns the state of the HTTP ports beside `core`.
+fn site_of(core: &Arc<Core>) -> Result<Arc<Site>, Error> {
+    let site =
+        Site::new(core.options.web.clone(), core.cells(), core.clone(), core.web_resources())?;
+    let sources = site.sources.clone();
+    core.settings.http_writers.get_or_init(|| Box::new(move || sources.writers()));
+    Ok(site)
+}
+
 async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {
     let deadline = Moment::after(limit);
     loop {
@@ -380,7 +362,8 @@ impl GatewayBuilder {
 
     /// Starts a gateway that has only [an HTTP port](Gateway::bind_http), at `address`, and no ZooKeeper port.
     ///
-    /// Its `/metrics` lacks the metrics of the process.
+    /// Cells on the same servers share one session, which is open only while it is used. `/readyz` does not depend on
+    /// the cells, and `/metrics` lacks the metrics of the process.
     ///
     /// # Errors
     ///
@@ -389,10 +372,19 @@ impl GatewayBuilder {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.has_zookeeper_ports = false;
         let mut gateway = Gateway::start(self, address, PortNumbers::Configured).await?;
-        let routes = http::routes(gateway.core.clone(), Arc::new(String::new));
-        let serving = http::serve(listener, gateway.core.clone(), routes, Service::Http);
+        let routes = web::routes(gateway.site.clone(), Arc::new(String::new));
+        let serving = web::serve(listener, gateway.site.clone(), routes, Service::Http);
         gateway.tasks.push(tokio::spawn(serving).abort_handle());
         Ok(gateway)
+    }
+}
+
+#[cfg(test)]
+impl GatewayBuilder {
+    /// Returns the state of the HTTP ports, without opening any.
+    pub(crate) fn start_site(mut self) -> Result<Arc<Site>, Error> {
+        self.has_zookeeper_ports = false;
+        site_of(&Core::start(self)?)
     }
 }
 
@@ -401,6 +393,7 @@ impl Drop for Gateway {
         self.ports.get_mut().close();
         self.tasks.iter().for_each(AbortHandle::abort);
         self.core.stop();
+        self.site.stop();
     }
 }
 

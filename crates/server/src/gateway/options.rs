@@ -11,9 +11,10 @@ use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
 use zkcells_wire::frame;
 
 use super::check;
-use super::login::{Login, LoginOptions};
-use super::tls::ListenerTls;
 use crate::limits::Limits;
+use crate::listener::tls::ListenerTls;
+use crate::web::login::Login;
+use crate::web::site::WebOptions;
 
 /// The options of a [`Gateway`](super::Gateway).
 #[derive(Clone, Debug)]
@@ -27,11 +28,7 @@ pub struct GatewayBuilder {
     pub(super) tick: Duration,
     pub(super) root: Option<CellName>,
     pub(super) tls: Option<Tls>,
-    pub(super) allows_http_writes: bool,
-    /// The logins that may write; empty for all.
-    pub(super) http_writers: Vec<String>,
-    pub(super) allowed_hosts: Vec<String>,
-    pub(super) login: LoginOptions,
+    pub(super) web: WebOptions,
     pub(super) max_per_address: usize,
     pub(super) proxy_protocol_sources: Vec<IpNet>,
     pub(super) audit_log: Option<PathBuf>,
@@ -63,10 +60,7 @@ impl GatewayBuilder {
             tick: Duration::from_secs(2),
             root: None,
             tls: None,
-            allows_http_writes: false,
-            http_writers: Vec::new(),
-            allowed_hosts: Vec::new(),
-            login: LoginOptions::default(),
+            web: WebOptions::default(),
             max_per_address: 20_000,
             proxy_protocol_sources: Vec::new(),
             audit_log: None,
@@ -178,7 +172,7 @@ impl GatewayBuilder {
     ///
     /// Every user of the port may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
-        self.allows_http_writes = true;
+        self.web.allows_writes = true;
         self
     }
 
@@ -186,7 +180,7 @@ impl GatewayBuilder {
     ///
     /// All other logins are read-only, and so are tokens without a name.
     pub fn with_http_writer(mut self, name: impl Into<String>) -> Self {
-        self.http_writers.push(name.into());
+        self.web.writers.push(name.into());
         self
     }
 
@@ -195,7 +189,7 @@ impl GatewayBuilder {
     /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
     /// which prevents DNS rebinding. `name` has no port.
     pub fn with_allowed_host(mut self, name: impl Into<String>) -> Self {
-        self.allowed_hosts.push(name.into());
+        self.web.allowed_hosts.push(name.into());
         self
     }
 
@@ -217,7 +211,7 @@ impl GatewayBuilder {
     /// # Ok(()) }
     /// ```
     pub fn with_http_token_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.login.token_file = Some(file.into());
+        self.web.login.token_file = Some(file.into());
         self
     }
 
@@ -227,7 +221,7 @@ impl GatewayBuilder {
     /// Each line of `file` is `USER:PASSWORD`, not hashed. Otherwise it is like a
     /// [token file](Self::with_http_token_file).
     pub fn with_http_password_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.login.password_file = Some(file.into());
+        self.web.login.password_file = Some(file.into());
         self
     }
 
@@ -240,7 +234,7 @@ impl GatewayBuilder {
         name: impl Into<String>,
         proxies: impl IntoIterator<Item = IpAddr>,
     ) -> Self {
-        self.login.user_header = Some((name.into(), proxies.into_iter().collect()));
+        self.web.login.user_header = Some((name.into(), proxies.into_iter().collect()));
         self
     }
 
@@ -325,8 +319,10 @@ impl GatewayBuilder {
             let checks: Vec<_> = known.iter().map(|cell| self.check_admission(cell)).collect();
             problems.extend(futures::future::join_all(checks).await.into_iter().flatten());
         }
-        problems.extend(Login::load(&self.login).err());
-        problems.extend(self.audit_log.iter().find_map(|path| super::audit::check(path).err()));
+        problems.extend(Login::load(&self.web.login).err());
+        problems.extend(
+            self.audit_log.iter().find_map(|path| super::observe::audit::check(path).err()),
+        );
         problems
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
-use super::position::random;
+use super::cache::position::random;
 
 /// How many sessions are remembered to have lost their mark. Beyond that, all sessions lose it.
 const MAX_REVOKED: usize = 100_000;

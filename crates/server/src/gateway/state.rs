@@ -7,26 +7,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
-use zkcells::{Auth, CellName, Cells, Error, Moment};
-use zkcells_ops::Report;
+use tokio::sync::Semaphore;
+use zkcells::{CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
-use super::audit::AuditLog;
-use super::cell::{GatewaySettings, Upstream};
-use super::http_source::{HttpClient, HttpSource, HttpSources};
-use super::log::{ClientLog, Warnings};
-use super::login::Login;
-use super::metrics::{ReplyCounts, Traffic};
+use super::cache::peer::{Mail, Peer};
+use super::observe::audit::AuditLog;
+use super::observe::metrics::{ReplyCounts, Traffic};
+use super::observe::rate_limit::RateLimit;
+use super::observe::top::Top;
 use super::options::GatewayBuilder;
 use super::password::Passwords;
-use super::peer::{Mail, Peer};
-use super::rate_limit::RateLimit;
-use super::running_cell::{MonitoredCell, RunningCell};
-use super::tls::ListenerTls;
-use super::top::Top;
+use super::upstream::cell::{GatewaySettings, Upstream};
+use super::upstream::running_cell::RunningCell;
 use crate::four_letter_words::Health;
+use crate::listener::log::{ClientLog, Warnings};
+use crate::listener::tls::ListenerTls;
+use crate::web::site::Resources;
 
 /// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
 const RESERVED_FILES: (u64, u64) = (128, 16);
@@ -59,10 +57,9 @@ pub(super) struct Core {
     pub(super) audit: Option<Arc<AuditLog>>,
     pub(super) log: Arc<ClientLog>,
     is_draining: AtomicBool,
-    pub(super) login: Login,
-    pub(super) has_metrics_port: AtomicBool,
-    /// Signals that a monitor has seen a server change its role.
-    pub(super) cell_states: watch::Sender<()>,
+    pub(super) tls: Option<Arc<ListenerTls>>,
+    /// How many file descriptors are left for HTTP connections.
+    http_files: usize,
 }
 
 /// The kind of a port.
@@ -109,14 +106,12 @@ impl Core {
             local: cells.local().ok(),
             #[cfg(test)]
             process: options.process.clone(),
-            tls: tls.transpose()?.map(Arc::new),
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
             files: Arc::new(Semaphore::new(files - http_files)),
-            http_files: Arc::new(Semaphore::new(http_files)),
             dedicated: AtomicUsize::new(0),
             warnings: Warnings::default(),
-            http: HttpSources::default(),
+            http_writers: Default::default(),
         });
         let core = Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
@@ -137,9 +132,8 @@ impl Core {
             audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
             log,
             is_draining: AtomicBool::new(false),
-            login: Login::load(&options.login)?,
-            has_metrics_port: AtomicBool::new(false),
-            cell_states: watch::Sender::new(()),
+            tls: tls.transpose()?.map(Arc::new),
+            http_files,
             options,
             settings,
         };
@@ -155,7 +149,8 @@ impl Core {
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
         let mut current = self.cells.lock();
         let mut started = Vec::new();
-        let known = cells.known();
+        // The web UI alone needs no links.
+        let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
         for name in &known {
             let config = cells.cell(name)?;
             if !current.1.get_mut(name.as_str()).is_some_and(|cell| cell.accepts(&config)) {
@@ -165,41 +160,30 @@ impl Core {
         let has_other_names = current.0.known() != known;
         current.1.retain(|name, _| known.iter().any(|cell| cell.as_str() == name));
         current.1.extend(started);
-        current.0 = cells.clone();
+        current.0 = cells;
         drop(current);
-        self.settings.http.replace_cells(&cells);
         if has_other_names {
             self.peers().iter().for_each(|peer| peer.post(Mail::CellsChanged));
         }
         Ok(())
     }
 
-    /// Returns the connection of HTTP requests with `auth`, or `None` if too many others are in use.
-    pub(super) fn http_source(
-        &self,
-        auth: Option<Auth>,
-        client: HttpClient,
-    ) -> Option<Arc<HttpSource>> {
-        self.settings.http.get_or_open(auth, client, self.cells(), &self.settings)
+    /// Returns what the HTTP ports share with the ZooKeeper ports.
+    pub(super) fn web_resources(&self) -> Resources {
+        Resources {
+            log: self.log.clone(),
+            audit: self.audit.clone(),
+            tls: self.tls.clone(),
+            proxy_protocol_sources: self.options.proxy_protocol_sources.clone(),
+            files: Arc::new(Semaphore::new(self.http_files)),
+            cache: self.settings.cache.clone(),
+            cached_bytes: self.settings.cached_bytes.clone(),
+        }
     }
 
-    /// Returns how many bytes the caches of the read port and the HTTP port hold.
+    /// Returns how many bytes the caches of the read port hold.
     pub(super) fn cache_bytes_in_use(&self) -> u64 {
-        let upstreams = self.upstreams();
-        let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.bytes()));
-        shared.sum::<u64>() + self.settings.http.cached_bytes()
-    }
-
-    /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
-    pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
-        self.cells.lock().1.values().map(|cell| cell.monitored(&self.cell_states)).collect()
-    }
-
-    /// Returns the doctor's latest reports, each with the number of its ensemble. The first call starts the checks.
-    pub(super) fn reports(&self) -> Vec<(usize, Arc<Report>)> {
-        let cells = self.cells.lock();
-        let numbered = |cell: &RunningCell| (1..).zip(cell.monitor(&self.cell_states).reports());
-        cells.1.values().flat_map(numbered).filter_map(|(number, it)| Some((number, it?))).collect()
+        self.upstreams().iter().map(|it| it.shared.with_cache(|cache| cache.bytes())).sum()
     }
 
     /// Returns the upstream of `cell`, which may be `local`.
@@ -356,7 +340,6 @@ impl Core {
 
     /// Drops state that has not been used for a while.
     pub(super) fn tidy(&self) {
-        self.settings.http.close_if_idle();
         self.rate_limit.iter().for_each(RateLimit::tidy);
     }
 }

@@ -16,10 +16,11 @@ use zkcells_wire::server::status::MemberMode;
 use super::history::History;
 use super::network::{Endpoint, HostId, Network, Process};
 use crate::connection::{self, ServerState};
+use crate::gateway::Gateway;
+use crate::gateway::ports::accept;
 use crate::gateway::state::{Core, PortKind};
-use crate::gateway::stream::ClientStream;
-use crate::gateway::{Gateway, port};
 use crate::limits::Limits;
+use crate::listener::stream::ClientStream;
 use crate::socket::Socket;
 
 /// The names of the cells. The index of a cell is also its host.
@@ -344,7 +345,7 @@ async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, cell_port: Option<us
     let mut socket = Socket::new(ClientStream::Simulated(Box::new(stream)));
     if let Some(request) = socket.handshake(|_| None).await {
         let client = (key, address(1));
-        port::serve_session(core.clone(), client, socket, request, port).await;
+        accept::serve_session(core.clone(), client, socket, request, port).await;
         core.clients.lock().peers.remove(&key);
     }
 }

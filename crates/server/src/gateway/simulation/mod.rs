@@ -26,7 +26,7 @@ use zkcells::{ConnExt as _, Mode, Version};
 use self::client::{CONFIG, Client, FLAG, LOCK, Library, Role, own_node};
 use self::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
 use self::history::Violation;
-pub(super) use self::network::{Endpoint, Process};
+pub(crate) use self::network::{Endpoint, Process};
 
 const CLIENTS: usize = 6;
 

@@ -133,7 +133,7 @@ impl Pipe {
 }
 
 /// One end of a connection.
-pub(in crate::gateway) struct Endpoint {
+pub(crate) struct Endpoint {
     network: Arc<Network>,
     /// The pipe that this end reads.
     input: usize,
@@ -146,7 +146,7 @@ impl Endpoint {
     }
 
     /// Whether the end of the stream has arrived, even behind unread bytes.
-    pub(in crate::gateway) fn has_peer_closed(&self) -> bool {
+    pub(crate) fn has_peer_closed(&self) -> bool {
         let state = self.network.0.lock();
         let pipe = &state.pipes[self.input];
         let is_end = |(at, bytes): &(Instant, Bytes)| bytes.is_empty() && *at <= Instant::now();
@@ -234,7 +234,7 @@ impl AsyncWrite for Endpoint {
 }
 
 /// The process of a gateway, which can be frozen and killed.
-pub(in crate::gateway) struct Process {
+pub(crate) struct Process {
     network: Arc<Network>,
     host: HostId,
     state: Mutex<ProcessState>,
@@ -256,13 +256,13 @@ impl Process {
     }
 
     /// Connects to the cell whose address is `hosts`. The port is the number of its host, plus one.
-    pub(in crate::gateway) async fn connect(&self, hosts: &str) -> io::Result<Endpoint> {
+    pub(crate) async fn connect(&self, hosts: &str) -> io::Result<Endpoint> {
         let port = hosts.split([':', '/']).nth(1).unwrap().parse::<HostId>().unwrap();
         self.network.connect(self.host, port - 1).await
     }
 
     /// Starts a task that stands still while the process is frozen.
-    pub(in crate::gateway) fn spawn(
+    pub(crate) fn spawn(
         self: &Arc<Self>,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> AbortHandle {
@@ -289,7 +289,7 @@ impl Process {
         self.state.lock().lacks_fence = true;
     }
 
-    pub(in crate::gateway) fn lacks_fence(&self) -> bool {
+    pub(crate) fn lacks_fence(&self) -> bool {
         self.state.lock().lacks_fence
     }
 

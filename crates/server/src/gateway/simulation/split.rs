@@ -22,7 +22,7 @@ use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, Request};
 use super::fleet::{Configuration, Fault, Fleet, client_host, gateway_host, serve_ensemble};
 use super::network::{Endpoint, HostId, Process};
 use super::{millis, simulate};
-use crate::gateway::link::handshake;
+use crate::gateway::upstream::link::handshake;
 use crate::socket::Socket;
 
 /// The cell that moves, which is also the host of its old servers.

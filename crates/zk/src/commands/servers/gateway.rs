@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing::{Level, info};
 use zkcells::naming::{Zone, ZoneOptions};
 use zkcells::unstable::reports;
@@ -158,8 +157,7 @@ pub(super) async fn run(
     let local_cell = cells.local().ok().filter(|cell| cells.known().contains(cell));
     let local_cell = local_cell.map_or("none".into(), |cell| cell.to_string());
     // Connections create their metrics once, so the recorder comes first.
-    let metrics = args.http.or(args.metrics);
-    let metrics = metrics.and_then(|_| PrometheusBuilder::new().install_recorder().ok());
+    let metrics = args.http.or(args.metrics).map(|_| zkcells_server::record_metrics());
     let is_single_ensemble = root.is_some();
     let options = args.options(&cells, root);
     let mut plain_ports = args.port.iter().filter(|port| port.cell.is_none());
@@ -182,7 +180,7 @@ pub(super) async fn run(
     }
     let mut lines = format!("listening on {}\n", gateway.address());
     lines.extend(cell_ports(&gateway).into_iter().map(|line| line + "\n"));
-    let render = move || metrics.as_ref().map(PrometheusHandle::render).unwrap_or_default();
+    let render = move || metrics.as_ref().map(|render| render()).unwrap_or_default();
     if let Some(address) = args.http {
         let address = gateway.bind_http(address, render.clone()).await.map_err(at(address))?;
         lines += &format!("http on {address}\n");

@@ -1,0 +1,130 @@
+//! `Peer`: the handle through which other tasks reach the task of a client connection.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Waker;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use zkcells::EventKind;
+
+use super::entries::ReadResult;
+use super::position::Tag;
+use super::shared_link::SharedReply;
+
+/// A connection of a client, after its handshake.
+pub(crate) struct Peer {
+    /// A number that no other connection of this gateway has.
+    pub(crate) key: i64,
+    pub(crate) address: SocketAddr,
+    /// The session id and the timeout in milliseconds, for `cons`.
+    pub(crate) session: Mutex<(i64, i64)>,
+    /// The time of the handshake, in milliseconds since 1970.
+    pub(crate) established: i64,
+    pub(crate) kind: Mutex<SessionKind>,
+    pub(crate) received: AtomicU64,
+    pub(crate) sent: AtomicU64,
+    /// The number of watched paths, apart from those on shared links.
+    pub(crate) watches: AtomicUsize,
+    /// The number of requests without a reply, and when the oldest of them arrived.
+    pub(crate) pending: AtomicUsize,
+    pub(crate) oldest_pending: Mutex<Option<zkcells::Moment>>,
+    mail: Mutex<Vec<Mail>>,
+    has_mail: AtomicBool,
+    is_cut: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// How a client reaches the cells.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SessionKind {
+    /// Through the read port and shared links only.
+    Shared,
+    /// Through the read port, with a dedicated session in at least one cell.
+    Dedicated,
+    CellPort,
+}
+
+/// A message for a client. A shared link posts its messages in the order of its frames.
+///
+/// The number of messages is bounded by the client's watches and requests in flight.
+pub(crate) enum Mail {
+    /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
+    Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
+    /// The result of the read for which the client waits, and the client's share of the bytes that were fetched.
+    Found { found: ReadResult, bytes: usize },
+    /// The reply to the oldest forwarded request.
+    Reply(SharedReply),
+    /// The client's watches on the shared link of this route cannot be restored.
+    WatchesLost(usize),
+    /// The shared link of this route has broken. Requests in flight there get no reply.
+    LinkDown(usize),
+    /// The cell of this route has recovered, with this history.
+    LinkUp(usize, Option<Tag>),
+    /// Cells were added or removed.
+    CellsChanged,
+    /// The gateway is shutting down.
+    Draining,
+}
+
+impl Peer {
+    pub(crate) fn new(key: i64, address: SocketAddr) -> Self {
+        Peer {
+            key,
+            address,
+            session: Mutex::default(),
+            established: zkcells::unstable::wall_clock().as_millis().try_into().unwrap_or_default(),
+            kind: Mutex::new(SessionKind::Shared),
+            received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
+            watches: AtomicUsize::new(0),
+            pending: AtomicUsize::new(0),
+            oldest_pending: Mutex::default(),
+            mail: Mutex::default(),
+            has_mail: AtomicBool::new(false),
+            is_cut: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+        }
+    }
+
+    pub(crate) fn is_on_read_port(&self) -> bool {
+        *self.kind.lock() != SessionKind::CellPort
+    }
+
+    pub(crate) fn post(&self, mail: Mail) {
+        let mut waiting = self.mail.lock();
+        waiting.push(mail);
+        self.has_mail.store(true, Ordering::SeqCst);
+        drop(waiting);
+        self.waker.wake();
+    }
+
+    pub(crate) fn has_mail(&self) -> bool {
+        self.has_mail.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn take_mail(&self) -> Vec<Mail> {
+        if !self.has_mail() {
+            return Vec::new();
+        }
+        let mut waiting = self.mail.lock();
+        self.has_mail.store(false, Ordering::SeqCst);
+        std::mem::take(&mut *waiting)
+    }
+
+    /// Closes the connection at once. The client can resume its session.
+    pub(crate) fn cut(&self) {
+        self.is_cut.store(true, Ordering::SeqCst);
+        self.waker.wake();
+    }
+
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_cut.load(Ordering::SeqCst)
+    }
+
+    /// Wakes `waker` at the next mail or cut.
+    pub(crate) fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
+    }
+}

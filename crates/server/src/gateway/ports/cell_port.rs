@@ -1,0 +1,293 @@
+//! A connection to a cell port. The client's session is the cell's own, so the gateway keeps no state about it.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{BufMut as _, BytesMut};
+use zkcells::Moment;
+use zkcells_wire::server::watch_table::{Kinds, WatchLists};
+use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
+
+use super::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
+use super::meter::Meter;
+use super::relay::{Incoming, Relay};
+use super::translation::Translation;
+use super::watch_change::WatchChange;
+use crate::gateway::cache::entries::hash_of;
+use crate::gateway::cache::peer::{Peer, SessionKind};
+use crate::gateway::observe::auditor::{Auditor, Receipt};
+use crate::gateway::state::Core;
+use crate::gateway::upstream::cell::Upstream;
+use crate::listener::stream::{ClientStream, has_left};
+use crate::socket::Socket;
+
+/// How long the servers may take for a handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What to do with a reply.
+enum PortPurpose {
+    /// Relay it with this xid.
+    Relay(i32, WatchChange),
+    /// The client's request could not be decoded. A placeholder request keeps its place among the replies.
+    Refuse(i32, ErrorCode),
+    /// It names the client's SASL identity, for which a request waits.
+    Identify,
+}
+
+/// The client's watches, by the hashes of their paths. They are kept only to be counted.
+struct WatchCount {
+    kinds: HashMap<u64, Kinds>,
+    limit: usize,
+}
+
+impl WatchCount {
+    fn change(&mut self, path: &str, (added, removed): (Kinds, Kinds)) {
+        if added == Kinds::NONE && removed == Kinds::NONE {
+            return;
+        }
+        let hash = hash_of(path);
+        let kinds = self.kinds.remove(&hash).unwrap_or(Kinds::NONE).with(added).without(removed);
+        if kinds != Kinds::NONE && self.kinds.len() < self.limit {
+            self.kinds.insert(hash, kinds);
+        }
+    }
+}
+
+struct CellPortConnection {
+    core: Arc<Core>,
+    peer: Arc<Peer>,
+    client: ClientEnd,
+    link: LinkEnd,
+    translation: Translation,
+    relay: Relay<PortPurpose>,
+    has_who_am_i: bool,
+    /// The frames that the client's end has not taken yet, and the writes whose replies are among them.
+    output: BytesMut,
+    receipts: Vec<Receipt>,
+    /// The request that waits for the client's SASL identity. No later request is read meanwhile.
+    waiting: Option<Box<(Request, PortPurpose)>>,
+    watches: WatchCount,
+    excess: ExcessShare,
+}
+
+/// Relays the handshake `request` and all later frames, until one side closes its connection.
+pub(super) async fn serve(
+    core: Arc<Core>,
+    upstream: Arc<Upstream>,
+    peer: Arc<Peer>,
+    socket: Socket<ClientStream>,
+    request: ConnectRequest,
+) {
+    *peer.kind.lock() = SessionKind::CellPort;
+    let _subscription = upstream.subscribe(&peer, 0);
+    let deadline = Moment::after(DIAL_TIMEOUT);
+    Box::pin(upstream.ensure_root()).await;
+    // After a pause of this process, the client may use another gateway, and must keep its session there.
+    if has_left(&socket) {
+        return;
+    }
+    let (link, permit) = match Box::pin(upstream.open(&request, deadline)).await {
+        Ok(opened) => opened,
+        Err(refusal) => {
+            let reason = format!("no connection to {}: {}", upstream.name(), refusal.why);
+            return core.refuse(peer.address, reason);
+        }
+    };
+    upstream.shared.detach(peer.key);
+    let mut client = ClientEnd::new(socket, Meter::new(&core, &peer, Some(upstream.name())));
+    let mut greeting = BytesMut::new();
+    raw::put_frame(&mut greeting, |to| to.put_slice(&link.greeting));
+    client.send(greeting);
+    let Some(session) = link.session().filter(|session| session.timeout > 0) else {
+        return client.close().await;
+    };
+    *peer.session.lock() = (session.session_id, session.timeout.into());
+    // The servers close an idle link much sooner, unless they are frozen.
+    let idle_limit = link.timeout() * 2;
+    let mut auditor = Auditor::new(core.audit.as_ref(), peer.address, Some(session.session_id));
+    if let Some(auditor) = &mut auditor {
+        auditor.set_cell(upstream.config.name.clone(), Some(upstream.in_tree.clone()));
+    }
+    let mut connection = CellPortConnection {
+        translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
+        relay: Relay::new(&upstream).with_auditor(auditor, link.has_who_am_i),
+        has_who_am_i: link.has_who_am_i,
+        link: LinkEnd::new(link, permit),
+        output: BytesMut::new(),
+        receipts: Vec::new(),
+        waiting: None,
+        watches: WatchCount { kinds: HashMap::new(), limit: core.options.max_watches },
+        excess: ExcessShare::new(core.excess_bytes.clone()),
+        core,
+        peer,
+        client,
+    };
+    connection.run(idle_limit).await;
+    if !connection.peer.is_cut() {
+        connection.close().await;
+    }
+}
+
+impl CellPortConnection {
+    async fn run(&mut self, idle_limit: Duration) {
+        let mut idle = std::pin::pin!(tokio::time::sleep(idle_limit));
+        let mut was_active = true;
+        poll_fn(|cx| {
+            loop {
+                match self.step(cx) {
+                    Ok(true) => was_active = true,
+                    Ok(false) if idle.as_mut().poll(cx).is_pending() => return Poll::Pending,
+                    Ok(false) if std::mem::take(&mut was_active) => {
+                        idle.as_mut().reset(tokio::time::Instant::now() + idle_limit);
+                    }
+                    Ok(false) | Err(_) => return Poll::Ready(()),
+                }
+            }
+        })
+        .await;
+    }
+
+    fn unsent(&self) -> usize {
+        self.client.unsent() + self.output.len()
+    }
+
+    /// Moves frames in both directions. Returns whether there were any.
+    fn step(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        self.peer.register(cx.waker());
+        // Mail only wakes this task.
+        self.peer.take_mail();
+        if self.peer.is_cut() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        let forwarded = self.forward_requests(cx);
+        // Also the last requests of a client that has left must be sent, such as `closeSession`.
+        let mut is_active = self.link.flush(&mut self.relay, cx)?;
+        is_active |= forwarded?;
+        while self.unsent() <= self.core.options.limits.unsent
+            && let Poll::Ready(arrival) = self.link.poll_next(cx)?
+        {
+            is_active = true;
+            if let Arrival::Frame(payload) = arrival
+                && let Some(incoming) = self.relay.receive(payload)?
+            {
+                self.receive(incoming)?;
+            }
+            let held = self.unsent() + self.link.unread();
+            self.excess.hold(held, &self.core, &self.peer)?;
+        }
+        self.peer.watches.store(self.watches.kinds.len(), Ordering::Relaxed);
+        self.release();
+        let written = self.client.flush(cx)?;
+        self.excess.hold(self.unsent() + self.link.unread(), &self.core, &self.peer)?;
+        let is_quiet = self.client.socket.unread() == 0 && self.unsent() == 0;
+        if self.core.is_draining() && self.relay.is_idle() && is_quiet {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(is_active || written > 0)
+    }
+
+    fn release(&mut self) {
+        self.client.send(std::mem::take(&mut self.output));
+        self.client.log_when_sent(self.receipts.drain(..));
+    }
+
+    fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        let now = Moment::now();
+        let mut count = 0;
+        let mut has_read = false;
+        while self.waiting.is_none() && !self.relay.is_full() && !self.client.meter.is_paused(cx) {
+            let payload = self.client.socket.next_frame(self.core.options.limits.frame);
+            let Some(payload) = payload.inspect_err(|_| self.client.meter.on_invalid_frame())?
+            else {
+                if self.client.socket.poll_fill(cx)?.is_pending() {
+                    break;
+                }
+                has_read = true;
+                continue;
+            };
+            let bytes = payload.len();
+            let (xid, op, body) = raw::split_request(payload).map_err(io::Error::other)?;
+            let decoded = OpCode::try_from(op)
+                .map_err(|_| ErrorCode::UNIMPLEMENTED)
+                .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
+            self.client.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
+            let purpose = match &decoded {
+                Ok(Request::Ping {}) => PortPurpose::Relay(xid::PING, WatchChange::None),
+                Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
+                Err(code) => PortPurpose::Refuse(xid, *code),
+            };
+            let request =
+                decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
+            if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)
+                && let Some((lists, _)) = WatchLists::of(request.clone())
+            {
+                for (list, path) in lists.iter() {
+                    self.watches.change(path, (list.kinds(), Kinds::NONE));
+                }
+            }
+            if self.has_who_am_i && self.translation.needs_sasl_identity(&request) {
+                self.relay.send(Request::WhoAmI {}, Vec::new(), PortPurpose::Identify, now);
+                self.waiting = Some(Box::new((request, purpose)));
+            } else {
+                self.send(request, purpose, now);
+            }
+            count += 1;
+        }
+        self.core.count_requests(&self.peer, count);
+        Ok(has_read || count > 0)
+    }
+
+    fn send(&mut self, mut request: Request, purpose: PortPurpose, now: Moment) {
+        let paths = self.translation.outbound(&mut request);
+        self.relay.send(request, paths, purpose, now);
+    }
+
+    fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {
+        let output = &mut self.output;
+        match incoming {
+            Incoming::Event(zxid, mut event) => {
+                if let Some(path) = self.translation.mount.to_client(0, &event.path) {
+                    let ended = event.change().map_or(Kinds::NONE, Kinds::ended_by);
+                    self.watches.change(&path, (Kinds::NONE, ended));
+                    event.path = path;
+                    raw::put_event(output, zxid, &event);
+                }
+            }
+            Incoming::Reply(sent, reply) => match sent.purpose {
+                PortPurpose::Relay(xid, change) => {
+                    if let Some(path) = sent.paths.first() {
+                        self.watches.change(path, change.effect(reply.code));
+                    }
+                    let request = (sent.op, &sent.paths[..]);
+                    self.translation.put_reply(output, (xid, reply.zxid), request, &reply);
+                    self.receipts.extend(sent.receipt);
+                }
+                PortPurpose::Identify => {
+                    self.translation.on_who_am_i(&reply);
+                    if let Some((request, purpose)) = self.waiting.take().map(|it| *it) {
+                        self.send(request, purpose, Moment::now());
+                    }
+                }
+                PortPurpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
+                    raw::put_reply(output, xid, -1, &Err(code));
+                    return Err(io::ErrorKind::Unsupported.into());
+                }
+                PortPurpose::Refuse(xid, code) => {
+                    raw::put_reply(output, xid, reply.zxid, &Err(code))
+                }
+            },
+        }
+        Ok(())
+    }
+
+    /// Delivers the last frames of each side, such as `closeSession` and its reply.
+    async fn close(&mut self) {
+        self.release();
+        Box::pin(futures::future::join(self.client.close(), self.link.close())).await;
+    }
+}

@@ -1,0 +1,211 @@
+//! The sockets of a connection, on either kind of port: the client's end, and a link of its own to a cell.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Bytes, BytesMut};
+
+use super::meter::Meter;
+use super::relay::Relay;
+use crate::gateway::cache::peer::Peer;
+use crate::gateway::observe::auditor::Receipt;
+use crate::gateway::state::Core;
+use crate::gateway::upstream::cell::LinkPermit;
+use crate::gateway::upstream::link::{MAX_REPLY, ServerLink};
+use crate::listener::stream::ClientStream;
+use crate::socket::Socket;
+
+/// How many bytes of replies all connections together may hold, beyond what each may always hold.
+const MAX_EXCESS_BYTES: usize = 256 << 20;
+
+/// The connection to a client.
+pub(super) struct ClientEnd {
+    pub(super) socket: Socket<ClientStream>,
+    pub(super) meter: Meter,
+    /// The number of bytes that the socket has taken.
+    written: u64,
+    /// The writes whose replies are in the output, each with the value that `written` has after its reply.
+    receipts: VecDeque<(u64, Receipt)>,
+}
+
+impl ClientEnd {
+    pub(super) fn new(socket: Socket<ClientStream>, meter: Meter) -> Self {
+        ClientEnd { socket, meter, written: 0, receipts: VecDeque::new() }
+    }
+
+    pub(super) fn unsent(&self) -> usize {
+        self.socket.output.len()
+    }
+
+    /// Adds frames to the output.
+    pub(super) fn send(&mut self, frames: BytesMut) {
+        self.meter.on_output(&frames);
+        self.socket.output.unsplit(frames);
+    }
+
+    /// Logs the writes of `receipts` once the socket has taken the output so far, which has their replies.
+    pub(super) fn log_when_sent(&mut self, receipts: impl Iterator<Item = Receipt>) {
+        let end = self.written + self.unsent() as u64;
+        self.receipts.extend(receipts.map(|receipt| (end, receipt)));
+    }
+
+    /// Writes as much of the output as possible now, and returns how much that was.
+    pub(super) fn flush(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
+        if self.unsent() == 0 {
+            return Ok(0);
+        }
+        let written = self.socket.write_all(cx)?;
+        self.on_written(written);
+        Ok(written)
+    }
+
+    fn on_written(&mut self, bytes: usize) {
+        self.written += bytes as u64;
+        while self.receipts.front().is_some_and(|(end, _)| *end <= self.written) {
+            if let Some((_, receipt)) = self.receipts.pop_front() {
+                receipt.told();
+            }
+        }
+    }
+
+    /// Sends the output, and closes the connection.
+    pub(super) async fn close(&mut self) {
+        let before = self.unsent();
+        self.socket.close().await;
+        self.on_written(before - self.unsent());
+    }
+}
+
+/// A link that belongs to one client.
+pub(super) struct LinkEnd {
+    link: ServerLink,
+    /// Frames that the relay has held back, and now takes again.
+    released: VecDeque<Bytes>,
+    _permit: LinkPermit,
+}
+
+/// What has arrived on a link.
+pub(super) enum Arrival {
+    Frame(Bytes),
+    /// A part of a frame.
+    Bytes,
+}
+
+impl LinkEnd {
+    pub(super) fn new(link: ServerLink, _permit: LinkPermit) -> Self {
+        LinkEnd { link, released: VecDeque::new(), _permit }
+    }
+
+    /// Returns the size of the frames that have arrived, wholly or in part.
+    pub(super) fn unread(&self) -> usize {
+        self.link.socket.unread()
+    }
+
+    /// Sends the output of `relay`. Returns whether frames may now pass that had to wait.
+    pub(super) fn flush<T>(
+        &mut self,
+        relay: &mut Relay<T>,
+        cx: &mut Context<'_>,
+    ) -> io::Result<bool> {
+        let released = relay.take_released();
+        let has_released = released.is_some();
+        if let Some(frames) = released {
+            self.released = frames;
+        }
+        let socket = &mut self.link.socket;
+        socket.output.unsplit(std::mem::take(&mut relay.output));
+        if !socket.output.is_empty() {
+            socket.write_all(cx)?;
+        }
+        Ok(has_released)
+    }
+
+    /// Reads from the server.
+    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Arrival>> {
+        if let Some(payload) = self.released.pop_front() {
+            return Poll::Ready(Ok(Arrival::Frame(payload)));
+        }
+        match self.link.socket.next_frame(MAX_REPLY)? {
+            Some(payload) => Poll::Ready(Ok(Arrival::Frame(payload))),
+            None => self.link.socket.poll_fill(cx).map_ok(|()| Arrival::Bytes),
+        }
+    }
+
+    /// Sends as much of the output and of `frames` as the socket takes at once.
+    pub(super) fn send_last(&mut self, frames: BytesMut) {
+        self.link.socket.output.unsplit(frames);
+        // The link is about to be dropped in any case.
+        let _ = self.link.socket.write_all(&mut Context::from_waker(Waker::noop()));
+    }
+
+    /// Sends the output, and closes the link.
+    pub(super) async fn close(&mut self) {
+        self.link.socket.close().await;
+    }
+}
+
+/// One connection's part in the bytes of large replies that the gateway holds.
+///
+/// A client that does not read can make its connection hold one reply of up to 64 MiB. This bounds the sum.
+pub(super) struct ExcessShare {
+    bytes: usize,
+    total: Arc<AtomicUsize>,
+}
+
+impl ExcessShare {
+    pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
+        ExcessShare { bytes: 0, total }
+    }
+
+    /// Notes that the connection `peer` holds `bytes` of replies. Fails if it must close, because the sum is too large.
+    pub(super) fn hold(&mut self, bytes: usize, core: &Core, peer: &Peer) -> io::Result<()> {
+        let limits = &core.options.limits;
+        if self.set(bytes.saturating_sub(limits.unsent.saturating_add(limits.frame))) {
+            return Ok(());
+        }
+        core.refuse(
+            peer.address,
+            "clients are not reading their large replies, which take 256 MiB",
+        );
+        Err(io::ErrorKind::OutOfMemory.into())
+    }
+
+    /// Notes that the connection holds `bytes` beyond its allowance. Returns `false` if it has grown past the sum.
+    fn set(&mut self, bytes: usize) -> bool {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > before {
+            let more = bytes - before;
+            return self.total.fetch_add(more, Ordering::Relaxed) + more <= MAX_EXCESS_BYTES;
+        }
+        if bytes < before {
+            self.total.fetch_sub(before - bytes, Ordering::Relaxed);
+        }
+        true
+    }
+}
+
+impl Drop for ExcessShare {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_connection_that_grows_past_the_sum_is_refused() {
+        let total = Arc::default();
+        let mut first = ExcessShare::new(Arc::clone(&total));
+        let mut second = ExcessShare::new(Arc::clone(&total));
+        assert!(first.set(MAX_EXCESS_BYTES));
+        assert!(!second.set(1));
+        assert!(first.set(MAX_EXCESS_BYTES));
+        drop(first);
+        assert!(second.set(2));
+    }
+}

@@ -1,0 +1,112 @@
+//! A connection to the read port: a state machine without I/O, and the task that drives it.
+//!
+//! `etc/docs/read-port.md` has the diagrams and the numbered rules. T is the client's session timeout.
+//!
+//! ```text
+//!   client frames ──┐                 ┌──▶ frames for the client, and for its links
+//!   link frames ────┤                 │
+//!   dialed links ───┼─ Input ─▶ Machine ──▶ Command: dial, hang up
+//!   the time ───────┘              ▲ │
+//!                             mail │ ▼ reads
+//!                            shared links
+//! ```
+//!
+//! | module | what it decides |
+//! |---|---|
+//! | `connection` | nothing: it moves bytes, and carries out commands |
+//! | `machine` | what happens at each input, and when the client is disconnected |
+//! | `dispatch`, `queue` | when a request starts, and on which link |
+//! | `spread`, `above`, `writes` | the replies to requests that no single cell answers |
+//! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
+
+mod above;
+mod client;
+mod clock;
+mod connection;
+mod dispatch;
+mod machine;
+mod queue;
+mod routes;
+mod session;
+mod spread;
+mod writes;
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use zkcells::Moment;
+use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, Request, Response, raw};
+
+use self::client::{Client, ReadOnly};
+use self::clock::Clock;
+pub(super) use self::connection::serve;
+use self::routes::Routes;
+use crate::gateway::upstream::cell::Upstream;
+
+/// What the machine is told.
+enum Input {
+    /// The time has passed. All further inputs happen then.
+    Time(Moment),
+    /// Bytes of the client have arrived.
+    ClientBytes,
+    /// A request with this xid and size. The error is the reply to a request that cannot be decoded.
+    Request(i32, Result<Request, ErrorCode>, usize),
+    /// The client's socket has taken bytes, and this many are left.
+    Sent(usize),
+    /// Bytes have arrived on the link of this route.
+    LinkBytes(usize),
+    LinkFrame(usize, Bytes),
+    LinkBroke(usize),
+    /// The dial for which the machine waits has ended, with the server's reply if it has succeeded.
+    Dialed(Option<ConnectResponse>),
+}
+
+/// What the machine asks for.
+enum Command {
+    /// Open a link. Only one dial is under way at a time, and it is dropped when the machine stops waiting for it.
+    Dial(Dial),
+    /// Send these last frames on the link of this route, and close it.
+    HangUp(usize, BytesMut),
+}
+
+/// The command to open a link for a route.
+struct Dial {
+    route: usize,
+    upstream: Arc<Upstream>,
+    handshake: ConnectRequest,
+    deadline: Moment,
+}
+
+/// How a connection ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stop {
+    /// At once, and nothing more is sent.
+    Abort,
+    /// After the frames so far.
+    Disconnect,
+}
+
+/// The state that all parts of the machine share.
+struct Context {
+    client: Client,
+    routes: Routes,
+    clock: Clock,
+    /// The frames for the client that the connection has not taken yet.
+    output: BytesMut,
+}
+
+impl Context {
+    /// Adds a reply that shows nothing new of any cell.
+    fn reply(&mut self, xid: i32, result: &Result<Response, ErrorCode>) {
+        raw::put_reply(&mut self.output, xid, self.client.position.encode(), result);
+    }
+
+    /// Rule 7: makes the client reconnect soon, because one of its requests fails with `ConnectionLoss`.
+    ///
+    /// Recipes start again only after a reconnect, and Curator gives up its session if none follows.
+    fn on_connection_loss(&mut self) -> Result<(), Stop> {
+        self.clock.leave_within(self.client.timeout / 4);
+        // go-zookeeper has such a handshake. It does not know that code, and retries only after a real disconnect.
+        if self.client.read_only == ReadOnly::Unknown { Err(Stop::Disconnect) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,195 @@
+//! `Queue`: the requests of a client that have not been answered or sent on a dedicated session.
+
+use std::collections::VecDeque;
+
+use zkcells::Moment;
+use zkcells_wire::server::watch_table::{List, WatchLists};
+use zkcells_wire::{ErrorCode, Request, Response};
+
+use crate::gateway::cache::entries::{Part, WantedWatch};
+use crate::gateway::cache::position::ClientPosition;
+use crate::gateway::ports::relay::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
+
+/// A longer request needs a dedicated session, so that it does not delay other clients.
+pub(super) const MAX_SHARED_REQUEST: usize = 4096;
+
+/// A multi-read with more reads needs a dedicated session, because each read may return 1 MiB.
+const MAX_SHARED_READS: usize = 16;
+
+/// What a request needs of its route. Each need includes the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Need {
+    SharedLink,
+    /// A dedicated session, if the cell has a connection to spare.
+    Bulk,
+    /// A session on a server without a quorum.
+    ReadOnlySession,
+    Session,
+}
+
+/// A request of the client, or a part of one.
+pub(super) struct Step {
+    pub(super) xid: i32,
+    pub(super) arrived: Moment,
+    /// The size of the request.
+    pub(super) bytes: usize,
+    pub(super) work: Work,
+}
+
+pub(super) enum Work {
+    Request(Request),
+    /// The reply is known already.
+    Reply(Result<Response, ErrorCode>),
+    /// The part of a request that spans cells for this route. Its result is collected.
+    Part(usize, Request),
+    /// The reply to that request, from the results of its parts.
+    Collect(Request),
+    /// The part of a `setWatches` for one route, with the header zxid that the client has seen.
+    Watches(usize, Box<WatchLists>, ClientPosition),
+    /// One watch to restore on the shared link of a route, with the cell's zxid that the client has seen.
+    Watch(usize, List, String, i64),
+}
+
+impl Step {
+    /// Returns what is sent to a cell for this step, if that is one request.
+    pub(super) fn request(&self) -> Option<&Request> {
+        match &self.work {
+            Work::Request(request) | Work::Part(_, request) => Some(request),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_sync(&self) -> bool {
+        matches!(self.request(), Some(Request::Sync { .. }))
+    }
+
+    /// Returns what the step needs of its route, whoever its client is.
+    pub(super) fn need(&self) -> Need {
+        let is_plain = |(list, path): (List, &String)| {
+            !matches!(list, List::Persistent | List::Recursive) && path.len() < MAX_SHARED_REQUEST
+        };
+        match (self.request(), &self.work) {
+            (Some(Request::AddWatch { .. }), _) => Need::Session,
+            (Some(Request::MultiRead { ops }), _) if ops.0.len() > MAX_SHARED_READS => {
+                Need::Session
+            }
+            (_, Work::Watches(_, lists, _)) if !lists.iter().all(is_plain) => Need::Session,
+            (Some(_), _) if self.bytes > MAX_SHARED_REQUEST => Need::Session,
+            _ => Need::SharedLink,
+        }
+    }
+
+    /// Returns the client's path, the part and the watch of a read that the cache can answer.
+    pub(super) fn cached_read(&self) -> Option<(&str, Part, WantedWatch)> {
+        let wanted = |watch: &bool| if *watch { WantedWatch::Watch } else { WantedWatch::NoWatch };
+        Some(match &self.work {
+            Work::Watch(_, list, path, since) => {
+                (path, Part::Stat, WantedWatch::Restored(*list, *since))
+            }
+            Work::Request(Request::Exists { path, watch }) => (path, Part::Stat, wanted(watch)),
+            Work::Request(Request::GetData { path, watch }) => (path, Part::Data, wanted(watch)),
+            Work::Request(
+                Request::GetChildren { path, watch } | Request::GetChildren2 { path, watch },
+            ) => (path, Part::Children, wanted(watch)),
+            _ => return None,
+        })
+    }
+
+    /// Returns for how many nodes the reply has a value of unknown size.
+    pub(super) fn unknown_sizes(&self) -> usize {
+        match self.request() {
+            Some(Request::MultiRead { ops }) => ops.0.len(),
+            Some(
+                Request::GetData { .. }
+                | Request::GetChildren { .. }
+                | Request::GetChildren2 { .. }
+                | Request::GetAcl { .. },
+            ) => 1,
+            _ => 0,
+        }
+    }
+}
+
+/// What the steps at the front of the queue wait for. They stay in the queue, to start again if the link breaks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum InFlight {
+    #[default]
+    Nothing,
+    /// The first step waits for the `sync` that comes before the first use of a cell.
+    CatchUp,
+    /// The first step waits for the shared link to fetch its node.
+    Fetch,
+    /// This many steps wait for their replies on the shared link.
+    Forwarded(usize),
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    steps: VecDeque<Step>,
+    bytes: usize,
+    pub(super) in_flight: InFlight,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.steps.len() >= MAX_IN_FLIGHT || self.bytes >= MAX_IN_FLIGHT_BYTES
+    }
+
+    pub(super) fn push(&mut self, step: Step) {
+        self.bytes += step.bytes;
+        self.steps.push_back(step);
+    }
+
+    /// Puts `works` before all steps, as the parts of the step `whole`.
+    pub(super) fn push_parts(
+        &mut self,
+        whole: (i32, Moment),
+        works: impl DoubleEndedIterator<Item = (Work, usize)>,
+    ) {
+        let (xid, arrived) = whole;
+        for (work, bytes) in works.rev() {
+            self.bytes += bytes;
+            self.steps.push_front(Step { xid, arrived, bytes, work });
+        }
+    }
+
+    pub(super) fn first(&self) -> Option<&Step> {
+        self.steps.front()
+    }
+
+    /// Returns the number of steps that have been forwarded.
+    pub(super) fn forwarded(&self) -> usize {
+        match self.in_flight {
+            InFlight::Forwarded(count) => count,
+            InFlight::Nothing | InFlight::CatchUp | InFlight::Fetch => 0,
+        }
+    }
+
+    /// Returns the step that starts next. There is none while the first one waits for something else than its reply.
+    pub(super) fn next(&self) -> Option<&Step> {
+        let is_blocked = matches!(self.in_flight, InFlight::CatchUp | InFlight::Fetch);
+        self.steps.get(self.forwarded()).filter(|_| !is_blocked)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Step> {
+        self.steps.iter()
+    }
+
+    /// Removes the first step, which has been answered or sent on a dedicated session.
+    pub(super) fn pop(&mut self) -> Option<Step> {
+        let step = self.steps.pop_front()?;
+        self.bytes -= step.bytes;
+        self.in_flight = match self.in_flight {
+            InFlight::Forwarded(count @ 2..) => InFlight::Forwarded(count - 1),
+            _ => InFlight::Nothing,
+        };
+        if self.steps.is_empty() {
+            self.steps.shrink_to(4);
+        }
+        Some(step)
+    }
+}

@@ -1,0 +1,200 @@
+//! `DedicatedSession`: a session in one cell that reads for one client, and ends with that client's connection.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use zkcells::Moment;
+use zkcells_wire::server::watch_table::{Kinds, WatchTable};
+use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
+
+use super::clock::Clock;
+use crate::gateway::mount::Mount;
+use crate::gateway::ports::relay::{Relay, Sent};
+use crate::gateway::ports::watch_change::WatchChange;
+
+/// What a session may send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Only credentials. The cell enforces authentication, and would close the link at any other request.
+    Unauthenticated,
+    Open,
+    /// Anything but a `sync`. Its server has no quorum.
+    ReadOnly,
+}
+
+/// Who gets the reply to a request.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// The client, with this xid.
+    Client(i32, WatchChange),
+    /// The reply to a request that spans cells.
+    Part,
+    /// Nobody, but the session is useless if it fails.
+    Credentials,
+    /// As `Credentials`. The client's next request waits for the events of this `setWatches`.
+    Watches,
+    /// Nobody. A server behind this zxid is useless.
+    CatchUp(i64),
+    Nobody,
+}
+
+impl Purpose {
+    /// Whether requests for other cells must wait for the reply.
+    fn is_awaited(self) -> bool {
+        matches!(self, Purpose::Client(..) | Purpose::Part | Purpose::Watches)
+    }
+}
+
+pub(super) struct DedicatedSession {
+    pub(super) relay: Relay<Purpose>,
+    pub(super) stage: Stage,
+    /// The client's watches here, by the client's paths. They tell the spellings of the cell apart.
+    pub(super) watches: WatchTable,
+    /// When the client last sent a request here.
+    pub(super) last_used: Moment,
+    /// The spelling of the latest event.
+    last_spelling: usize,
+    /// The zxid that the server must reach before the first request. It may lag behind what the client has seen.
+    catch_up: Option<i64>,
+    /// The number of requests in flight whose purpose is awaited.
+    awaited: usize,
+    /// The session timeout that the server has granted.
+    timeout: Duration,
+    last_request: Moment,
+    /// When bytes last arrived, or could not be read.
+    last_bytes: Moment,
+}
+
+impl DedicatedSession {
+    /// Returns a session that has just been opened.
+    pub(super) fn new(
+        relay: Relay<Purpose>,
+        stage: Stage,
+        catch_up: i64,
+        timeout: Duration,
+        now: Moment,
+    ) -> Self {
+        DedicatedSession {
+            watches: WatchTable::default(),
+            last_used: now,
+            last_spelling: 0,
+            catch_up: (stage != Stage::ReadOnly).then_some(catch_up),
+            awaited: 0,
+            last_request: now,
+            last_bytes: now,
+            relay,
+            stage,
+            timeout,
+        }
+    }
+
+    /// Whether no request of the client is in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.awaited == 0
+    }
+
+    pub(super) fn has_watches(&self) -> bool {
+        self.watches.count_of(0) > 0
+    }
+
+    /// Sends a request with server-side paths.
+    pub(super) fn send(
+        &mut self,
+        request: Request,
+        paths: Vec<String>,
+        purpose: Purpose,
+        now: Moment,
+    ) {
+        if request.op() == OpCode::Auth {
+            if self.stage == Stage::Unauthenticated {
+                self.stage = Stage::Open;
+            }
+            // Servers do not count it as a sign of life.
+            return self.relay.send(request, paths, purpose, now);
+        }
+        if let Some(zxid) = self.catch_up.take() {
+            let sync = Request::Sync { path: "/".into() };
+            self.relay.send(sync, Vec::new(), Purpose::CatchUp(zxid), now);
+        }
+        self.awaited += usize::from(purpose.is_awaited());
+        self.last_request = now;
+        self.relay.send(request, paths, purpose, now);
+    }
+
+    /// Returns the last frames for the link, which close the session. If they are lost, it expires.
+    pub(super) fn close(&mut self, now: Moment) -> BytesMut {
+        self.relay.send(Request::CloseSession {}, Vec::new(), Purpose::Nobody, now);
+        std::mem::take(&mut self.relay.output)
+    }
+
+    /// Notes the reply to `sent`, which has `code`.
+    pub(super) fn on_reply(&mut self, sent: &Sent<Purpose>, code: ErrorCode) {
+        self.awaited -= usize::from(sent.purpose.is_awaited());
+        if let (Purpose::Client(_, change), Some(path)) = (sent.purpose, sent.paths.first())
+            && let (added, removed) = change.effect(code)
+            && added != removed
+        {
+            self.watches.add(0, path, added);
+            self.watches.remove(0, path, removed);
+        }
+    }
+
+    /// Adds an event to `output`, once for each spelling in which the client watches its node.
+    pub(super) fn deliver(
+        &mut self,
+        mount: &Mount,
+        (zxid, event): (i64, WatchEvent),
+        output: &mut BytesMut,
+    ) {
+        let mut is_delivered = false;
+        for spelling in 0..mount.spellings() {
+            let Some(path) = mount.to_client(spelling, &event.path) else { continue };
+            if event.change().is_some_and(|kind| !self.watches.fire(&path, kind).is_empty()) {
+                raw::put_event(output, zxid, &WatchEvent { path, ..event });
+                self.last_spelling = spelling;
+                is_delivered = true;
+            }
+        }
+        // A node on two lists of a `setWatches` has two events, and the first has fired both watches.
+        if !is_delivered && let Some(path) = mount.to_client(self.last_spelling, &event.path) {
+            raw::put_event(output, zxid, &WatchEvent { path, ..event });
+        }
+    }
+
+    /// Removes the watches of one spelling, if the server's watch also serves the `other` spelling of the path.
+    ///
+    /// Returns whether there were such watches; `None` if the server must decide.
+    pub(super) fn remove_one_spelling(
+        &mut self,
+        (path, other): (&str, &str),
+        (kinds, remove): (Kinds, Kinds),
+    ) -> Option<bool> {
+        if !self.watches.has(0, other, kinds) {
+            return None;
+        }
+        let has_watch = self.watches.has(0, path, kinds);
+        self.watches.remove(0, path, remove);
+        Some(has_watch)
+    }
+
+    pub(super) fn on_bytes(&mut self, now: Moment) {
+        self.last_bytes = now;
+    }
+
+    /// Returns since when the server has sent nothing although a reply is due.
+    pub(super) fn silent_since(&self) -> Option<Moment> {
+        Some(self.relay.oldest()?.max(self.last_bytes))
+    }
+
+    /// Pings an idle session as often as a client with the session timeout `timeout` would, or as the server needs.
+    pub(super) fn keep_alive(&mut self, clock: &mut Clock, timeout: Duration) {
+        let interval = timeout.min(self.timeout) / 3;
+        if self.stage != Stage::Unauthenticated
+            && clock.has_reached(self.last_request.plus(interval))
+        {
+            self.last_request = clock.now;
+            self.relay.send(Request::Ping {}, Vec::new(), Purpose::Nobody, clock.now);
+            clock.has_reached(clock.now.plus(interval));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `Spread`: splits a request that spans cells into one part for each, and makes one reply of their results.
+//!
+//! A write has at most one part: the `exists` that decides which error it gets.
+
+use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Request, Response};
+
+use super::above::Above;
+use super::routes::Place;
+use super::writes::created_path;
+use super::{Context, Stop};
+use crate::gateway::upstream::link::MAX_REPLY;
+
+type Reply = Result<Response, ErrorCode>;
+
+/// The results of the parts of the first request so far, each with its route.
+#[derive(Default)]
+pub(super) struct Spread {
+    results: Vec<(usize, Reply)>,
+    bytes: usize,
+}
+
+/// Returns the parts of `request`, each with its route.
+pub(super) fn parts(cx: &mut Context, request: &Request) -> Vec<(usize, Request)> {
+    if let Some(path) = created_path(request)
+        && let Place::Cell(index) = cx.routes.locate(&cx.client, path)
+        && cx.routes[index].upstream().is_up()
+    {
+        return vec![(index, exists(path))];
+    }
+    let mut parts = Vec::new();
+    let places = places(cx, request);
+    for index in cx.routes.indexes() {
+        let route = &cx.routes[index];
+        // Other cells catch up at the client's first request to them.
+        let is_in_use =
+            route.session.is_some() || (route.is_entered && !route.upstream().is_enforcing());
+        let part = match request {
+            Request::Sync { .. } if is_in_use => {
+                Request::Sync { path: route.mount().root().into() }
+            }
+            Request::MultiRead { ops } if places.contains(&Place::Cell(index)) => {
+                let own =
+                    ops.0.iter().zip(&places).filter(|(_, place)| **place == Place::Cell(index));
+                Request::MultiRead { ops: MultiRequest(own.map(|(op, _)| op.clone()).collect()) }
+            }
+            _ => continue,
+        };
+        parts.push((index, part));
+    }
+    parts
+}
+
+/// Returns where each operation of a multi-read is.
+pub(super) fn places(cx: &mut Context, request: &Request) -> Vec<Place> {
+    let Request::MultiRead { ops } = request else { return Vec::new() };
+    ops.0.iter().map(|op| cx.routes.locate(&cx.client, op.path().unwrap_or_default())).collect()
+}
+
+impl Spread {
+    /// Adds the result of a part, whose reply had this many `bytes`.
+    pub(super) fn add(&mut self, route: usize, result: Reply, bytes: usize) -> Result<(), Stop> {
+        self.bytes += bytes;
+        self.results.push((route, result));
+        if self.bytes > MAX_REPLY { Err(Stop::Disconnect) } else { Ok(()) }
+    }
+
+    /// Returns the error for `write`.
+    pub(super) fn reject(&mut self, cx: &Context, write: &Request) -> ErrorCode {
+        let found = std::mem::take(self).results.pop().map(|(_, result)| result);
+        let above = || Some(Above::read(&cx.client, &exists(created_path(write)?)));
+        match found.or_else(above) {
+            Some(Ok(_) | Err(ErrorCode::NO_AUTH)) => ErrorCode::NODE_EXISTS,
+            _ => ErrorCode::NOT_READ_ONLY,
+        }
+    }
+
+    /// Returns the reply to a `sync` or a multi-read. It fails if any part has failed.
+    pub(super) fn collect(&mut self, cx: &mut Context, request: &Request) -> Reply {
+        let results = std::mem::take(self).results;
+        let responses = results.into_iter().map(|(route, result)| Ok((route, result?)));
+        let responses = responses.collect::<Result<Vec<_>, _>>()?;
+        let Request::MultiRead { ops } = request else {
+            return Ok(Response::Sync { path: request.path().unwrap_or_default().into() });
+        };
+        let places = places(cx, request);
+        let mut results: Vec<_> = ops.0.iter().map(|op| Above::read(&cx.client, op)).collect();
+        for (route, response) in responses {
+            let Response::MultiRead { results: found } = response else { continue };
+            let own = results.iter_mut().zip(&places).filter(|it| *it.1 == Place::Cell(route));
+            own.zip(found.0).for_each(|((result, _), found)| *result = found);
+        }
+        Ok(Response::MultiRead { results: MultiResult(results) })
+    }
+}
+
+fn exists(path: &str) -> Request {
+    Request::Exists { path: path.into(), watch: false }
+}

@@ -1,0 +1,266 @@
+//! Translates requests and replies between a client and the servers of a cell.
+//!
+//! Only these change: paths, the content of `/zookeeper/config`, and ACLs if the gateway has a client certificate.
+
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::rules::{create_flags, digest_id};
+use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
+
+use crate::gateway::mount::{CONFIG, Mount};
+use crate::gateway::upstream::cell::Upstream;
+
+/// What the gateway knows about the identity that SASL has given a client. Only the server can name it.
+enum SaslIdentity {
+    None,
+    Unknown,
+    Known(String),
+}
+
+/// The translation for one client and one cell.
+pub(super) struct Translation {
+    pub(super) upstream: Arc<Upstream>,
+    pub(super) mount: Arc<Mount>,
+    /// The `digest` identities of the client. `None` once it has an identity that the gateway cannot name.
+    identities: Option<Vec<String>>,
+    sasl: SaslIdentity,
+}
+
+impl Translation {
+    /// How many `digest` identities are remembered for ACLs, and how long each may be.
+    const MAX_IDENTITIES: (usize, usize) = (16, 128);
+
+    pub(super) fn new(upstream: Arc<Upstream>, mount: Arc<Mount>) -> Self {
+        Translation { upstream, mount, identities: Some(Vec::new()), sasl: SaslIdentity::None }
+    }
+
+    /// Prepares `request` for the servers. Returns the client's paths, which the reply needs.
+    pub(super) fn outbound(&mut self, request: &mut Request) -> Vec<String> {
+        let mut paths = Vec::new();
+        match request {
+            Request::Multi { ops } | Request::MultiRead { ops } => {
+                paths.extend(ops.0.iter_mut().filter_map(|op| self.operation(op)));
+            }
+            Request::SetWatches { data, exist, child, .. } => self.lists([data, exist, child]),
+            Request::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
+                self.lists([data, exist, child, persistent, recursive]);
+            }
+            Request::GetEphemerals { prefix } => paths.push(std::mem::replace(prefix, "/".into())),
+            Request::Auth { scheme, auth, .. } => self.authenticate(scheme, auth.0.as_deref()),
+            Request::Sasl { .. } => self.sasl = SaslIdentity::Unknown,
+            request => paths.extend(self.operation(request)),
+        }
+        paths
+    }
+
+    fn lists<const N: usize>(&self, lists: [&mut Vec<String>; N]) {
+        for path in lists.into_iter().flatten() {
+            *path = self.mount.to_server(path).into_owned();
+        }
+    }
+
+    /// Translates an operation on one node, and returns the client's path.
+    fn operation(&self, request: &mut Request) -> Option<String> {
+        let (path, on_server) = match request {
+            Request::Create { path, acl, flags, .. }
+            | Request::Create2 { path, acl, flags, .. }
+            | Request::CreateContainer { path, acl, flags, .. }
+            | Request::CreateTtl { path, acl, flags, .. } => {
+                self.guard(acl);
+                let on_server =
+                    create_flags::is_sequential(*flags).then(|| self.mount.prefix_to_server(path));
+                (path, on_server)
+            }
+            Request::SetAcl { path, acl, .. } => {
+                self.guard(acl);
+                (path, None)
+            }
+            // Servers refuse to delete their root.
+            Request::Delete { path, .. } if path == "/" => (path, Some("/".into())),
+            Request::Delete { path, .. }
+            | Request::Exists { path, .. }
+            | Request::GetData { path, .. }
+            | Request::SetData { path, .. }
+            | Request::GetAcl { path }
+            | Request::GetChildren { path, .. }
+            | Request::GetChildren2 { path, .. }
+            | Request::Sync { path }
+            | Request::Check { path, .. }
+            | Request::CheckWatches { path, .. }
+            | Request::RemoveWatches { path, .. }
+            | Request::GetAllChildrenNumber { path }
+            | Request::AddWatch { path, .. } => (path, None),
+            _ => return None,
+        };
+        let on_server = on_server.unwrap_or_else(|| self.mount.to_server(path).into_owned());
+        Some(std::mem::replace(path, on_server))
+    }
+
+    fn authenticate(&mut self, scheme: &str, secret: Option<&[u8]>) {
+        if !self.upstream.has_certificate() || matches!(scheme, "ip" | "x509") {
+            return;
+        }
+        let id = digest_id(&String::from_utf8_lossy(secret.unwrap_or_default()));
+        let (max_count, max_length) = Self::MAX_IDENTITIES;
+        match self.identities.as_mut().filter(|_| scheme == "digest" && id.len() <= max_length) {
+            Some(known) if known.contains(&id) => {}
+            Some(known) if known.len() < max_count => known.push(id),
+            _ => self.identities = None,
+        }
+    }
+
+    /// Whether `request` has an `auth` entry that stands for a SASL identity which the server has not named yet.
+    pub(super) fn needs_sasl_identity(&self, request: &Request) -> bool {
+        matches!(self.sasl, SaslIdentity::Unknown)
+            && self.upstream.has_certificate()
+            && has_auth_entry(request)
+    }
+
+    /// Takes the client's SASL identity from the `reply` to a `whoAmI`.
+    pub(super) fn on_who_am_i(&mut self, reply: &RawReply) {
+        if let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) {
+            let user = identities.into_iter().find(|it| it.scheme == "sasl").and_then(|it| it.user);
+            self.sasl = user.map_or(SaslIdentity::None, SaslIdentity::Known);
+        }
+    }
+
+    /// Returns the schemes and ids for which an `auth` entry stands; none if the gateway cannot name them all.
+    fn own_identities(&self) -> Vec<(&str, &str)> {
+        let Some(digests) = &self.identities else { return Vec::new() };
+        let digests = digests.iter().map(|id| ("digest", id.as_str()));
+        match &self.sasl {
+            SaslIdentity::None => digests.collect(),
+            SaslIdentity::Unknown => Vec::new(),
+            SaslIdentity::Known(user) => digests.chain([("sasl", user.as_str())]).collect(),
+        }
+    }
+
+    /// Keeps the gateway's certificate out of an ACL, because all clients of the gateway present it.
+    ///
+    /// An ACL that cannot be stored safely becomes empty, so the servers reply `InvalidACL` in request order.
+    fn guard(&self, acl: &mut Option<Vec<Acl>>) {
+        let Some(entries) = acl.as_mut().filter(|_| self.upstream.has_certificate()) else {
+            return;
+        };
+        let own = self.own_identities();
+        let is_unsafe = |entry: &Acl| match entry.scheme.as_str() {
+            "auth" => own.is_empty(),
+            "x509" => self.upstream.may_be_own_subject(&entry.id),
+            _ => false,
+        };
+        if entries.iter().any(is_unsafe) {
+            return entries.clear();
+        }
+        let mut guarded: Vec<Acl> = Vec::with_capacity(entries.len());
+        let mut expanded = std::collections::HashSet::new();
+        for entry in entries.drain(..) {
+            if entry.scheme != "auth" {
+                guarded.push(entry);
+            } else if expanded.insert(entry.perms & 31) {
+                let of = |(scheme, id): &(&str, &str)| Acl {
+                    perms: entry.perms,
+                    scheme: (*scheme).into(),
+                    id: (*id).into(),
+                };
+                guarded.extend(own.iter().map(of));
+            }
+        }
+        *entries = guarded;
+    }
+
+    /// Appends the client's reply to a request for `op` on `paths`, with the header `xid` and `zxid`.
+    pub(super) fn put_reply(
+        &self,
+        to: &mut BytesMut,
+        (xid, zxid): (i32, i64),
+        (op, paths): (OpCode, &[String]),
+        reply: &RawReply,
+    ) {
+        use OpCode::{
+            AddWatch, Delete, Exists, GetAcl, GetChildren, GetChildren2, GetData, SetAcl, SetData,
+        };
+        let relay =
+            |to| raw::put_reply_with(to, (xid, zxid, reply.code), |to| to.put_slice(&reply.body));
+        match (op, paths.first().filter(|_| reply.code == ErrorCode::OK)) {
+            (_, None) | (GetChildren | Delete | AddWatch, _) => relay(to),
+            (Exists | GetData | SetData | GetAcl | SetAcl | GetChildren2, Some(path))
+                if !self.is_config(path) =>
+            {
+                relay(to)
+            }
+            (OpCode::Sync, Some(path)) => {
+                raw::put_reply(to, xid, zxid, &Ok(Response::Sync { path: path.clone() }));
+            }
+            _ => raw::put_reply(to, xid, zxid, &self.inbound(op, paths, reply)),
+        }
+    }
+
+    /// Decodes and translates the reply to a request for `op` on `paths`.
+    pub(super) fn inbound(
+        &self,
+        op: OpCode,
+        paths: &[String],
+        reply: &RawReply,
+    ) -> Result<Response, ErrorCode> {
+        let mut response = reply.decode(op)?;
+        match &mut response {
+            Response::Multi { results } | Response::MultiRead { results } => {
+                for (result, path) in results.0.iter_mut().zip(paths) {
+                    result.iter_mut().for_each(|response| self.result(response, path));
+                }
+            }
+            response => paths.iter().for_each(|path| self.result(response, path)),
+        }
+        Ok(response)
+    }
+
+    /// Translates the result of an operation on the client's path `asked`.
+    fn result(&self, response: &mut Response, asked: &str) {
+        let to_client = |path: &str| self.mount.to_client(self.mount.spelling(asked), path);
+        match response {
+            Response::Create { path }
+            | Response::Create2 { path, .. }
+            | Response::CreateContainer { path, .. }
+            | Response::CreateTtl { path, .. } => *path = to_client(path).unwrap_or_default(),
+            Response::GetData { data, stat } if self.is_config(asked) => {
+                *data = Some(Bytes::new());
+                stat.data_length = 0;
+            }
+            Response::Exists { stat }
+            | Response::GetAcl { stat, .. }
+            | Response::GetChildren2 { stat, .. }
+            | Response::SetData { stat }
+            | Response::SetAcl { stat }
+            | Response::Check { stat }
+                if self.is_config(asked) =>
+            {
+                stat.data_length = 0
+            }
+            Response::GetEphemerals { paths } => {
+                let own = paths.iter().filter_map(|path| to_client(path));
+                *paths = own.filter(|path| path.starts_with(asked.trim())).collect();
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether `path` is the node that clients must see as empty.
+    pub(super) fn is_config(&self, path: &str) -> bool {
+        path.ends_with("/config") && self.mount.to_server(path) == CONFIG
+    }
+}
+
+/// Whether an ACL in `request` has an `auth` entry.
+fn has_auth_entry(request: &Request) -> bool {
+    match request {
+        Request::Create { acl, .. }
+        | Request::Create2 { acl, .. }
+        | Request::CreateContainer { acl, .. }
+        | Request::CreateTtl { acl, .. }
+        | Request::SetAcl { acl, .. } => acl.iter().flatten().any(|entry| entry.scheme == "auth"),
+        Request::Multi { ops } => ops.0.iter().any(has_auth_entry),
+        _ => false,
+    }
+}

@@ -1,0 +1,109 @@
+//! What the HTTP ports learn about the gateway: its health, its metrics and its busiest clients.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use zkcells::Moment;
+
+use super::cache::counts::CacheCounts;
+use super::cache::peer::SessionKind;
+use super::observe::metrics::Page;
+use super::observe::top::{OpenConnection, WINDOW};
+use super::state::Core;
+use crate::four_letter_words::Health;
+use crate::top::{TopOrder, TopReport};
+use crate::web::site::Host;
+
+impl Host for Core {
+    fn readiness(&self) -> Result<(), &'static str> {
+        match self.port_health(&self.first_port()) {
+            _ if self.is_draining() => Err("shutting down"),
+            _ if !self.options.has_zookeeper_ports => Ok(()),
+            Health::Serving => Ok(()),
+            // Clients that do not allow read-only mode are refused.
+            Health::ReadOnly => Err("read-only: all cells are down"),
+            Health::Down => Err("all cells are down"),
+        }
+    }
+
+    /// Uses ZooKeeper's names where it has them.
+    fn metrics(&self, web_cache_bytes: u64) -> Page {
+        let mut page = Page::default();
+        let status = self.status();
+        let settings = &self.settings;
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let audit_dropped = self.audit.as_ref().map_or(0, |log| log.dropped());
+        for (name, value) in [
+            ("num_alive_connections", status.connections.len() as u64),
+            ("watch_count", status.watches as u64),
+            ("zkcells_gateway_client_links", settings.dedicated.load(Ordering::Relaxed) as u64),
+            ("zkcells_gateway_cache_bytes", self.cache_bytes_in_use() + web_cache_bytes),
+            (
+                "zkcells_gateway_certificate_expiry_seconds",
+                self.tls.as_ref().map_or(0, |it| it.expiry()),
+            ),
+        ] {
+            page.single("gauge", name, value);
+        }
+        for (name, value) in [
+            ("packets_received", load(&self.received)),
+            ("zkcells_gateway_unsent_requests_total", load(&self.unsent)),
+            ("zkcells_gateway_refused_connections_total", load(&self.log.refused_connections)),
+            ("zkcells_gateway_throttled_requests_total", load(&self.throttled)),
+            ("zkcells_gateway_audit_dropped_total", audit_dropped),
+        ] {
+            page.single("counter", name, value);
+        }
+
+        let kinds: Vec<SessionKind> = self.peers().iter().map(|peer| *peer.kind.lock()).collect();
+        let count = |kind| kinds.iter().filter(|it| **it == kind).count() as u64;
+        let sessions = [
+            ("shared", count(SessionKind::Shared)),
+            ("dedicated", count(SessionKind::Dedicated)),
+            ("cell_port", count(SessionKind::CellPort)),
+        ];
+        page.labelled(("gauge", "zkcells_gateway_sessions", "kind"), sessions);
+
+        let replies = self.traffic.lock().replies.clone();
+        page.replies(replies);
+
+        let upstreams = self.upstreams();
+        let is_up = upstreams.iter().map(|it| (it.name(), u64::from(it.is_up())));
+        page.labelled(("gauge", "zkcells_gateway_cell_up", "cell"), is_up);
+        let counts: Vec<_> = upstreams.iter().map(|it| (it.name(), it.shared.counts())).collect();
+        let mut by_cell = |name, value: fn(&CacheCounts) -> u64| {
+            page.labelled(
+                ("counter", name, "cell"),
+                counts.iter().map(|(cell, it)| (*cell, value(it))),
+            );
+        };
+        by_cell("zkcells_gateway_cache_hits_total", |it| it.hits);
+        by_cell("zkcells_gateway_cache_misses_total", |it| it.misses);
+        by_cell("zkcells_gateway_stale_replies_total", |it| it.stale);
+        page
+    }
+
+    fn top(&self, order: TopOrder, limit: usize) -> Option<TopReport> {
+        let top = self.traffic.lock().top.clone()?;
+        let now = Moment::now();
+        let mut shared = HashMap::<i64, usize>::new();
+        for upstream in self.upstreams() {
+            for (key, count) in upstream.shared.with_cache(|cache| cache.watch_counts()) {
+                *shared.entry(key).or_default() += count;
+            }
+        }
+        let open = self.peers().into_iter().map(|peer| {
+            let watches =
+                peer.watches.load(Ordering::Relaxed) + shared.get(&peer.key).unwrap_or(&0);
+            let age = peer.oldest_pending.lock().map(|arrived| now.duration_since(arrived));
+            let pending = peer.pending.load(Ordering::Relaxed);
+            OpenConnection {
+                address: peer.address,
+                session: peer.session.lock().0,
+                watches: peer.is_on_read_port().then_some(watches),
+                stalled: age.filter(|age| *age >= WINDOW).map(|age| (pending, age)),
+            }
+        });
+        Some(top.into_report(now, open, (order, limit)))
+    }
+}

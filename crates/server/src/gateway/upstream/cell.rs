@@ -1,0 +1,459 @@
+//! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use zkcells::unstable::servers::Servers;
+use zkcells::unstable::{Backoff, Primary, dialer};
+use zkcells::{
+    Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
+    MetaConn, Moment,
+};
+use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
+
+use super::fence::{self, Arrival, Fence};
+use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
+use crate::connection::ServerState;
+use crate::gateway::cache::peer::Peer;
+use crate::gateway::cache::shared_link::{Phase, SharedLink, SharedReply};
+use crate::gateway::mount::Mount;
+use crate::limits::Limits;
+use crate::listener::log::Warnings;
+
+/// The settings and resources that all cells of a gateway share.
+pub(crate) struct GatewaySettings {
+    pub(crate) cache: CacheOptions,
+    /// The longest session timeout that the gateway grants: 20 ticks.
+    pub(crate) max_timeout: Duration,
+    pub(crate) local: Option<CellName>,
+    /// The total size of all caches, in bytes.
+    pub(crate) cached_bytes: Arc<AtomicU64>,
+    pub(crate) upstreams: Mutex<Vec<Weak<Upstream>>>,
+    /// The file descriptors for clients and their links. The rest is kept for the shared links.
+    pub(crate) files: Arc<Semaphore>,
+    /// The number of links that belong to one client.
+    pub(crate) dedicated: AtomicUsize,
+    pub(crate) warnings: Warnings,
+    /// Returns the connections with which the HTTP API has written. A `zk split` is told of their sessions.
+    pub(crate) http_writers: OnceLock<Box<dyn Fn() -> Vec<Arc<MetaConn>> + Send + Sync>>,
+    /// The simulated process in which the gateway runs.
+    #[cfg(test)]
+    pub(crate) process: Option<Arc<crate::gateway::simulation::Process>>,
+}
+
+impl GatewaySettings {
+    /// Starts a task of a cell.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        #[cfg(test)]
+        if let Some(process) = &self.process {
+            return process.spawn(task);
+        }
+        tokio::spawn(task).abort_handle()
+    }
+
+    /// Returns how long a shared link may be idle before it is pinged: half a tick.
+    pub(crate) fn ping_interval(&self) -> Duration {
+        self.max_timeout / 40
+    }
+
+    /// Returns how long the server of a shared link may send nothing while a reply is due.
+    ///
+    /// With the ping interval, it is less than the shortest session timeout, which is two ticks.
+    pub(crate) fn max_silence(&self) -> Duration {
+        (self.max_timeout / 16).max(Duration::from_secs(1))
+    }
+
+    /// Evicts entries from the largest cache until all caches fit their budget.
+    pub(crate) fn trim_caches(&self) {
+        let fits = || self.cached_bytes.load(Ordering::Relaxed) <= self.cache.max_bytes();
+        while !fits() {
+            let all: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
+            let largest = all.iter().max_by_key(|it| it.shared.with_cache(|cache| cache.bytes()));
+            if !largest.is_some_and(|largest| largest.shared.evict_until(fits)) {
+                return;
+            }
+        }
+    }
+}
+
+/// The permit to keep a link for one client.
+pub(crate) struct LinkPermit {
+    _file: OwnedSemaphorePermit,
+    settings: Arc<GatewaySettings>,
+    /// The fence that lists the link's session.
+    listed: Option<(Arc<Fence>, i64)>,
+}
+
+impl Drop for LinkPermit {
+    fn drop(&mut self) {
+        if let Some((fence, session)) = &self.listed {
+            fence.on_link_closed(*session);
+        }
+        self.settings.dedicated.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// What the shared link has found out about the root of its cell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RootState {
+    Unchecked,
+    /// The ensemble has other nodes, but not the root. The cell counts as down, because ZooKeeper's protocol has no
+    /// other way to tell clients that it is not empty.
+    Missing,
+    /// The root exists, or may be created.
+    Usable,
+}
+
+/// How the gateway has found the ensemble of a cell.
+pub(crate) enum Origin {
+    Configuration,
+    Forwarded(Arrival),
+    /// It is the primary of a replicated cell.
+    Primary(Primary),
+}
+
+/// The ensemble that serves a cell.
+pub(crate) struct Upstream {
+    pub(crate) config: CellConfig,
+    /// The cell at `/zk/<cell>`.
+    pub(crate) in_tree: Arc<Mount>,
+    /// The cell at `/`.
+    pub(crate) as_root: Arc<Mount>,
+    pub(crate) shared: SharedLink,
+    /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
+    pub(crate) meaning: String,
+    /// `None` for a cell that `zk split` cannot move.
+    pub(crate) fence: Option<Arc<Fence>>,
+    pub(crate) dialer: LinkDialer,
+    pub(crate) settings: Arc<GatewaySettings>,
+    /// The chroot of the address; empty if there is none.
+    chroot: String,
+    primary: Option<Primary>,
+    /// Why the last attempt to connect the shared link has failed.
+    obstacle: Mutex<Option<Obstacle>>,
+    /// The subjects of the gateway's certificate, as the servers spell them.
+    subjects: Mutex<Option<Vec<String>>>,
+    has_root: OnceCell<()>,
+    root_state: Mutex<RootState>,
+}
+
+/// Keeps a client on the list of a cell's clients.
+pub(crate) struct Subscription(Arc<Upstream>, i64);
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.0.shared.with_cache(|cache| cache.unsubscribe(self.1));
+    }
+}
+
+/// The cell cannot be reached.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unavailable;
+
+/// Returns the refusal of a link to a primary that may have been replaced.
+fn unchecked(err: &Error) -> Refusal {
+    Refusal::new(err.detail().unwrap_or("the primary is unreachable"))
+}
+
+impl Upstream {
+    pub(crate) fn new(
+        config: CellConfig,
+        origin: Origin,
+        settings: &Arc<GatewaySettings>,
+    ) -> Result<Arc<Upstream>, Error> {
+        let (primary, fence) = match origin {
+            Origin::Configuration => (None, Fence::new(&config, None)),
+            Origin::Forwarded(arrival) => (None, Fence::new(&config, Some(arrival))),
+            Origin::Primary(primary) => (Some(primary), None),
+        };
+        let (dialer, chroot) = match &config.address {
+            Address::Zk(hosts) => (
+                LinkDialer::Servers(Servers::new(hosts, config.tls.clone())),
+                hosts.chroot().as_str(),
+            ),
+            Address::Memory(file) => {
+                let ensemble = dialer::memory_ensemble(&config, file.as_deref())?;
+                let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
+                (
+                    LinkDialer::Memory(ServerState::new(
+                        ensemble,
+                        Limits { frame, ..Limits::default() },
+                    )),
+                    "",
+                )
+            }
+            Address::Replicated(_) => (LinkDialer::NoPrimary, ""),
+            _ => {
+                let err = Error::new("serve", config.name.as_str(), zkcells::ErrorKind::Config);
+                return Err(err.with_detail("a gateway cannot relay to this kind of address"));
+            }
+        };
+        #[cfg(test)]
+        let dialer = match settings.process.clone() {
+            Some(process) => LinkDialer::Simulated(process, config.address.to_string()),
+            None => dialer,
+        };
+        let chroot = chroot.trim_end_matches('/').to_string();
+        let is_local = settings.local.as_ref() == Some(&config.name);
+        let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
+        let names = names.map(|name| Cells::path_of(&name).as_str().to_string()).collect();
+        let root = root_on(&config.address, &config);
+        let epoch = primary.as_ref().map_or(0, Primary::epoch);
+        let local = settings.local.as_ref().map_or("", CellName::as_str);
+        let mut all = settings.upstreams.lock();
+        all.retain(|known| known.strong_count() > 0);
+        let upstream = Arc::new(Upstream {
+            meaning: format!("{} {epoch} {root} {local}", config.name),
+            in_tree: Mount::new(names, root.clone()),
+            as_root: Mount::new(vec![String::new()], root),
+            shared: SharedLink::new(
+                settings.cache.clone(),
+                settings.cached_bytes.clone(),
+                Moment::now(),
+            ),
+            obstacle: Mutex::default(),
+            subjects: Mutex::default(),
+            has_root: OnceCell::new(),
+            root_state: Mutex::new(if primary.is_none() && config.may_lack_root() {
+                RootState::Unchecked
+            } else {
+                RootState::Usable
+            }),
+            settings: settings.clone(),
+            fence,
+            chroot,
+            dialer,
+            primary,
+            config,
+        });
+        all.push(Arc::downgrade(&upstream));
+        Ok(upstream)
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.config.name.as_str()
+    }
+
+    pub(crate) fn warn(&self, text: impl std::fmt::Display) {
+        self.settings.warnings.emit(format!("{}: {text}", self.name()));
+    }
+
+    pub(crate) fn subscribe(self: &Arc<Self>, peer: &Arc<Peer>, route: usize) -> Subscription {
+        self.shared.subscribe(peer, route);
+        Subscription(self.clone(), peer.key)
+    }
+
+    /// Whether the links of clients watch the cell's state node.
+    pub(crate) fn guards_links(&self) -> bool {
+        #[cfg(test)]
+        if self.settings.process.as_ref().is_some_and(|process| process.lacks_fence()) {
+            return false;
+        }
+        self.fence.is_some()
+    }
+
+    /// Takes an event for `path` on any link. Fails if that link must close, because `zk split` closes the cell.
+    pub(crate) fn check_event(&self, path: &str) -> io::Result<()> {
+        self.fence.as_ref().map_or(Ok(()), |fence| fence.on_event(path))
+    }
+
+    pub(crate) fn is_enforcing(&self) -> bool {
+        self.shared.status().phase == Phase::Enforcing
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.shared.status().down_since().is_none()
+    }
+
+    /// Whether the first attempt to reach the cell is over.
+    pub(crate) fn is_started(&self) -> bool {
+        self.shared.status().phase != Phase::Starting
+    }
+
+    pub(crate) fn set_obstacle(&self, obstacle: Option<Obstacle>) {
+        *self.obstacle.lock() = obstacle;
+    }
+
+    /// Whether the servers have no quorum, but serve read-only clients.
+    pub(crate) fn is_read_only(&self) -> bool {
+        *self.obstacle.lock() == Some(Obstacle::ReadOnly)
+    }
+
+    pub(crate) fn has_certificate(&self) -> bool {
+        self.config.tls.as_ref().is_some_and(|tls| tls.cert.is_some())
+    }
+
+    /// Whether the `x509` identity `id` may be the gateway's. Servers before 3.7 cannot tell.
+    pub(crate) fn may_be_own_subject(&self, id: &str) -> bool {
+        self.subjects.lock().as_ref().is_none_or(|own| own.iter().any(|subject| subject == id))
+    }
+
+    /// Opens a link for one client.
+    pub(crate) async fn open(
+        &self,
+        request: &ConnectRequest,
+        deadline: Moment,
+    ) -> Result<(ServerLink, LinkPermit), Refusal> {
+        let full = |why: &str| Refusal { why: why.into(), obstacle: Obstacle::Full };
+        if self.root_state() == RootState::Missing {
+            return Err(Refusal::new(ErrorKind::NoCellRoot.to_string()));
+        }
+        if let Some(why) = self.fence.as_ref().and_then(|fence| fence.why_closed()) {
+            return Err(Refusal::new(why));
+        }
+        if *self.obstacle.lock() == Some(Obstacle::Full) {
+            return Err(full("the shared link goes first"));
+        }
+        let Ok(_file) = self.settings.files.clone().try_acquire_owned() else {
+            self.warn("too many open files for another link; raise the limit (ulimit -n)");
+            return Err(full("too many open files"));
+        };
+        let link = self.dial(request, deadline).await?;
+        self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
+        let mut permit = LinkPermit { _file, settings: self.settings.clone(), listed: None };
+        if let Some(fence) = &self.fence {
+            let session = link.session().filter(|session| session.timeout > 0);
+            if let Some(session) = &session {
+                fence.on_link_opened(session.session_id);
+                permit.listed = Some((fence.clone(), session.session_id));
+            }
+            if session.is_none() || fence.is_planned() {
+                Box::pin(fence::confirm_greeting(self, fence, deadline)).await?;
+            }
+        }
+        Ok((link, permit))
+    }
+
+    pub(crate) async fn dial(
+        &self,
+        request: &ConnectRequest,
+        deadline: Moment,
+    ) -> Result<ServerLink, Refusal> {
+        let link = self.dialer.open(request, deadline, |why| self.warn(why)).await?;
+        if let Some(primary) = &self.primary {
+            // The primary may have been replaced while it was down.
+            Box::pin(primary.check_session(deadline)).await.map_err(|err| unchecked(&err))?;
+        }
+        Ok(link)
+    }
+
+    /// Sends `requests` on the shared link, and again if the link breaks or one is throttled. Returns their replies.
+    ///
+    /// Fails if the link is down at the deadline, or if the cell enforces authentication.
+    pub(crate) async fn call(
+        &self,
+        requests: &[Request],
+        deadline: Moment,
+    ) -> Result<Vec<SharedReply>, Unavailable> {
+        let mut pauses = Backoff::THROTTLED;
+        let give_up = deadline.max(Moment::after(self.settings.max_silence()));
+        loop {
+            let changed = self.shared.status_changed.notified();
+            let Some(replies) = self.shared.submit(requests) else {
+                if self.is_enforcing() || timeout(deadline.remaining(), changed).await.is_err() {
+                    return Err(Unavailable);
+                }
+                continue;
+            };
+            let Ok(replies) = try_join_all(replies).await else { continue };
+            if replies.iter().all(|it| it.reply.code != ErrorCode::THROTTLED_OP) {
+                return Ok(replies);
+            }
+            if give_up.is_past() {
+                return Err(Unavailable);
+            }
+            sleep(pauses.next_delay()).await;
+        }
+    }
+
+    pub(crate) fn root_state(&self) -> RootState {
+        *self.root_state.lock()
+    }
+
+    pub(crate) fn set_root_state(&self, state: RootState) {
+        *self.root_state.lock() = state;
+    }
+
+    /// Asks the servers how they spell the subject of the gateway's certificate.
+    ///
+    /// This has its own session, because servers before 3.7 close the connection.
+    pub(crate) async fn learn_subjects(&self, deadline: Moment) {
+        let ask = async {
+            let mut link = self.dial(&handshake(DEFAULT_TIMEOUT, None), deadline).await.ok()?;
+            let request = Request::WhoAmI {};
+            let reply = link.call(&request).await.ok()?.decode(request.op());
+            // Otherwise the session expires.
+            let _ = link.call(&Request::CloseSession {}).await;
+            let Ok(Response::WhoAmI { identities }) = reply else { return None };
+            let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
+            Some(own.map(|identity| identity.user.unwrap_or_default()).collect())
+        };
+        let subjects = timeout(deadline.remaining(), ask).await.unwrap_or_default();
+        *self.subjects.lock() = subjects;
+    }
+
+    /// Returns the requests that create the cell's root on an empty ensemble, the root last. They use the cell's `acl`.
+    ///
+    /// A missing chroot is not created, because it may be a typo.
+    fn root_creates(&self) -> Vec<Request> {
+        let mut path = self.chroot.clone();
+        let mount = self.config.mount();
+        let create = |name| {
+            path = format!("{path}/{name}");
+            let acl = self.config.acl.clone().unwrap_or_else(Acl::open);
+            let acl = Some(acl.into_iter().map(Into::into).collect());
+            Request::Create { path: path.clone(), data: Some(Bytes::new()), acl, flags: 0 }
+        };
+        mount.to().components().map(create).collect()
+    }
+
+    /// Creates the cell's root once, if it is missing and anyone may create it. Clients of a cell port cannot.
+    pub(crate) async fn ensure_root(&self) {
+        let ensure = async || {
+            let creates = self.root_creates();
+            let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
+            // The shared link has no identity but the certificate that all clients share.
+            let needs_identity = self.config.acl.iter().flatten().any(|it| it.scheme == "auth");
+            if self.is_enforcing() || needs_identity {
+                return Ok(());
+            }
+            let exists = Request::Exists { path: path.into(), watch: false };
+            let found = self.call(&[exists], Moment::now()).await?;
+            if found.iter().any(|it| it.reply.code == ErrorCode::NO_NODE) {
+                self.call(&creates, Moment::now()).await?;
+            }
+            Ok::<(), Unavailable>(())
+        };
+        // The next client tries again.
+        let _ = self.has_root.get_or_try_init(ensure).await;
+    }
+
+    /// Returns the path on the servers for a path below the chroot.
+    pub(crate) fn below_chroot(&self, path: &str) -> String {
+        if path == "/" && !self.chroot.is_empty() {
+            return self.chroot.clone();
+        }
+        [&self.chroot, path].concat()
+    }
+
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.primary.is_some() || matches!(self.config.address, Address::Replicated(_))
+    }
+}
+
+/// Returns the path of the root of `cell` on the servers at `address`, with their chroot. It is empty for `/`.
+pub(crate) fn root_on(address: &Address, cell: &CellConfig) -> String {
+    let chroot = match address {
+        Address::Zk(hosts) => hosts.chroot().as_str().trim_end_matches('/'),
+        _ => "",
+    };
+    format!("{chroot}{}", cell.mount().to()).trim_end_matches('/').into()
+}

@@ -1,0 +1,233 @@
+//! `ServerLink`: one connection to one server of a cell. It has no queue, and never retries or reconnects.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use zkcells::Moment;
+use zkcells::unstable::servers::{ProbedEnsemble, Servers, Stream};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, Hidden, Request, WatchEvent, parse_version, raw,
+};
+
+use crate::connection;
+use crate::connection::ServerState;
+use crate::socket::{HANDSHAKE_BYTES, Socket};
+
+/// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
+pub(crate) const MAX_REPLY: usize = 64 << 20;
+
+/// How long to look for a better server when a link is silent.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The buffer size of a link to a cell in memory.
+const PIPE_BYTES: usize = 64 << 10;
+
+/// A connection after its handshake.
+pub(crate) struct ServerLink {
+    pub(crate) socket: Socket<Box<dyn Stream>>,
+    /// The server's reply to the handshake.
+    pub(crate) greeting: Bytes,
+    /// The server, unless the cell is in memory.
+    pub(crate) server: Option<SocketAddr>,
+    /// Whether the server is known to answer `whoAmI`. Before 3.7, it closes the connection.
+    pub(crate) has_who_am_i: bool,
+    /// The events that [`call`](Self::call) has skipped, each with its zxid.
+    pub(crate) events: Vec<(i64, WatchEvent)>,
+}
+
+/// Opens links to one ensemble.
+pub(crate) enum LinkDialer {
+    Servers(Servers),
+    Memory(Arc<ServerState>),
+    /// A replicated cell whose primary is not known yet.
+    NoPrimary,
+    #[cfg(test)]
+    Simulated(Arc<crate::gateway::simulation::Process>, String),
+}
+
+/// Why no link could be opened.
+pub(crate) struct Refusal {
+    pub(crate) why: String,
+    pub(crate) obstacle: Obstacle,
+}
+
+/// The state of servers that have opened no link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    Down,
+    /// They run, but accept no more connections from this machine.
+    Full,
+    /// They have no quorum, and serve only clients that allow read-only mode.
+    ReadOnly,
+}
+
+impl Refusal {
+    pub(crate) fn new(why: impl Into<String>) -> Refusal {
+        Refusal { why: why.into(), obstacle: Obstacle::Down }
+    }
+}
+
+/// Returns the handshake for a new session, or to resume `session` with its password.
+pub(crate) fn handshake(timeout: Duration, session: Option<(i64, &[u8])>) -> ConnectRequest {
+    let (session_id, password) = session.unwrap_or((0, &[0; 16]));
+    ConnectRequest {
+        protocol_version: 0,
+        // A `sync` follows, so a server that lags need not refuse the link.
+        last_zxid_seen: 0,
+        timeout: i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX),
+        session_id,
+        passwd: Hidden::from(password),
+        read_only: Some(false),
+    }
+}
+
+/// Returns the advice for `hosts` that close connections at once.
+pub(crate) fn explain_full(hosts: &[String]) -> String {
+    format!(
+        "{} closes new connections at once, as a server does when maxClientCnxns or maxCnxns is reached; \
+         raise that setting, because each client of a cell port needs a connection from the gateway's address",
+        hosts.join(", ")
+    )
+}
+
+impl ServerLink {
+    async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
+        let mut socket = Socket::new(stream);
+        socket.put(&request.encode());
+        socket.flush().await?;
+        let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
+        Ok(ServerLink { socket, greeting, server: None, has_who_am_i: true, events: Vec::new() })
+    }
+
+    /// Decodes the reply to the handshake. A read-only server may have sent something else.
+    pub(crate) fn session(&self) -> Option<ConnectResponse> {
+        ConnectResponse::decode(self.greeting.clone()).ok()
+    }
+
+    /// Returns the granted session timeout; zero if the session has expired.
+    pub(crate) fn timeout(&self) -> Duration {
+        let millis = self.session().map_or(0, |session| session.timeout);
+        Duration::from_millis(millis.try_into().unwrap_or_default())
+    }
+
+    /// Sends `request` on a link without other requests, and waits for the reply.
+    pub(crate) async fn call(&mut self, request: &Request) -> io::Result<RawReply> {
+        raw::put_request(&mut self.socket.output, 1, request);
+        self.socket.flush().await?;
+        loop {
+            let frame = self.socket.frame(MAX_REPLY).await?;
+            let reply = RawReply::split(frame).map_err(io::Error::other)?;
+            match reply.event().map_err(io::Error::other)? {
+                Some(event) => self.events.push((reply.zxid, event)),
+                None => return Ok(reply),
+            }
+        }
+    }
+}
+
+impl LinkDialer {
+    /// Sends `request` to each server in turn, until one replies. Full servers are reported to `on_full`.
+    pub(crate) async fn open(
+        &self,
+        request: &ConnectRequest,
+        deadline: Moment,
+        on_full: impl Fn(String),
+    ) -> Result<ServerLink, Refusal> {
+        match self {
+            LinkDialer::Servers(servers) => {
+                let opening = open_any(servers, request, on_full);
+                let opened = timeout(deadline.remaining(), opening).await;
+                opened.unwrap_or_else(|_| Err(Refusal::new("no server replied in time")))
+            }
+            LinkDialer::Memory(shared) => {
+                let (near, far) = tokio::io::duplex(PIPE_BYTES);
+                let shared = shared.clone();
+                let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+                // The task ends when the link is dropped.
+                tokio::spawn(connection::serve(far, address, shared, None));
+                ServerLink::open(Box::new(near), request)
+                    .await
+                    .map_err(|err| Refusal::new(err.to_string()))
+            }
+            LinkDialer::NoPrimary => Err(Refusal::new("its primary is not known")),
+            #[cfg(test)]
+            LinkDialer::Simulated(process, hosts) => {
+                let opening = async {
+                    ServerLink::open(Box::new(process.connect(hosts).await?), request).await
+                };
+                let opened = timeout(deadline.remaining(), opening).await;
+                opened
+                    .unwrap_or_else(|late| Err(late.into()))
+                    .map_err(|err| Refusal::new(err.to_string()))
+            }
+        }
+    }
+
+    /// Whether `server` does not answer a probe that another server answers.
+    pub(crate) async fn has_better_than(&self, server: SocketAddr) -> bool {
+        let LinkDialer::Servers(all) = self else { return false };
+        let survey = all.survey(Moment::now(), PROBE_TIMEOUT).await;
+        // A full server closes probes, and still serves its links.
+        let is_absent =
+            survey.full.is_empty() && survey.servers.iter().all(|it| it.address() != server);
+        is_absent && !survey.servers.is_empty()
+    }
+
+    /// Whether a server says that it serves clients.
+    pub(crate) async fn is_serving(&self, wait: Duration) -> bool {
+        match self {
+            LinkDialer::Servers(all) => !all.survey(Moment::now(), wait).await.servers.is_empty(),
+            LinkDialer::Memory(_) => true,
+            LinkDialer::NoPrimary => false,
+            #[cfg(test)]
+            LinkDialer::Simulated(..) => true,
+        }
+    }
+}
+
+/// Whether all `versions`, which are separated by commas, are 3.7 or later.
+fn all_have_who_am_i(versions: &str) -> bool {
+    versions.split(',').all(|version| parse_version(version) >= Some([3, 7, 0]))
+}
+
+/// Opens a link to any of `servers`. It keeps trying while servers are silent.
+async fn open_any(
+    servers: &Servers,
+    request: &ConnectRequest,
+    on_full: impl Fn(String),
+) -> Result<ServerLink, Refusal> {
+    let mut obstacle = Obstacle::Down;
+    let mut has_who_am_i = false;
+    let on_survey = |survey: &ProbedEnsemble| {
+        has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
+        obstacle = if !survey.full.is_empty() {
+            on_full(explain_full(&survey.full));
+            Obstacle::Full
+        } else if survey.read_only.is_empty() {
+            Obstacle::Down
+        } else {
+            Obstacle::ReadOnly
+        };
+    };
+    let why = match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
+        Ok((link, address)) => {
+            return Ok(ServerLink { server: Some(address), has_who_am_i, ..link });
+        }
+        Err(why) => why,
+    };
+    if obstacle == Obstacle::ReadOnly && request.read_only == Some(true) {
+        let survey = servers.survey(Moment::now().minus(PROBE_TIMEOUT), PROBE_TIMEOUT).await;
+        for server in &survey.read_only {
+            let opening = async { ServerLink::open(server.connect().await?, request).await };
+            if let Ok(Ok(link)) = timeout(PROBE_TIMEOUT, opening).await {
+                return Ok(ServerLink { server: Some(server.address()), has_who_am_i, ..link });
+            }
+        }
+    }
+    Err(Refusal { why, obstacle })
+}

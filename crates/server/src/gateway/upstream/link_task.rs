@@ -1,0 +1,364 @@
+//! The task of a cell: it connects the shared link, moves its bytes, and replaces it when it breaks.
+//!
+//! A new link resumes the session of the last one and sets its watches again, as a client does. Watchers are disconnected
+//! only if the cell may have been wiped or restored meanwhile.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use zkcells::unstable::{Backoff, TopLevel};
+use zkcells::{Cells, DEFAULT_TIMEOUT, ErrorKind, Moment, Stat};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
+
+use super::cell::{RootState, Upstream};
+use super::fence::{self, Destination};
+use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
+use crate::gateway::cache::position::Tag;
+use crate::gateway::cache::shared_link::Continuity;
+use crate::listener::log::OutageLog;
+use crate::members;
+
+/// How often a cell that enforces authentication is probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How many probes pass before an anonymous session is tried again.
+const PROBES: usize = 30;
+
+/// If the shared link's server is silent this long, the other servers are probed. Resuming clients wait for the link.
+const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
+
+/// How often a missing root is looked for.
+const ROOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many children of an ensemble's root are tried as its [`Anchor`], and how many it may have to be listed at all.
+const MAX_ANCHOR_CANDIDATES: usize = 8;
+const MAX_LISTED_CHILDREN: i32 = 1000;
+
+/// The `czxid` and `ctime` of a node that identifies the tree of a cell. A wiped cell has another one.
+type Anchor = (i64, i64);
+
+/// What a link has found out about the history of its cell.
+#[derive(Clone)]
+struct Lineage {
+    session: ConnectResponse,
+    anchor: Option<Anchor>,
+    tag: Option<Tag>,
+}
+
+/// A shared link that is ready for clients.
+struct ReadyLink {
+    link: ServerLink,
+    /// The zxid of its server after a `sync`.
+    zxid: i64,
+    lineage: Lineage,
+    continuity: Continuity,
+}
+
+/// How a cell can be used.
+enum Connected {
+    Link(Box<ReadyLink>),
+    /// The cell enforces authentication.
+    Enforcing,
+    Moved(Box<Destination>),
+}
+
+/// Runs for as long as `upstream` serves its cell. Returns where the cell has moved.
+pub(crate) async fn run(upstream: &Upstream) -> Option<Destination> {
+    match &upstream.dialer {
+        LinkDialer::Memory(server) => tokio::select! {
+            moved = keep_connected(upstream) => Some(moved),
+            () = server.expire_sessions() => None,
+        },
+        LinkDialer::Servers(servers) => tokio::select! {
+            moved = keep_connected(upstream) => Some(moved),
+            () = members::follow(&upstream.config, servers) => None,
+        },
+        _ => Some(keep_connected(upstream).await),
+    }
+}
+
+async fn keep_connected(upstream: &Upstream) -> Destination {
+    let shared = &upstream.shared;
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+    let mut outage = OutageLog::new(upstream.name());
+    let mut last = None;
+    loop {
+        let connected = connect(upstream, last.as_ref()).await;
+        if connected.is_ok() {
+            outage.reached();
+        }
+        upstream.set_obstacle(connected.as_ref().err().map(|refusal| refusal.obstacle));
+        match connected {
+            Ok(Connected::Moved(destination)) => return *destination,
+            Ok(Connected::Link(ready)) => {
+                let ReadyLink { link, zxid, lineage, continuity } = *ready;
+                backoff.reset();
+                shared.on_connected(zxid, lineage.tag, continuity, Moment::now());
+                last = Some(lineage);
+                let err = serve(upstream, link).await;
+                upstream.warn(format_args!(
+                    "the connection to the cell was lost ({err}); reconnecting"
+                ));
+            }
+            Ok(Connected::Enforcing) => {
+                // An anonymous link cannot check it. The check at the start does, with credentials.
+                upstream.set_root_state(RootState::Usable);
+                shared.on_enforcing(Moment::now());
+                last = None;
+                let is_up = tokio::select! {
+                    is_up = stays_up(upstream) => is_up,
+                    () = fence::attend_with_credentials(upstream) => true,
+                };
+                if !is_up {
+                    shared.on_refused(Moment::now());
+                }
+            }
+            Err(refusal) => {
+                shared.on_refused(Moment::now());
+                let since = shared.status().down_since().unwrap_or_else(Moment::now);
+                outage.unreachable(since, refusal.why);
+                if refusal.obstacle == Obstacle::Full {
+                    shared.with_cache(|cache| cache.cut_one_link());
+                }
+            }
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Serves clients through `link` until it breaks. Returns the reason.
+async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
+    let server = link.server;
+    let err = tokio::select! {
+        biased;
+        Err(err) = exchange(upstream, &mut link) => err,
+        never = fence::attend(upstream) => match never {},
+        () = until_frozen(upstream, server) => io::Error::other("its server is silent, and another one is not"),
+    };
+    upstream.shared.on_broken(Moment::now());
+    err
+}
+
+async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infallible> {
+    let shared = &upstream.shared;
+    let settings = &upstream.settings;
+    let ping_interval = settings.ping_interval().min(link.timeout() / 4);
+    let max_silence = settings.max_silence().min(link.timeout() / 2);
+    let mut ticks = interval(shared.tick_interval(ping_interval));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let socket = &mut link.socket;
+    let mut heard = Moment::now();
+    poll_fn(|cx| {
+        loop {
+            let has_read = socket.poll_fill(cx)?.is_ready();
+            let is_tick = ticks.poll_tick(cx).is_ready();
+            let now = Moment::now();
+            if has_read {
+                heard = now;
+                let frames = std::iter::from_fn(|| {
+                    socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING).transpose()
+                });
+                shared.on_input(
+                    frames.collect::<io::Result<_>>()?,
+                    |path| upstream.check_event(path),
+                    now,
+                )?;
+                settings.trim_caches();
+            }
+            if is_tick {
+                if shared.silence(now) >= max_silence {
+                    return Poll::Ready(Err(io::Error::other("the server has stopped replying")));
+                }
+                shared.on_tick(ticks.period(), now);
+                if now.duration_since(heard) + ticks.period() > ping_interval {
+                    shared.ping();
+                }
+            }
+            socket.output.unsplit(shared.take_output(cx.waker(), now));
+            socket.write_all(cx)?;
+            if !has_read && !is_tick {
+                return Poll::Pending;
+            }
+        }
+    })
+    .await
+}
+
+/// Waits until the shared link's `server` is silent while another one serves.
+async fn until_frozen(upstream: &Upstream, server: Option<SocketAddr>) {
+    let Some(server) = server else { return std::future::pending().await };
+    let is_silent = || upstream.shared.silence(Moment::now()) > SUSPICIOUS_SILENCE;
+    while !(is_silent() && upstream.dialer.has_better_than(server).await && is_silent()) {
+        sleep(SUSPICIOUS_SILENCE / 4).await;
+    }
+}
+
+/// Connects to the cell, in the session of the `last` link if that is alive. Waits while `zk split` has paused the cell.
+async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connected, Refusal> {
+    let deadline = Moment::after(DEFAULT_TIMEOUT);
+    if upstream.has_certificate() {
+        upstream.learn_subjects(deadline).await;
+    }
+    let dial = async |session| {
+        upstream.dial(&handshake(upstream.settings.max_timeout, session), deadline).await
+    };
+    let session =
+        last.and_then(|last| Some((last.session.session_id, last.session.passwd.0.as_deref()?)));
+    let mut link = dial(session).await?;
+    if session.is_some() && link.timeout().is_zero() {
+        link = dial(None).await?;
+    }
+    if link.timeout().is_zero() {
+        return Err(Refusal::new("the server refused a new session"));
+    }
+    match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
+        Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => {
+            let moved = fence::pass_with_credentials(upstream).await?;
+            Ok(moved.map_or(Connected::Enforcing, |to| Connected::Moved(Box::new(to))))
+        }
+        Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
+            if let Some(destination) = fence::pass(upstream, &mut link).await? {
+                return Ok(Connected::Moved(Box::new(destination)));
+            }
+            let ready = prepare(upstream, link, reply.zxid, last).await;
+            let ready = ready.ok_or_else(|| Refusal::new("the server did not complete a read"))?;
+            Ok(Connected::Link(Box::new(ready)))
+        }
+        _ => Err(Refusal::new("the server did not complete a sync")),
+    }
+}
+
+/// Makes `link`, whose server has reached `zxid`, the successor of the `last` one. Returns `None` if the link fails.
+async fn prepare(
+    upstream: &Upstream,
+    mut link: ServerLink,
+    zxid: i64,
+    last: Option<&Lineage>,
+) -> Option<ReadyLink> {
+    await_root(upstream, &mut link).await?;
+    let session = link.session()?;
+    let known = upstream.shared.last_transaction();
+    let is_behind = zxid < known;
+    let is_resumed = last.is_some_and(|last| last.session.session_id == session.session_id);
+    let (lineage, is_same_tree) = match last {
+        Some(last) if is_resumed && !is_behind => (last.clone(), true),
+        _ => {
+            let anchor = read_anchor(upstream, &mut link).await?;
+            // Gateways agree on the tag of a cell, unless one has lost its session: a restore keeps the anchor.
+            let tag = match (last, anchor) {
+                (None, Some(anchor)) => Some(Tag::of(&format!("{} {anchor:?}", upstream.meaning))),
+                _ => Tag::random(),
+            };
+            let has_same_anchor =
+                anchor.is_some() && last.is_some_and(|last| last.anchor == anchor);
+            (Lineage { session, anchor, tag }, has_same_anchor && !is_behind)
+        }
+    };
+    let mut zxid = zxid;
+    if is_same_tree {
+        for request in
+            upstream.shared.with_cache(|cache| cache.armed_watches()).into_requests(known)
+        {
+            call(&mut link, &request).await.filter(|reply| reply.code == ErrorCode::OK)?;
+        }
+        // Nodes may have changed between the requests. All their events come before this reply.
+        zxid = zxid.max(call(&mut link, &Request::Sync { path: "/".into() }).await?.zxid);
+    } else if last.is_some() {
+        upstream.warn("it may have been restored or wiped, so its watchers are disconnected");
+    }
+    let missed = std::mem::take(&mut link.events);
+    missed.iter().try_for_each(|(_, event)| upstream.check_event(&event.path)).ok()?;
+    let continuity = if is_same_tree { Continuity::Restored(missed) } else { Continuity::Broken };
+    Some(ReadyLink { link, zxid, lineage, continuity })
+}
+
+/// Returns the reply to `request`; `None` if the link fails.
+async fn call(link: &mut ServerLink, request: &Request) -> Option<RawReply> {
+    timeout(DEFAULT_TIMEOUT, link.call(request)).await.ok()?.ok()
+}
+
+/// Reads the anchor of the cell, if it has one: its root, or else the first child that clients have created there.
+///
+/// Returns `None` if the link fails.
+async fn read_anchor(upstream: &Upstream, link: &mut ServerLink) -> Option<Option<Anchor>> {
+    let exists = |path| Request::Exists { path, watch: false };
+    let stat_of = |reply: RawReply| reply.split_stat().ok().map(|(_, stat)| stat);
+    // The nodes that a server creates for itself have no time.
+    let anchor_of =
+        |stat: Stat| (stat.ctime != 0 && !stat.is_ephemeral()).then_some((stat.czxid, stat.ctime));
+    let path = upstream.as_root.to_server("/").into_owned();
+    let Some(root) = stat_of(call(link, &exists(path.clone())).await?) else { return Some(None) };
+    if root.ctime != 0 || root.num_children > MAX_LISTED_CHILDREN {
+        return Some(anchor_of(root));
+    }
+    let listed = call(link, &Request::GetChildren { path, watch: false }).await?;
+    let Ok(Response::GetChildren { mut children }) = listed.decode(OpCode::GetChildren) else {
+        return Some(None);
+    };
+    children.sort_unstable();
+    for name in children.iter().take(MAX_ANCHOR_CANDIDATES) {
+        let path = upstream.as_root.to_server(&format!("/{name}")).into_owned();
+        if let Some(anchor) = stat_of(call(link, &exists(path)).await?).and_then(anchor_of) {
+            return Some(Some(anchor));
+        }
+    }
+    Some(None)
+}
+
+/// Waits until the root is usable. Returns `None` if the link fails.
+async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
+    let pause = ROOT_POLL_INTERVAL.min(link.timeout() / 3);
+    let root = upstream.below_chroot(upstream.config.mount().to().as_str());
+    let exists = Request::Exists { path: root, watch: false };
+    let list = Request::GetChildren { path: upstream.below_chroot("/"), watch: false };
+    let zk_exists = Request::Exists { path: upstream.below_chroot(Cells::PREFIX), watch: false };
+    while upstream.root_state() != RootState::Usable {
+        // The only watch of the link is the fence's.
+        if !link.events.is_empty() {
+            return None;
+        }
+        let found = call(link, &exists).await?;
+        match found.code {
+            ErrorCode::OK | ErrorCode::NO_AUTH => break,
+            ErrorCode::NO_NODE => {}
+            _ => return None,
+        }
+        let listed = call(link, &list).await?;
+        let top_level = match listed.decode(OpCode::GetChildren) {
+            Ok(Response::GetChildren { children }) => TopLevel::Names(children),
+            Err(ErrorCode::NO_AUTH) => TopLevel::Denied,
+            Err(ErrorCode::NO_NODE) => TopLevel::NoChroot,
+            _ => return None,
+        };
+        let zk = call(link, &zk_exists).await?;
+        let top_level = match zk.decode(OpCode::Exists) {
+            Ok(Response::Exists { stat }) => top_level.without_empty_zk(Some(stat)),
+            Err(ErrorCode::NO_AUTH | ErrorCode::NO_NODE) => top_level,
+            _ => return None,
+        };
+        let Some(why) = upstream.config.explain_missing_root(&top_level) else { break };
+        upstream.set_root_state(RootState::Missing);
+        upstream.shared.on_refused(Moment::now());
+        upstream.warn(format_args!("{}, so it is not served: {why}", ErrorKind::NoCellRoot));
+        sleep(pause).await;
+    }
+    upstream.set_root_state(RootState::Usable);
+    Some(())
+}
+
+/// Probes a cell without a shared link for a while. Returns whether it was up all the time.
+async fn stays_up(upstream: &Upstream) -> bool {
+    for _ in 0..PROBES {
+        sleep(PROBE_INTERVAL).await;
+        if !upstream.dialer.is_serving(PROBE_INTERVAL * 2).await {
+            return false;
+        }
+    }
+    true
+}

@@ -1,0 +1,7 @@
+//! What all listening ports share: TLS, the PROXY protocol, and the log of their clients.
+
+pub(crate) mod log;
+pub(crate) mod proxy_protocol;
+pub(crate) mod stream;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+pub(crate) mod tls;

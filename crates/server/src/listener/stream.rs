@@ -1,0 +1,200 @@
+//! `ClientStream`: the connection of a client to any port of the gateway, encrypted or not.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use zkcells::unstable::servers::Stream;
+use zkcells::{Error, Tls};
+use zkcells_os::net;
+
+use super::tls::{Encrypted, ListenerTls, tcp_of};
+use crate::socket::Socket;
+
+/// What a port serves.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Service {
+    ZooKeeper,
+    Http,
+    /// Metrics and probes. It demands no client certificate, because the kubelet has none.
+    Monitoring,
+}
+
+/// A client's connection. The state of TLS is boxed, so that plain connections do not pay for it.
+pub(crate) enum ClientStream {
+    Plain(TcpStream),
+    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS has a handshake"))]
+    Handshaking(BoxFuture<'static, io::Result<Encrypted>>),
+    Encrypted(Box<WriteThrough<Encrypted>>),
+    Refused,
+    #[cfg(test)]
+    Simulated(Box<crate::gateway::simulation::Endpoint>),
+}
+
+impl ClientStream {
+    pub(crate) fn new(
+        stream: TcpStream,
+        client: SocketAddr,
+        tls: Option<&Arc<ListenerTls>>,
+        service: Service,
+    ) -> Self {
+        match tls {
+            None => ClientStream::Plain(stream),
+            Some(tls) => tls.clone().accept(stream, client, service),
+        }
+    }
+
+    /// Finishes the handshake, and returns the stream for data.
+    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
+        if let ClientStream::Handshaking(handshake) = self {
+            *self = match ready!(handshake.as_mut().poll(cx)) {
+                Ok(inner) => ClientStream::Encrypted(Box::new(WriteThrough { inner, taken: 0 })),
+                Err(_) => ClientStream::Refused,
+            };
+        }
+        Poll::Ready(match self {
+            ClientStream::Plain(stream) => Ok(Pin::new(stream)),
+            ClientStream::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            #[cfg(test)]
+            ClientStream::Simulated(stream) => Ok(Pin::new(&mut **stream)),
+            _ => Err(io::ErrorKind::ConnectionAborted.into()),
+        })
+    }
+
+    fn has_peer_closed(&self) -> bool {
+        match self {
+            ClientStream::Plain(stream) => net::has_peer_closed(stream),
+            ClientStream::Encrypted(stream) => net::has_peer_closed(tcp_of(&stream.inner)),
+            ClientStream::Handshaking(_) | ClientStream::Refused => true,
+            #[cfg(test)]
+            ClientStream::Simulated(stream) => stream.has_peer_closed(),
+        }
+    }
+}
+
+/// The certificates of the in-memory server's TLS ports.
+#[derive(Clone)]
+pub(crate) struct SecurePort(Arc<ListenerTls>);
+
+impl SecurePort {
+    pub(crate) fn load(settings: &Tls) -> Result<Self, Error> {
+        Ok(SecurePort(Arc::new(ListenerTls::load(settings, Arc::default())?)))
+    }
+
+    /// Returns the connection of `client`, which is encrypted if there is a `port`.
+    pub(crate) fn accept(
+        port: Option<&Self>,
+        stream: TcpStream,
+        client: SocketAddr,
+    ) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+        ClientStream::new(stream, client, port.map(|port| &port.0), Service::ZooKeeper)
+    }
+}
+
+/// Whether the client has closed its side, even if requests are still unread.
+pub(crate) fn has_left(socket: &Socket<ClientStream>) -> bool {
+    socket.stream().has_peer_closed()
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_open(cx))?.poll_read(cx, to)
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_open(cx))?.poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_open(cx))?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_open(cx))?.poll_shutdown(cx)
+    }
+}
+
+/// Reports bytes as written only when they have left the buffer of `inner`, as a plain socket does.
+///
+/// A connection with an empty output does not write again, so the end of a reply must not stay in a buffer
+/// of TLS. After `Pending`, the caller must offer the same bytes again.
+pub(crate) struct WriteThrough<S> {
+    inner: S,
+    /// How many bytes `inner` has taken that were not reported yet.
+    taken: usize,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WriteThrough<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_read(cx, to)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteThrough<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.taken == 0 {
+            self.taken = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
+        }
+        ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
+        let written = self.taken.min(bytes.len());
+        self.taken -= written;
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
+
+    use super::*;
+
+    #[test]
+    fn a_plain_connection_is_no_larger_than_its_socket() {
+        assert_eq!(size_of::<ClientStream>(), size_of::<TcpStream>());
+    }
+
+    #[tokio::test]
+    async fn bytes_count_as_written_only_when_they_have_left_the_buffer() {
+        let (near, mut far) = duplex(4);
+        let mut stream = WriteThrough { inner: BufWriter::new(near), taken: 0 };
+        assert!(stream.write(b"abcdef").now_or_never().is_none());
+        let mut read = [0; 8];
+        assert_eq!(far.read(&mut read).await.unwrap(), 4);
+        assert_eq!(stream.write(b"abcdefgh").await.unwrap(), 6);
+        drop(stream);
+        assert_eq!(far.read(&mut read[4..]).await.unwrap(), 2);
+        assert_eq!(&read[..6], b"abcdef");
+    }
+}

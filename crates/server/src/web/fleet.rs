@@ -1,0 +1,258 @@
+//! `Fleet`: the health of all cells, for the overview and for the metrics. Nothing is polled until it is first needed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use zkcells::replication::Replicate;
+use zkcells::unstable::{Primary, ReplicationReport, dialer};
+use zkcells::{
+    Address, CellConfig, CellName, Cells, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, GlobalConn,
+    Moment,
+};
+
+use super::monitor::EnsembleMonitor;
+use super::sources::HttpSource;
+use crate::gateway::observe::metrics::EnsembleReport;
+
+/// The time between two reads of a cell's root, and between two searches for a forwarding address.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The same after a read that has failed, so that a recovery shows soon.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The result of the last read of a cell's root.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum RootState {
+    #[default]
+    Unchecked,
+    /// The cell has replied.
+    Answered,
+    /// The ensemble has other nodes, but not the root.
+    Missing,
+    Unreachable,
+}
+
+/// What the tasks of a cell have found out.
+#[derive(Default)]
+struct Findings {
+    root: RootState,
+    /// The configuration with the address to which `zk split` has moved the cell.
+    moved: Option<CellConfig>,
+    /// The index of the ensemble that serves the cell.
+    primary: usize,
+    /// When the next read and the next search are due, unless that is now.
+    next_read: Option<Moment>,
+    next_search: Option<Moment>,
+}
+
+struct WatchedCell {
+    config: CellConfig,
+    findings: Arc<Mutex<Findings>>,
+    /// A connection to a replicated cell that only observes it.
+    global: Option<Arc<GlobalConn>>,
+    tasks: JoinSet<()>,
+}
+
+/// What is known about the health of a cell.
+pub(super) struct MonitoredCell {
+    /// It has the address at which the cell is now.
+    pub(super) config: CellConfig,
+    /// Each ensemble with its address.
+    pub(super) ensembles: Vec<(Address, Arc<EnsembleMonitor>)>,
+    /// The index of the ensemble that serves the cell.
+    pub(super) primary: usize,
+    pub(super) root: RootState,
+    /// It is empty unless the cell is replicated.
+    pub(super) replication: ReplicationReport,
+}
+
+#[derive(Default)]
+struct FleetState {
+    cells: BTreeMap<CellName, WatchedCell>,
+    /// Each monitor with the configuration for which it was started.
+    monitors: Vec<(CellConfig, Arc<EnsembleMonitor>)>,
+}
+
+#[derive(Default)]
+pub(super) struct Fleet {
+    state: Mutex<FleetState>,
+    /// Signals that the state of a cell may have changed.
+    pub(super) changed: watch::Sender<()>,
+}
+
+impl Fleet {
+    /// Returns the health of all `cells`, sorted by name, for somebody who is looking. `source` reads their roots.
+    pub(super) fn look(&self, cells: &Cells, source: &Arc<HttpSource>) -> Vec<MonitoredCell> {
+        let all = self.survey(cells, |cell| {
+            cell.read_root(source, &self.changed);
+            cell.observe_replicas();
+        });
+        all.iter().flat_map(|cell| &cell.ensembles).for_each(|(_, monitor)| monitor.look());
+        all
+    }
+
+    /// Returns the doctor's latest reports about the ensembles of `cells`.
+    pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
+        let mut reports = Vec::new();
+        for cell in self.survey(cells, |_| {}) {
+            for (number, (_, monitor)) in (1..).zip(&cell.ensembles) {
+                let report = monitor.health.lock().examination.report();
+                let cell = cell.config.name.clone();
+                reports.extend(report.map(|report| EnsembleReport { cell, number, report }));
+            }
+        }
+        reports
+    }
+
+    /// Stops all polls.
+    pub(super) fn stop(&self) {
+        *self.state.lock() = FleetState::default();
+    }
+
+    /// Watches exactly `cells`, and lets `refresh` start further tasks for each.
+    fn survey(&self, cells: &Cells, refresh: impl Fn(&mut WatchedCell)) -> Vec<MonitoredCell> {
+        let mut state = self.state.lock();
+        let mut old = std::mem::take(&mut *state);
+        let mut all = Vec::new();
+        for config in cells.known().iter().filter_map(|name| cells.cell(name).ok()) {
+            let cell = old.cells.remove(&config.name).filter(|cell| cell.config == config);
+            let mut cell = cell.unwrap_or_else(|| WatchedCell::new(config));
+            while cell.tasks.try_join_next().is_some() {}
+            cell.locate(&self.changed);
+            refresh(&mut cell);
+            let findings = cell.findings.lock();
+            let config = findings.moved.as_ref().unwrap_or(&cell.config).clone();
+            let monitored = |ensemble: CellConfig| {
+                let address = ensemble.address.clone();
+                let find = |all: &[(CellConfig, Arc<EnsembleMonitor>)]| {
+                    all.iter().find(|it| is_same_ensemble(&it.0, &ensemble)).map(|it| it.1.clone())
+                };
+                if let Some(monitor) = find(&state.monitors) {
+                    return (address, monitor);
+                }
+                let start =
+                    || Arc::new(EnsembleMonitor::start(ensemble.clone(), self.changed.clone()));
+                let monitor = find(&old.monitors).unwrap_or_else(start);
+                state.monitors.push((ensemble, monitor.clone()));
+                (address, monitor)
+            };
+            all.push(MonitoredCell {
+                ensembles: ensembles_of(&config).into_iter().map(monitored).collect(),
+                primary: findings.primary,
+                root: findings.root,
+                replication: cell.global.as_deref().map(GlobalConn::report).unwrap_or_default(),
+                config,
+            });
+            drop(findings);
+            state.cells.insert(cell.config.name.clone(), cell);
+        }
+        all.sort_by(|one, other| one.config.name.as_str().cmp(other.config.name.as_str()));
+        all
+    }
+}
+
+impl WatchedCell {
+    fn new(config: CellConfig) -> WatchedCell {
+        WatchedCell { config, findings: Arc::default(), global: None, tasks: JoinSet::new() }
+    }
+
+    /// Looks for the forwarding address of a cell that `zk split` may move, if that is due.
+    fn locate(&mut self, changed: &watch::Sender<()>) {
+        if self.config.may_move_to.is_none() || !postpone(&mut self.findings.lock().next_search) {
+            return;
+        }
+        let config = self.config.clone();
+        let findings = self.findings.clone();
+        let changed = changed.clone();
+        self.tasks.spawn(async move {
+            if let Ok(located) = dialer::locate(config.clone(), DEFAULT_TIMEOUT).await
+                && located.address != config.address
+            {
+                findings.lock().moved = Some(located);
+                changed.send_replace(());
+            }
+        });
+    }
+
+    /// Reads the root of the cell, if that is due.
+    fn read_root(&mut self, source: &Arc<HttpSource>, changed: &watch::Sender<()>) {
+        if !postpone(&mut self.findings.lock().next_read) {
+            return;
+        }
+        let path = Cells::path_of(&self.config.name);
+        let source = source.clone();
+        let findings = self.findings.clone();
+        let changed = changed.clone();
+        self.tasks.spawn(async move {
+            let root = match source.uncached.exists(path).await {
+                Err(err) if err.kind() == ErrorKind::NoCellRoot => RootState::Missing,
+                Err(err) if err.is_unavailable() && err.kind() != ErrorKind::AuthFailed => {
+                    RootState::Unreachable
+                }
+                _ => RootState::Answered,
+            };
+            let mut findings = findings.lock();
+            if root != RootState::Answered {
+                findings.next_read = Some(Moment::after(RETRY_INTERVAL));
+            }
+            if std::mem::replace(&mut findings.root, root) != root {
+                changed.send_replace(());
+            }
+        });
+    }
+
+    /// Starts to follow the primary and the replicas of a replicated cell.
+    fn observe_replicas(&mut self) {
+        if self.global.is_some() || !matches!(self.config.address, Address::Replicated(_)) {
+            return;
+        }
+        let dialled = dialer::replicated(&self.config, None, |it| it.replicate = Replicate::Never);
+        let Ok((global, _)) = dialled else { return };
+        let global = self.global.insert(Arc::new(global)).clone();
+        let findings = self.findings.clone();
+        self.tasks.spawn(async move {
+            loop {
+                let primary = Primary::of(&global).await;
+                findings.lock().primary = primary.index;
+                primary.replaced().await;
+            }
+        });
+    }
+}
+
+/// Returns whether a probe that is `due` then must start now. If so, the next one is due an interval later.
+fn postpone(due: &mut Option<Moment>) -> bool {
+    let is_due = due.is_none_or(|at| at.is_past());
+    if is_due {
+        *due = Some(Moment::after(PROBE_INTERVAL));
+    }
+    is_due
+}
+
+/// Returns `cell` once for each of its ensembles, with the address of that ensemble.
+fn ensembles_of(cell: &CellConfig) -> Vec<CellConfig> {
+    let Address::Replicated(replicas) = &cell.address else { return vec![cell.clone()] };
+    let ensemble = |(replica, address): (usize, &Address)| {
+        let mut config = cell.clone();
+        config.address = address.clone();
+        config.replica = replica;
+        config
+    };
+    replicas.ensembles.iter().enumerate().map(ensemble).collect()
+}
+
+/// Whether one monitor serves both.
+fn is_same_ensemble(one: &CellConfig, other: &CellConfig) -> bool {
+    match (&one.address, &other.address) {
+        (Address::Zk(hosts), Address::Zk(others)) => {
+            hosts.hosts() == others.hosts()
+                && one.tls == other.tls
+                && one.auth == other.auth
+                && one.follow_members == other.follow_members
+        }
+        _ => one == other,
+    }
+}

@@ -1,0 +1,232 @@
+//! `Login`: the accounts of the HTTP port: bearer tokens, passwords, or the header of a trusted proxy.
+//!
+//! A login admits a user to the port. It gives the user no identity in the cells.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use axum::Json;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use ring::digest::{Digest, SHA256, digest};
+use serde_json::json;
+use subtle::ConstantTimeEq as _;
+use zkcells::{Error, ErrorKind, Secret};
+
+/// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
+const MAX_NAME_BYTES: usize = 256;
+
+/// The configured logins. Any of them admits a request; without any, all requests are admitted.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoginOptions {
+    pub(crate) token_file: Option<PathBuf>,
+    pub(crate) password_file: Option<PathBuf>,
+    /// The name of the header, and the addresses of the proxies that may send it.
+    pub(crate) user_header: Option<(String, Vec<IpAddr>)>,
+}
+
+/// The logins of a running gateway.
+pub(crate) struct Login {
+    tokens: Option<AccountFile>,
+    passwords: Option<AccountFile>,
+    proxy: Option<(HeaderName, Vec<IpAddr>)>,
+}
+
+/// A token file or a password file, with the accounts from its last successful read.
+struct AccountFile {
+    path: PathBuf,
+    parse_line: fn(&str) -> Result<Account, &'static str>,
+    accounts: Mutex<Vec<Account>>,
+}
+
+struct Account {
+    name: Option<String>,
+    /// The hash of the token, or of `user:password`.
+    hash: Digest,
+}
+
+impl Login {
+    /// Reads the files of `options`.
+    pub(crate) fn load(options: &LoginOptions) -> Result<Login, Error> {
+        let file = |path: &Option<PathBuf>, parse_line: fn(&str) -> _| {
+            Some(AccountFile { path: path.clone()?, parse_line, accounts: Mutex::default() })
+        };
+        let proxy = options.user_header.as_ref().map(|(name, proxies)| {
+            let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
+            HeaderName::try_from(name).map(|name| (name, proxies)).map_err(|_| {
+                config_error(format!("{name:?} is not a header name, such as X-Forwarded-User"))
+            })
+        });
+        let login = Login {
+            tokens: file(&options.token_file, parse_token),
+            passwords: file(&options.password_file, parse_password),
+            proxy: proxy.transpose()?,
+        };
+        login.reload()?;
+        Ok(login)
+    }
+
+    /// Rereads the files. A file with an error keeps its old accounts, and does not hold up the other file.
+    pub(crate) fn reload(&self) -> Result<(), Error> {
+        let reload = |file: &Option<AccountFile>| file.as_ref().map_or(Ok(()), AccountFile::reload);
+        reload(&self.tokens).and(reload(&self.passwords))
+    }
+
+    /// Returns the name of the user, or why the request is refused. The reason quotes nothing from the request.
+    pub(crate) fn identify(
+        &self,
+        headers: &HeaderMap,
+        from: IpAddr,
+    ) -> Result<Option<String>, &'static str> {
+        let mut refusal = "no credentials";
+        if let Some((name, proxies)) = &self.proxy {
+            let values: Vec<_> = headers.get_all(name).iter().collect();
+            match (proxies.contains(&from.to_canonical()), &values[..]) {
+                (true, [value]) => return user_name(value).map(Some),
+                (true, []) => refusal = "the proxy sent no user header",
+                // One of them may be the client's own.
+                (true, _) => return Err("the proxy sent several user headers"),
+                (false, []) => {}
+                (false, _) => refusal = "a user header from an address that is not a trusted proxy",
+            }
+        }
+        if self.tokens.is_none() && self.passwords.is_none() {
+            return if self.proxy.is_none() { Ok(None) } else { Err(refusal) };
+        }
+        let value = headers.get(header::AUTHORIZATION).ok_or(refusal)?;
+        let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
+        let (scheme, credentials) = parts.ok_or("a malformed Authorization header")?;
+        match (scheme.to_ascii_lowercase().as_str(), &self.tokens, &self.passwords) {
+            ("bearer", Some(tokens), _) => {
+                tokens.find(credentials.trim().as_bytes()).ok_or("wrong token")
+            }
+            ("basic", _, Some(passwords)) => {
+                let decoded = STANDARD.decode(credentials.trim()).unwrap_or_default();
+                passwords.find(&decoded).ok_or("wrong user or password")
+            }
+            _ => Err("an authentication scheme that this gateway does not accept"),
+        }
+    }
+
+    /// Returns status 401 with a challenge for each file, or 403 if only a proxy can admit a user.
+    pub(crate) fn refusal(&self, reason: &str) -> Response {
+        let challenges = [
+            (&self.passwords, r#"Basic realm="zkcells", charset="UTF-8""#),
+            (&self.tokens, r#"Bearer realm="zkcells""#),
+        ];
+        let mut headers = HeaderMap::new();
+        for (_, challenge) in challenges.iter().filter(|(file, _)| file.is_some()) {
+            headers.append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        }
+        let status =
+            if headers.is_empty() { StatusCode::FORBIDDEN } else { StatusCode::UNAUTHORIZED };
+        let body = Json(json!({ "error": format!("login required: {reason}") }));
+        (status, headers, body).into_response()
+    }
+}
+
+impl AccountFile {
+    fn reload(&self) -> Result<(), Error> {
+        let accounts = read_accounts(&self.path, self.parse_line).map_err(config_error)?;
+        *self.accounts.lock() = accounts;
+        Ok(())
+    }
+
+    /// Returns the name of the account with this `secret`.
+    ///
+    /// It compares every byte of every hash, so the time tells nothing about the secrets or the user names.
+    fn find(&self, secret: &[u8]) -> Option<Option<String>> {
+        let hash = digest(&SHA256, secret);
+        let accounts = self.accounts.lock();
+        let mut found = None;
+        for account in accounts.iter() {
+            if account.hash.as_ref().ct_eq(hash.as_ref()).into() {
+                found = Some(account);
+            }
+        }
+        found.map(|account| account.name.clone())
+    }
+}
+
+fn config_error(why: String) -> Error {
+    Error::new("HTTP login", "", ErrorKind::Config).with_detail(why)
+}
+
+/// Reads a file without its empty lines and comments. An error names the line, and never quotes it.
+fn read_accounts(
+    path: &Path,
+    parse_line: fn(&str) -> Result<Account, &'static str>,
+) -> Result<Vec<Account>, String> {
+    // An operator who removes the last account means it.
+    let text = Secret::from_file_or_empty(path)?;
+    let lines = text.expose().lines().zip(1..);
+    let lines =
+        lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
+    let accounts = lines.map(|(line, number)| {
+        parse_line(line).map_err(|why| format!("{}, line {number}: {why}", path.display()))
+    });
+    accounts.collect()
+}
+
+fn parse_token(line: &str) -> Result<Account, &'static str> {
+    let (name, token) = line.split_once(':').unwrap_or(("", line));
+    let token = token.trim();
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("expected TOKEN or NAME:TOKEN, with a token in ASCII and without spaces");
+    }
+    let name = (!name.is_empty()).then(|| name.to_string());
+    Ok(Account { name, hash: digest(&SHA256, token.as_bytes()) })
+}
+
+fn parse_password(line: &str) -> Result<Account, &'static str> {
+    match line.split_once(':') {
+        None | Some(("", _) | (_, "")) => Err("expected USER:PASSWORD"),
+        Some((_, password)) if is_hash(password) => {
+            Err("hashes from htpasswd are not supported; expected USER:PASSWORD")
+        }
+        Some((user, _)) => {
+            Ok(Account { name: Some(user.into()), hash: digest(&SHA256, line.as_bytes()) })
+        }
+    }
+}
+
+/// Whether `password` starts like a hash: `$apr1$…` or `{SHA}…`. A hash must not become the password.
+fn is_hash(password: &str) -> bool {
+    [('$', '$'), ('{', '}')].into_iter().any(|(open, close)| {
+        let scheme = password.strip_prefix(open).and_then(|rest| rest.split_once(close));
+        scheme.is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric()))
+    })
+}
+
+fn user_name(value: &HeaderValue) -> Result<String, &'static str> {
+    match std::str::from_utf8(value.as_bytes()) {
+        Ok(name) if (1..=MAX_NAME_BYTES).contains(&name.len()) => Ok(name.into()),
+        _ => Err("the proxy's user header is empty, too long or not UTF-8"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_commented_line_and_an_empty_file_have_no_accounts() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, count) in [("ci:one\n  # old:two\n", 1), ("", 0)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(read_accounts(file.path(), parse_token).unwrap().len(), count);
+        }
+    }
+
+    #[test]
+    fn empty_passwords_and_hashes_are_rejected() {
+        for line in
+            ["ann", "ann:", ":word", "ann:$apr1$salt$hash", "ann:$y$j$hash", "ann:{SSHA}hash"]
+        {
+            assert!(parse_password(line).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The HTTP interface: a web UI, a JSON API, change streams and Prometheus metrics. `page/openapi.json` describes the
+//! routes. It uses the library's connections, and nothing of a gateway's ZooKeeper ports or their cache.
+//!
+//! Responses contain only what an anonymous client may see, or a client with the digest credentials of the request.
+
+mod admission;
+mod cells;
+mod examination;
+mod extract;
+mod fleet;
+mod listable;
+mod listener;
+pub(crate) mod login;
+mod monitor;
+pub(crate) mod monitoring;
+mod nodes;
+mod reads;
+mod rollouts;
+mod searches;
+pub(crate) mod site;
+mod slots;
+mod sources;
+mod streams;
+mod writes;
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use axum::serve::ListenerExt as _;
+use axum::{Json, Router, middleware};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use zkcells::{Error, ErrorKind};
+
+use self::site::Site;
+use self::slots::Slots;
+use crate::allowed_hosts;
+use crate::allowed_hosts::AllowedHosts;
+use crate::listener::stream::Service;
+use crate::top::{TopOrder, TopReport};
+
+/// The maximum number of paths in one request, of results in one cell, and of nodes that `/v1/who` searches.
+const MAX_PATHS: usize = 1000;
+
+/// The maximum number of concurrent change streams. A stream may keep its nodes in memory.
+const MAX_STREAMS: usize = 100;
+
+/// The maximum number of concurrent searches.
+const MAX_SEARCHES: usize = 32;
+
+/// Lists files of the web UI with their contents.
+macro_rules! page_files {
+    ($($name:literal),*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
+}
+
+/// The files that `index.html` loads.
+const PAGE_FILES: &[(&str, &str)] = page_files![
+    "page.css",
+    "page.js",
+    "api.js",
+    "clients.js",
+    "compare.js",
+    "diff.js",
+    "directory.js",
+    "dom.js",
+    "editor.js",
+    "fleet.js",
+    "locks.js",
+    "node.js",
+    "overview.js",
+    "paths.js",
+    "search.js",
+    "usage.js"
+];
+
+/// Returns the metrics of this process in Prometheus format.
+pub(crate) type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
+
+/// The state shared by the HTTP handlers.
+#[derive(Clone)]
+struct AppState {
+    site: Arc<Site>,
+    metrics: Metrics,
+    streams: Arc<Slots>,
+    searches: Arc<Slots>,
+}
+
+/// An error status with the body `{"error": "…"}`.
+type Failure = (StatusCode, Json<Value>);
+
+type Reply<T> = Result<T, Failure>;
+
+/// Serves `routes` for as long as the gateway exists.
+pub(crate) async fn serve(listener: TcpListener, site: Arc<Site>, routes: Router, kind: Service) {
+    let listener = listener::Bounded::new(listener, site, kind);
+    // axum passes on the client's address only for its own listeners, such as the result of `tap_io`.
+    let service = routes.into_make_service_with_connect_info::<listener::Addresses>();
+    // `axum::serve` never returns; dropping the gateway aborts this task.
+    let _ = axum::serve(listener.tap_io(|_| {}), service).await;
+}
+
+/// Returns the routes of the HTTP port.
+pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
+    let writes = if site.options.allows_writes {
+        Router::new()
+            .route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
+            .route("/v1/rollout", post(rollouts::plan_or_apply))
+            .route_layer(middleware::from_fn_with_state(site.clone(), admission::require_writer))
+    } else {
+        Router::new()
+    };
+    let hosts = AllowedHosts::new(&site.options.allowed_hosts);
+    let files = PAGE_FILES.iter().fold(Router::new(), |routes, (name, text)| {
+        let kind = if name.ends_with(".css") { "text/css" } else { "text/javascript" };
+        routes.route(&format!("/{name}"), get(async move || file(kind, text)))
+    });
+    files
+        .route("/", get(async || file("text/html", include_str!("page/index.html"))))
+        .route(
+            "/v1/openapi.json",
+            get(async || file("application/json", include_str!("page/openapi.json"))),
+        )
+        .merge(writes)
+        .route("/v1/cells", get(cells::overview))
+        .route("/v1/zk", get(nodes::top))
+        .route("/v1/zk/{*path}", get(nodes::node))
+        .route("/v1/acl/{*path}", get(nodes::acl))
+        .route("/v1/who/{*path}", get(nodes::who))
+        .route("/v1/get", post(nodes::nodes))
+        .route("/v1/stat", post(nodes::stats))
+        .route("/v1/match", get(searches::matching))
+        .route("/v1/locks", get(searches::locks))
+        .route("/v1/search", get(searches::search))
+        .route("/v1/usage", get(searches::usage))
+        .route("/v1/changes", get(streams::changes))
+        .route("/v1/watch", get(streams::watch))
+        .route("/v1/top", get(busiest))
+        .route("/metrics", get(monitoring::metrics_unless_moved))
+        .fallback(async || StatusCode::NOT_FOUND)
+        .layer(middleware::map_response(forbid_storing))
+        .layer(middleware::from_fn_with_state(site.clone(), admission::check))
+        .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
+        .merge(monitoring::probes())
+        .with_state(AppState::new(site, metrics))
+}
+
+/// Keeps browsers and proxies from storing responses, which may have private nodes.
+async fn forbid_storing(mut response: Response) -> Response {
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Serves a static file of the web UI. Its security policy forbids external resources, framing, and markup from strings.
+fn file(kind: &str, text: &'static str) -> impl IntoResponse + use<> {
+    let policy = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; \
+                  form-action 'none'; require-trusted-types-for 'script'";
+    let headers = [
+        (header::CONTENT_TYPE, format!("{kind}; charset=utf-8")),
+        (header::CONTENT_SECURITY_POLICY, policy.into()),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff".into()),
+    ];
+    (headers, text)
+}
+
+fn failure(status: StatusCode, why: impl ToString) -> Failure {
+    (status, Json(json!({ "error": why.to_string() })))
+}
+
+fn error_reply(err: &Error) -> Failure {
+    let status = match err.kind() {
+        ErrorKind::NoNode | ErrorKind::UnknownCell => StatusCode::NOT_FOUND,
+        ErrorKind::NoAuth => StatusCode::FORBIDDEN,
+        ErrorKind::NodeExists | ErrorKind::BadVersion | ErrorKind::NotEmpty => StatusCode::CONFLICT,
+        ErrorKind::BadPath
+        | ErrorKind::BadPattern
+        | ErrorKind::BadArguments
+        | ErrorKind::BadData
+        | ErrorKind::NoChildrenForEphemerals => StatusCode::BAD_REQUEST,
+        ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    failure(status, describe(err))
+}
+
+/// Returns the text of `err` without advice about the gateway's configuration, which its users cannot see.
+fn describe(err: &Error) -> String {
+    match err.kind() {
+        ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
+            err.clone().with_detail("this gateway does not know its local cell").to_string()
+        }
+        ErrorKind::UnknownCell | ErrorKind::NoCellRoot | ErrorKind::NoAuth => {
+            Error::new(err.op(), err.path(), err.kind()).to_string()
+        }
+        _ => err.to_string(),
+    }
+}
+
+impl AppState {
+    fn new(site: Arc<Site>, metrics: Metrics) -> Self {
+        let streams = Slots::new("streams", MAX_STREAMS);
+        let searches = Slots::new("searches", MAX_SEARCHES);
+        AppState { site, metrics, streams, searches }
+    }
+}
+
+/// The data of a node: `data` if it is text, otherwise `data_base64`.
+fn data(bytes: &Bytes) -> (&'static str, String) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => ("data", text.to_string()),
+        Err(_) => ("data_base64", STANDARD.encode(bytes)),
+    }
+}
+
+async fn readiness(State(app): State<AppState>) -> (StatusCode, String) {
+    match app.site.host.readiness() {
+        Ok(()) => (StatusCode::OK, "ok\n".into()),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
+}
+
+/// Serves `/metrics`: the gateway's statistics, then the process's.
+async fn metrics_of(State(app): State<AppState>) -> String {
+    app.site.metrics() + &(app.metrics)()
+}
+
+/// The query parameters of `GET /v1/top`.
+#[derive(Deserialize)]
+struct TopQuery {
+    #[serde(default)]
+    by: TopOrder,
+    limit: Option<usize>,
+}
+
+async fn busiest(
+    State(app): State<AppState>,
+    query: Reply<extract::Params<TopQuery>>,
+) -> Reply<Json<TopReport>> {
+    let why = "expected by=requests, bytes, watches or latency, and a number as limit";
+    let query = query.map_err(|_| failure(StatusCode::BAD_REQUEST, why))?.0;
+    let off = "there are no statistics of clients here; only zk gateway keeps them, unless it has --no-top";
+    let report = app.site.host.top(query.by, query.limit.unwrap_or(10));
+    report.map(Json).ok_or_else(|| failure(StatusCode::NOT_FOUND, off))
+}

@@ -1,0 +1,345 @@
+//! The requests that take a pattern, and stream their results: `/v1/match`, `/v1/locks`, `/v1/search` and `/v1/usage`.
+//!
+//! Each starts with the event `cells`, works on these cells concurrently, sends `done` for each, and ends. Closing the
+//! connection stops the work.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use axum::response::Response;
+use axum::response::sse::Event;
+use futures::channel::mpsc;
+use futures::future::{BoxFuture, join_all, ready};
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _, stream};
+use regex::bytes::{Regex, RegexBuilder};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use zkcells::tree::{Entry, ScanOptions};
+use zkcells::unstable::tree::{get_all, scan_all};
+use zkcells::wildcard::Pattern;
+use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells_data::inspect::who::WhoReport;
+
+use super::extract::{Params, Source};
+use super::sources::HttpClient;
+use super::streams::{cells_of, respond};
+use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes};
+
+/// How often a scan reports the number of nodes that it has read.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// How many errors are sent for one cell. `done` counts all.
+const MAX_ERRORS: usize = 20;
+/// How many nodes `/v1/locks` searches below each match.
+const MAX_LOCK_NODES: usize = 20_000;
+/// How many nodes `/v1/match` reads at once.
+const NODES_PER_READ: usize = 32;
+/// How many of the largest parts `/v1/usage` names for one cell.
+const MAX_PARTS: usize = 100;
+/// The maximum length of a search text, in bytes.
+const MAX_SEARCH_TEXT: usize = 1000;
+/// How many bytes of data are shown on each side of a match.
+const EXCERPT_BYTES: usize = 60;
+
+#[derive(Deserialize)]
+pub(super) struct SearchQuery {
+    pattern: String,
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    data: String,
+}
+
+/// The work on one cell.
+struct CellSearch {
+    conn: Arc<dyn Conn>,
+    cell: String,
+    /// The matching paths.
+    roots: Vec<ZkPath>,
+    /// Whether the pattern has no wildcard below the cell.
+    is_literal: bool,
+    events: mpsc::Sender<Event>,
+    errors: usize,
+    nodes: u64,
+    reported: Instant,
+}
+
+impl CellSearch {
+    async fn send(&mut self, name: &str, body: impl ToString) {
+        // The receiver lives as long as this work.
+        let _ = self.events.send(Event::default().event(name).data(body.to_string())).await;
+    }
+
+    async fn fail(&mut self, err: &Error) {
+        self.errors += 1;
+        if self.errors <= MAX_ERRORS || err.kind() == ErrorKind::TooLarge || err.is_unavailable() {
+            let body = json!({
+                "cell": self.cell,
+                "path": err.path(),
+                "error": describe(err),
+                "unavailable": err.is_unavailable(),
+            });
+            self.send("failed", body).await;
+        }
+    }
+
+    async fn stop_at_limit(&mut self, what: &str) {
+        let why = format!("only the first {MAX_PATHS} {what} are shown; be more specific");
+        let err = Error::new("search", format!("/zk/{}", self.cell), ErrorKind::TooLarge);
+        self.fail(&err.with_detail(why)).await;
+    }
+
+    /// Counts a node of a scan, or reports its error.
+    async fn count(&mut self, found: Result<Entry, Error>) -> Option<Entry> {
+        if self.reported.elapsed() > PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            self.send("progress", json!({ "cell": self.cell, "nodes": self.nodes })).await;
+        }
+        // A scan of a cell in memory never waits.
+        tokio::task::consume_budget().await;
+        match found {
+            Ok(entry) => {
+                self.nodes += 1;
+                return Some(entry);
+            }
+            Err(err) if err.kind() == ErrorKind::NoNode => {}
+            Err(err) => self.fail(&err).await,
+        }
+        None
+    }
+
+    async fn resolve(&mut self, pattern: &str) -> Result<(), Error> {
+        let pattern = Pattern::new(pattern)?;
+        self.is_literal = pattern.is_literal();
+        if let Some(path) = pattern.literal_path() {
+            self.roots.push(path);
+            return Ok(());
+        }
+        let resolved = wildcard::resolve(&*self.conn, [pattern]).await?;
+        self.roots = resolved.paths;
+        for failed in resolved.failed {
+            self.fail(&failed.error).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the first `MAX_PATHS` matching paths.
+    async fn first_roots(&mut self) -> Vec<ZkPath> {
+        if self.roots.len() > MAX_PATHS {
+            self.stop_at_limit("matching nodes").await;
+        }
+        self.roots.drain(..).take(MAX_PATHS).collect()
+    }
+}
+
+/// Streams the events of `work` on each cell of `pattern`.
+fn in_each_cell(
+    app: &AppState,
+    client: HttpClient,
+    Source(source): Source,
+    pattern: &str,
+    work: impl Fn(&mut CellSearch) -> BoxFuture<'_, ()> + Send + Sync + 'static,
+) -> Reply<Response> {
+    let slot = app.searches.reserve(client)?;
+    let parsed = Pattern::new(pattern).map_err(|err| error_reply(&err))?;
+    let cells = cells_of(app, &parsed)?;
+    let below: String = pattern.splitn(4, '/').skip(3).flat_map(|rest| ["/", rest]).collect();
+    let first = Event::default().event("cells").data(json!(cells).to_string());
+    let (events, received) = mpsc::channel(0);
+    let all = async move {
+        let _slot = slot;
+        let each = cells.into_iter().map(|cell| async {
+            let conn = source.uncached.clone();
+            let pattern = format!("/zk/{cell}{below}");
+            let events = events.clone();
+            let reported = Instant::now();
+            let (roots, is_literal, errors, nodes) = Default::default();
+            let mut search =
+                CellSearch { conn, cell, roots, is_literal, events, errors, nodes, reported };
+            match search.resolve(&pattern).await {
+                Ok(()) => work(&mut search).await,
+                Err(err) => search.fail(&err).await,
+            }
+            let done =
+                json!({ "cell": search.cell, "nodes": search.nodes, "errors": search.errors });
+            search.send("done", done).await;
+        });
+        join_all(each.collect::<Vec<_>>()).await;
+    };
+    let working = all.into_stream().filter_map(|()| ready(None));
+    Ok(respond(stream::once(ready(first)).chain(stream::select(received, working))))
+}
+
+/// Sends the matching nodes with a hash of their data. If a cell can have only one, it also has its data as text.
+pub(super) async fn matching(
+    State(app): State<AppState>,
+    client: HttpClient,
+    source: Source,
+    Params(query): Params<SearchQuery>,
+) -> Reply<Response> {
+    in_each_cell(&app, client, source, &query.pattern, |search| send_matching(search).boxed())
+}
+
+async fn send_matching(search: &mut CellSearch) {
+    for paths in search.first_roots().await.chunks(NODES_PER_READ) {
+        for found in get_all(&*search.conn, paths).await {
+            let is_down = found.as_ref().is_err_and(Error::is_unavailable);
+            if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
+                let hash = ring::digest::digest(&ring::digest::SHA256, &data);
+                let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+                let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": hash });
+                if search.is_literal {
+                    if let Some(fields) = Some(&data)
+                        .filter(|it| it.len() <= MAX_FIELD_BYTES)
+                        .and_then(|it| plain_fields(it))
+                    {
+                        node["fields"] = json!(fields);
+                    }
+                    node["decoded"] = nodes::decoded(path, data).await.into();
+                }
+                search.send("node", node).await;
+            } else if is_down {
+                return;
+            }
+        }
+    }
+}
+
+/// The largest node whose fields are sent.
+const MAX_FIELD_BYTES: usize = 1 << 16;
+
+/// Returns the fields of `data`, unless it is compressed. Unpacking it could hold up the gateway.
+fn plain_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
+    str::from_utf8(data).ok().and_then(|_| zkcells_change::fields::fields_of(data))
+}
+
+/// Sends the items of `zk who --json` for the subtrees of the matching nodes.
+pub(super) async fn locks(
+    State(app): State<AppState>,
+    client: HttpClient,
+    source: Source,
+    Params(query): Params<SearchQuery>,
+) -> Reply<Response> {
+    in_each_cell(&app, client, source, &query.pattern, |search| send_locks(search).boxed())
+}
+
+async fn send_locks(search: &mut CellSearch) {
+    for root in search.first_roots().await {
+        let report = match WhoReport::below(&*search.conn, &root, MAX_LOCK_NODES, |_| {}).await {
+            Ok(report) => report,
+            Err(err) if err.kind() == ErrorKind::NoNode => continue,
+            Err(err) => WhoReport { places: Vec::new(), failed: vec![err] },
+        };
+        for item in nodes::who_items(&report) {
+            search.send("item", item).await;
+        }
+        for err in &report.failed {
+            search.fail(err).await;
+        }
+        if report.failed.iter().any(Error::is_unavailable) {
+            return;
+        }
+    }
+}
+
+/// Sends the nodes in the subtrees of the matching nodes whose name and data contain the given texts, ignoring case.
+pub(super) async fn search(
+    State(app): State<AppState>,
+    client: HttpClient,
+    source: Source,
+    Params(query): Params<SearchQuery>,
+) -> Reply<Response> {
+    let compile = |text: &str| {
+        let text = Some(text).filter(|text| text.len() <= MAX_SEARCH_TEXT).map(regex::escape);
+        text.and_then(|text| RegexBuilder::new(&text).case_insensitive(true).build().ok())
+            .ok_or_else(|| {
+                let why = format!("expected a text of at most {MAX_SEARCH_TEXT} bytes");
+                error_reply(
+                    &Error::new("search", query.pattern.as_str(), ErrorKind::BadArguments)
+                        .with_detail(why),
+                )
+            })
+    };
+    let texts = (compile(&query.name)?, compile(&query.data)?);
+    in_each_cell(&app, client, source, &query.pattern, move |it| {
+        send_found(it, texts.clone()).boxed()
+    })
+}
+
+async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
+    let conn = search.conn.clone();
+    let mut count = 0;
+    let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), ScanOptions::default());
+    while let Some(found) = entries.next().await {
+        let Some(Entry { path, data, stat, .. }) = search.count(found).await else { continue };
+        if name.is_match(path.name().as_bytes())
+            && let Some(found) = text.find(&data)
+        {
+            count += 1;
+            if count > MAX_PATHS {
+                return search.stop_at_limit("results").await;
+            }
+            let start = found.start().saturating_sub(EXCERPT_BYTES);
+            let end = (found.end() + EXCERPT_BYTES).min(data.len());
+            let excerpt = [start..found.start(), found.range(), found.end()..end]
+                .map(|part| String::from_utf8_lossy(data.get(part).unwrap_or_default()));
+            search
+                .send("node", json!({ "path": path.as_str(), "stat": stat, "excerpt": excerpt }))
+                .await;
+        }
+    }
+}
+
+/// Sends the size of the subtrees of the matching nodes, with their largest parts.
+pub(super) async fn usage(
+    State(app): State<AppState>,
+    client: HttpClient,
+    source: Source,
+    Params(query): Params<SearchQuery>,
+) -> Reply<Response> {
+    in_each_cell(&app, client, source, &query.pattern, |search| send_usage(search).boxed())
+}
+
+/// A subtree with the size of its data, and its number of nodes.
+type Part = (ZkPath, u64, u64);
+
+/// Keeps the parts that are among the largest by bytes or by nodes.
+fn keep_largest(parts: &mut Vec<Part>) {
+    parts.sort_by_key(|(_, _, nodes)| Reverse(*nodes));
+    if let Some(rest) = parts.get_mut(MAX_PARTS / 2..) {
+        rest.sort_by_key(|(_, bytes, _)| Reverse(*bytes));
+    }
+    parts.truncate(MAX_PARTS);
+}
+
+async fn send_usage(search: &mut CellSearch) {
+    let conn = search.conn.clone();
+    let roots = std::mem::take(&mut search.roots);
+    // The parts are the children of a single node, or else the matching nodes.
+    let depth =
+        roots.first().map_or(0, |it| it.components().count()) + usize::from(search.is_literal);
+    let mut parts = Vec::<Part>::new();
+    let mut total = 0;
+    let mut entries = scan_all(&*conn, roots, ScanOptions::default());
+    while let Some(found) = entries.next().await {
+        let Some(Entry { path, data, .. }) = search.count(found).await else { continue };
+        let size = data.len() as u64;
+        total += size;
+        if path.components().count() == depth {
+            if parts.len() > 10 * MAX_PARTS {
+                keep_largest(&mut parts);
+            }
+            parts.push((path, size, 1));
+        } else if let Some((_, bytes, nodes)) = parts.last_mut() {
+            *bytes += size;
+            *nodes += 1;
+        }
+    }
+    keep_largest(&mut parts);
+    let part = |(path, bytes, nodes): &Part| json!({ "path": path.as_str(), "bytes": bytes, "nodes": nodes });
+    let parts: Vec<Value> = parts.iter().map(part).collect();
+    let usage =
+        json!({ "cell": search.cell, "bytes": total, "nodes": search.nodes, "parts": parts });
+    search.send("usage", usage).await;
+}

@@ -1,0 +1,121 @@
+//! `Site`: the state that all HTTP requests share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use zkcells::{Auth, CacheOptions, Cells, Error};
+
+use super::fleet::{Fleet, MonitoredCell};
+use super::login::{Login, LoginOptions};
+use super::sources::{HttpClient, HttpSource, HttpSources};
+use crate::gateway::observe::audit::AuditLog;
+use crate::gateway::observe::metrics::Page;
+use crate::listener::log::{ClientLog, Warnings};
+use crate::listener::tls::ListenerTls;
+use crate::top::{TopOrder, TopReport};
+
+/// Who may use the HTTP port, and for what.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WebOptions {
+    pub(crate) allows_writes: bool,
+    /// The logins that may write; empty for all.
+    pub(crate) writers: Vec<String>,
+    pub(crate) allowed_hosts: Vec<String>,
+    pub(crate) login: LoginOptions,
+}
+
+/// The process in which the site runs. This is all that the site knows of a gateway.
+pub(crate) trait Host: Send + Sync {
+    /// Fails with the reason if a load balancer should send no clients here.
+    fn readiness(&self) -> Result<(), &'static str>;
+
+    /// Returns the metrics of the host. The caches of the site hold `web_cache_bytes`.
+    fn metrics(&self, web_cache_bytes: u64) -> Page;
+
+    /// Returns the busiest clients and paths, if the host keeps statistics.
+    fn top(&self, order: TopOrder, limit: usize) -> Option<TopReport>;
+}
+
+/// What the HTTP ports share with the other ports of their process.
+pub(crate) struct Resources {
+    pub(crate) log: Arc<ClientLog>,
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) tls: Option<Arc<ListenerTls>>,
+    pub(crate) proxy_protocol_sources: Vec<IpNet>,
+    /// The file descriptors for HTTP connections.
+    pub(crate) files: Arc<Semaphore>,
+    pub(crate) cache: CacheOptions,
+    /// How many bytes of the budget for all caches are taken.
+    pub(crate) cached_bytes: Arc<AtomicU64>,
+}
+
+pub(crate) struct Site {
+    pub(super) options: WebOptions,
+    pub(super) host: Arc<dyn Host>,
+    pub(super) resources: Resources,
+    pub(crate) login: Login,
+    pub(crate) sources: Arc<HttpSources>,
+    pub(super) fleet: Fleet,
+    pub(super) warnings: Warnings,
+    pub(super) has_metrics_port: AtomicBool,
+    cells: Mutex<Cells>,
+}
+
+impl Site {
+    /// Reads the files of the login. No cell is contacted until a request needs it.
+    pub(crate) fn new(
+        options: WebOptions,
+        cells: Cells,
+        host: Arc<dyn Host>,
+        resources: Resources,
+    ) -> Result<Arc<Site>, Error> {
+        Ok(Arc::new(Site {
+            login: Login::load(&options.login)?,
+            sources: Arc::default(),
+            fleet: Fleet::default(),
+            warnings: Warnings::default(),
+            has_metrics_port: AtomicBool::new(false),
+            cells: Mutex::new(cells),
+            options,
+            host,
+            resources,
+        }))
+    }
+
+    pub(super) fn cells(&self) -> Cells {
+        self.cells.lock().clone()
+    }
+
+    pub(crate) fn replace_cells(&self, cells: Cells) {
+        *self.cells.lock() = cells.clone();
+        self.sources.replace_cells(&cells);
+    }
+
+    /// Stops all polls of the cells.
+    pub(crate) fn stop(&self) {
+        self.fleet.stop();
+    }
+
+    /// Returns the connection of requests with `auth`, or `None` if too many others are in use.
+    pub(super) fn source(&self, auth: Option<Auth>, client: HttpClient) -> Option<Arc<HttpSource>> {
+        let Resources { cache, cached_bytes, .. } = &self.resources;
+        self.sources.get_or_open(auth, client, self.cells(), (cache, cached_bytes))
+    }
+
+    /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
+    pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
+        // The anonymous connection is never refused.
+        let source = self.source(None, HttpClient::Login(String::new()));
+        source.map(|source| self.fleet.look(&self.cells(), &source)).unwrap_or_default()
+    }
+
+    /// Returns the metrics of the host, and the health of the ensembles. The first call starts to check these.
+    pub(super) fn metrics(&self) -> String {
+        let mut page = self.host.metrics(self.sources.cached_bytes());
+        page.members(&self.fleet.reports(&self.cells()));
+        page.0
+    }
+}

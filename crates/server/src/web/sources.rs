@@ -1,0 +1,181 @@
+//! The connections behind the HTTP interface: an anonymous one, and one for each user's digest credentials.
+//!
+//! They exist only while they are in use. None has the credentials of the configuration.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use tokio::sync::broadcast;
+use zkcells::conn::plumbing::{CellConnection, Dialer};
+use zkcells::replication::Replicate;
+use zkcells::unstable::{Notification, dialer};
+use zkcells::{
+    Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Error, MetaConn, Moment, ZkPath,
+};
+
+/// How long the connection stays open after the last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The anonymous cache gets the gateway's cache budget divided by this number. All others together get the same.
+const BUDGET_SHARE: u64 = 4;
+
+/// How many different credentials may be in use. Each has a session in every cell that it reads.
+const MAX_USERS: usize = 16;
+
+/// How many changed paths are buffered for a slow HTTP stream. With more, its subtree counts as changed.
+const MAX_BUFFERED_CHANGES: usize = 1024;
+
+/// Opens sessions with a user's credentials or none, instead of the configured credentials.
+#[derive(Debug)]
+struct UserDialer(Arc<dyn Dialer>, Option<Auth>);
+
+impl Dialer for UserDialer {
+    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+        let mut cell = cell.clone();
+        cell.auth = self.1.iter().cloned().collect();
+        if !matches!(cell.address, Address::Replicated(_)) {
+            return self.0.dial(&cell);
+        }
+        // A replicator without credentials could not copy private nodes.
+        let dialled =
+            dialer::replicated(&cell, None, |options| options.replicate = Replicate::Never);
+        Some(dialled.map(|(conn, _)| CellConnection::new(conn)))
+    }
+}
+
+/// A connection to all cells, with and without a cache.
+pub(super) struct HttpSource {
+    pub(super) uncached: Arc<MetaConn>,
+    pub(super) conn: CachedConn,
+    /// The user name of the credentials.
+    pub(super) user: Option<String>,
+    /// Broadcasts changed paths to the `/v1/changes` streams.
+    pub(super) changes: broadcast::Sender<ZkPath>,
+    /// Whether a request that may write has used it.
+    pub(super) has_written: AtomicBool,
+    /// The bytes that this cache reserves, and the gateway's count of them.
+    reserved: (u64, Arc<AtomicU64>),
+}
+
+impl Drop for HttpSource {
+    fn drop(&mut self) {
+        self.reserved.1.fetch_sub(self.reserved.0, Ordering::Relaxed);
+    }
+}
+
+/// Whom a limit applies to. One client gets at most half of each limit, so it cannot lock out all others.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum HttpClient {
+    Login(String),
+    /// A client whose login has no name.
+    Address(IpAddr),
+}
+
+/// A connection with the time of its last use.
+struct UsedSource {
+    source: Arc<HttpSource>,
+    used: Moment,
+    opened_by: HttpClient,
+}
+
+impl UsedSource {
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.source) > 1
+    }
+}
+
+/// The open connections, by the hash of their credentials. So the time of a lookup reveals no password.
+#[derive(Default)]
+pub(crate) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
+
+impl HttpSources {
+    /// Returns the connection with `auth`. Returns `None` if too many are in use, in all or by `client`.
+    pub(super) fn get_or_open(
+        &self,
+        auth: Option<Auth>,
+        client: HttpClient,
+        cells: Cells,
+        (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
+    ) -> Option<Arc<HttpSource>> {
+        let hash = |auth: &Auth| digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec();
+        let key = auth.as_ref().map(hash);
+        let mut all = self.0.lock();
+        if key.is_some() && !all.contains_key(&key) {
+            let users = || all.iter().filter(|(key, _)| key.is_some());
+            let has_share =
+                users().filter(|(_, it)| it.opened_by == client).count() >= MAX_USERS / 2;
+            if has_share || users().count() >= MAX_USERS {
+                let may_close =
+                    |it: &UsedSource| !it.is_in_use() && (!has_share || it.opened_by == client);
+                let idle = users().filter(|(_, it)| may_close(it));
+                let oldest = idle.min_by_key(|(_, it)| it.used)?.0.clone();
+                all.remove(&oldest);
+            }
+        }
+        let entry = all.entry(key).or_insert_with(|| UsedSource {
+            source: Arc::new(HttpSource::new(cells, auth, (cache, cached_bytes))),
+            used: Moment::now(),
+            opened_by: client,
+        });
+        entry.used = Moment::now();
+        Some(entry.source.clone())
+    }
+
+    pub(super) fn replace_cells(&self, cells: &Cells) {
+        for UsedSource { source, .. } in self.0.lock().values() {
+            source.uncached.replace(cells.clone());
+        }
+    }
+
+    /// Returns the connections that have written.
+    pub(crate) fn writers(&self) -> Vec<Arc<MetaConn>> {
+        let all = self.0.lock();
+        let writers = all.values().filter(|it| it.source.has_written.load(Ordering::Relaxed));
+        writers.map(|it| it.source.uncached.clone()).collect()
+    }
+
+    /// Returns how many bytes all caches hold, which may be far less than they reserve.
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.0.lock().values().map(|it| it.source.conn.cached_bytes()).sum()
+    }
+
+    /// Closes the connections that have not been used for a while. Their watches cost a frame for each write.
+    pub(crate) fn close_if_idle(&self) {
+        self.0.lock().retain(|_, it| it.is_in_use() || it.used.elapsed() <= IDLE_TIMEOUT);
+    }
+}
+
+impl HttpSource {
+    fn new(
+        cells: Cells,
+        auth: Option<Auth>,
+        (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
+    ) -> HttpSource {
+        let of_user = |dialer| Arc::new(UserDialer(dialer, auth.clone())) as Arc<dyn Dialer>;
+        let dialers = dialer::defaults(None).into_iter().map(of_user).collect();
+        let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
+        let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
+        let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
+        let max_bytes = cache.max_bytes() / BUDGET_SHARE / users;
+        let changes = broadcast::Sender::new(MAX_BUFFERED_CHANGES);
+        let sender = changes.clone();
+        cached_bytes.fetch_add(max_bytes, Ordering::Relaxed);
+        let listener = Box::new(move |notification: Notification<'_>| {
+            let path = match notification {
+                Notification::Changed(event) => &event.path,
+                Notification::Missed(root) => root,
+            };
+            // Fails if no stream is open.
+            let _ = sender.send(path.clone());
+        });
+        let options = cache.clone().with_max_bytes(max_bytes);
+        let conn = CachedConn::with_listener(uncached.clone(), options, listener);
+        let reserved = (max_bytes, cached_bytes.clone());
+        HttpSource { uncached, conn, user, changes, has_written: AtomicBool::new(false), reserved }
+    }
+}

@@ -1,0 +1,301 @@
+//! The gateway's two streams of server-sent events.
+//!
+//! `GET /v1/watch` sends matching nodes with their data. `GET /v1/changes` sends only changed paths.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use futures::future::{join_all, ready};
+use futures::stream::{Stream, StreamExt as _};
+use futures::{FutureExt as _, stream};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::time::{sleep, timeout};
+use zkcells::view::{Change, ViewOptions};
+use zkcells::{CellName, Cells, Conn, ErrorKind, ZkPath, view, wildcard};
+
+use super::admission::HttpUser;
+use super::extract::{Params, Source};
+use super::listable::Unlistable;
+use super::slots::Slot;
+use super::sources::{HttpClient, HttpSource};
+use super::{AppState, MAX_PATHS, Reply, cells, data, error_reply, failure};
+
+/// Changed paths are sent together if they come within this time.
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
+
+/// The maximum number of paths in one event. With more, the event names the watched path.
+const MAX_CHANGED: usize = 100;
+
+/// How long the first event waits for the watches of all cells.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest time between two `status` events.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Deserialize)]
+pub(super) struct PatternQuery {
+    pattern: String,
+}
+
+/// The query parameters of `GET /v1/changes`.
+#[derive(Deserialize)]
+pub(super) struct ChangesQuery {
+    path: Option<String>,
+    pattern: Option<String>,
+    #[serde(default)]
+    status: bool,
+}
+
+/// Returns the response that sends `events`.
+pub(super) fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Response {
+    let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default());
+    // By default, nginx holds a response back until its buffer is full.
+    ([("x-accel-buffering", "no")], events).into_response()
+}
+
+/// Removes the nodes below unreadable nodes from the changes of a view.
+struct PublicChanges {
+    conn: Arc<dyn Conn>,
+    pattern: wildcard::Pattern,
+    /// The nodes that the client has. Their ancestors are not checked again.
+    sent: BTreeSet<ZkPath>,
+}
+
+impl PublicChanges {
+    /// The ancestor of `path` that the pattern names without a wildcard, given the cell.
+    fn known_ancestor(&self, path: &ZkPath) -> ZkPath {
+        let cell = path.components().take(2).fold(ZkPath::root(), |above, name| above.child(name));
+        self.pattern.extend_to_wildcard(cell)
+    }
+
+    /// Returns the `changes` that the client may see; `None` if a cell fails during the check.
+    async fn filter(&mut self, changes: Vec<Change>) -> Option<Vec<Change>> {
+        let has_node =
+            |change: &&Change| matches!(change, Change::Created(..) | Change::Updated(..));
+        let new = changes.iter().filter(has_node).map(Change::path);
+        let forgets = |change: &Change| matches!(change, Change::Deleted(_) | Change::Reset(_));
+        let may_be_forgotten = changes.iter().any(forgets);
+        let new = new.filter(|path| may_be_forgotten || !self.sent.contains(*path));
+        let new: Vec<_> = new.map(|path| (self.known_ancestor(path), path.clone())).collect();
+        let unlistable = Unlistable::among(&*self.conn, &new).await;
+        let mut public = Vec::new();
+        for change in changes {
+            match change {
+                Change::Created(path, node) | Change::Updated(path, node)
+                    if !self.sent.contains(&path) =>
+                {
+                    match unlistable.above(&self.known_ancestor(&path), &path) {
+                        None => {
+                            self.sent.insert(path.clone());
+                            public.push(Change::Created(path, node));
+                        }
+                        Some((_, ErrorKind::NoAuth | ErrorKind::NoNode)) => {}
+                        Some(_) => return None,
+                    }
+                }
+                Change::Deleted(path) => public.extend(self.sent.take(&path).map(Change::Deleted)),
+                Change::Reset(root) => {
+                    self.sent.retain(|path| !path.is_in(&root));
+                    public.push(Change::Reset(root));
+                }
+                change => public.push(change),
+            }
+        }
+        Some(public)
+    }
+}
+
+/// Returns the names of the cells in which `pattern` can match. `/zk` stands for all cells.
+pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec<String>> {
+    let is_covered = |cell: &ZkPath| {
+        pattern.as_str() == Cells::PREFIX || pattern.matches(cell) || pattern.matches_below(cell)
+    };
+    let local = app.site.cells().local().ok().map(|_| CellName::local());
+    let mut names = pattern.as_str().split('/').nth(2).unwrap_or_default().split(['{', ',', '}']);
+    let is_local_named = names.any(|name| name == CellName::local().as_str());
+    let known = app.site.cells().listed().into_iter().chain(local.filter(|_| is_local_named));
+    let cells: Vec<String> = known
+        .filter(|cell| is_covered(&Cells::path_of(cell)))
+        .map(|cell| cell.to_string())
+        .collect();
+    if cells.is_empty() {
+        let why = "matches no cell; expected a pattern such as /zk/*/app";
+        return Err(failure(StatusCode::NOT_FOUND, format!("{} {why}", pattern.as_str())));
+    }
+    Ok(cells)
+}
+
+/// Sends the nodes that match a pattern, and then each change, as server-sent events.
+///
+/// The stream ends if a cell fails while a new node is checked. A new stream starts with all nodes.
+pub(super) async fn watch(
+    State(app): State<AppState>,
+    client: HttpClient,
+    Source(source): Source,
+    Params(PatternQuery { pattern }): Params<PatternQuery>,
+) -> Reply<Response> {
+    let slot = app.streams.reserve(client)?;
+    let conn = source.uncached.clone();
+    let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
+    let changes = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
+    let batches = changes.map_err(|err| error_reply(&err))?.ready_chunks(MAX_PATHS);
+    let public = PublicChanges { conn, pattern, sent: BTreeSet::new() };
+    let batches = stream::unfold((batches, public), |(mut batches, mut public)| async move {
+        let changes = public.filter(batches.next().await?).await?;
+        Some((stream::iter(changes), (batches, public)))
+    });
+    let events = batches.flatten().map(move |change| {
+        // The closure holds the slot and the source until the client closes the stream.
+        let _ = (&slot, Arc::strong_count(&source));
+        let path = change.path().as_str();
+        let (event, body) = match &change {
+            Change::Created(_, node) | Change::Updated(_, node) => {
+                let (key, text) = data(&node.data);
+                let name =
+                    if matches!(change, Change::Created(..)) { "created" } else { "updated" };
+                (name, json!({ "path": path, key: text, "stat": node.stat }))
+            }
+            Change::Deleted(_) => ("deleted", json!({ "path": path })),
+
+            Change::State(_, state) => ("state", json!({ "path": path, "state": state.name() })),
+            // `Reset`. It makes the client read again, which is right for any other change, too.
+            _ => ("reset", json!({ "path": path })),
+        };
+        Event::default().event(event).data(body.to_string())
+    });
+    Ok(respond(events))
+}
+
+/// Streams lists of the changed paths at, above and below `path`. A `pattern` stands for the path before its first
+/// wildcard in each of its cells, so that events reveal nothing about names that the client may not list.
+///
+/// Any node below a listed path may have changed, too. The first event lists the watched paths, because
+/// anything may have changed before. A path below a private or deleted node is replaced by that node.
+///
+/// No event covers a cell that is not watched: it is down, or has no persistent watches. Then the first event
+/// lists only the other cells, if there are any. `status` events say which cells are watched.
+pub(super) async fn changes(
+    State(app): State<AppState>,
+    client: HttpClient,
+    Source(source): Source,
+    Extension(user): Extension<HttpUser>,
+    Params(query): Params<ChangesQuery>,
+) -> Reply<Response> {
+    let slot = app.streams.reserve(client)?;
+    let tops = match (query.path, query.pattern) {
+        (Some(path), None) => vec![ZkPath::new(path).map_err(|err| error_reply(&err))?],
+        (None, Some(pattern)) => {
+            let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
+            let top =
+                |cell: String| pattern.extend_to_wildcard(ZkPath::root().child("zk").child(&cell));
+            cells_of(&app, &pattern)?.into_iter().map(top).collect()
+        }
+        (None, None) if query.status => Vec::new(),
+        _ => return Err(failure(StatusCode::BAD_REQUEST, "expected either path or pattern")),
+    };
+    let known: Vec<ZkPath> = app.site.cells().known().iter().map(Cells::path_of).collect();
+    // One path for each cell.
+    let parts = tops.iter().flat_map(|top| match Cells::cell_of(top) {
+        Ok(_) => vec![top.clone()],
+        Err(_) => known.iter().filter(|cell| cell.is_in(top)).cloned().collect(),
+    });
+    let parts: Vec<ZkPath> = parts.collect();
+    let status = query.status.then(|| status_events(app, user, source.clone(), parts.clone()));
+    let changes = ChangedPaths { receiver: source.changes.subscribe(), source, tops, _slot: slot };
+    let first = changes.first(parts).into_stream();
+    let later = stream::unfold(changes, async |mut changes| Some((changes.next().await?, changes)));
+    let changed = first.filter(|paths| ready(!paths.is_empty())).chain(later).map(|changed| {
+        let paths: Vec<&str> = changed.iter().map(ZkPath::as_str).collect();
+        Event::default().event("changed").data(json!(paths).to_string())
+    });
+    Ok(respond(stream::select(changed, stream::iter(status).flatten())))
+}
+
+/// Sends the state of all cells, and which of `parts` are watched: at once, after each change, and each second.
+fn status_events(
+    app: AppState,
+    user: HttpUser,
+    source: Arc<HttpSource>,
+    parts: Vec<ZkPath>,
+) -> impl Stream<Item = Event> {
+    let changes = stream::unfold(app.site.fleet.changed.subscribe(), async |mut changed| {
+        // Either way, an event is due.
+        let _ = timeout(STATUS_INTERVAL, changed.changed()).await;
+        Some(((), changed))
+    });
+    stream::once(ready(())).chain(changes).map(move |()| {
+        let watched = parts.iter().filter(|part| source.conn.is_watched(part));
+        let mut status = cells::status(&app.site, &user);
+        status["watched"] = watched.filter_map(|part| part.components().nth(1)).collect();
+        Event::default().event("status").data(status.to_string())
+    })
+}
+
+/// The changes at, above and below `tops`.
+struct ChangedPaths {
+    receiver: broadcast::Receiver<ZkPath>,
+    /// An unused source would be dropped with its watches.
+    source: Arc<HttpSource>,
+    tops: Vec<ZkPath>,
+    _slot: Slot,
+}
+
+impl ChangedPaths {
+    /// Starts the watches of the cells of `parts`. If one starts later, an event names its cell.
+    fn first(&self, parts: Vec<ZkPath>) -> impl Future<Output = Vec<ZkPath>> + use<> {
+        let conn = self.source.conn.clone();
+        let tops = self.tops.clone();
+        async move {
+            // The result is checked below.
+            let _ = timeout(WATCH_TIMEOUT, join_all(parts.iter().map(|it| conn.watched(it)))).await;
+            let (watched, others): (Vec<_>, Vec<_>) =
+                parts.into_iter().partition(|it| conn.is_watched(it));
+            if others.is_empty() { tops } else { watched }
+        }
+    }
+
+    /// Adds a path to `changed` with the top that it concerns. `None` stands for missed events.
+    fn add(&self, changed: &mut BTreeSet<(ZkPath, ZkPath)>, path: Option<ZkPath>) {
+        for top in &self.tops {
+            if path.as_ref().is_none_or(|path| path.is_in(top) || top.is_in(path)) {
+                let named = path.as_ref().filter(|_| changed.len() < MAX_CHANGED).unwrap_or(top);
+                changed.insert((top.clone(), named.clone()));
+            }
+        }
+    }
+
+    async fn next(&mut self) -> Option<Vec<ZkPath>> {
+        let mut changed = BTreeSet::new();
+        while changed.is_empty() {
+            match self.receiver.recv().await {
+                Err(RecvError::Closed) => return None,
+                path => self.add(&mut changed, path.ok()),
+            }
+        }
+        sleep(BATCH_WINDOW).await;
+        // Not more than have arrived: the cell may be faster than this loop.
+        for _ in 0..self.receiver.len() {
+            match self.receiver.try_recv() {
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+                path => self.add(&mut changed, path.ok()),
+            }
+        }
+        let changed = Vec::from_iter(changed);
+        let unlistable = Unlistable::among(&*self.source.uncached, &changed).await;
+        let public = changed.iter().map(|(top, path)| match unlistable.above(top, path) {
+            Some((ancestor, _)) => ancestor.clone(),
+            None => path.clone(),
+        });
+        Some(Vec::from_iter(public.collect::<BTreeSet<_>>()))
+    }
+}
