@@ -70,7 +70,7 @@ pub mod tree {
         Batch, COUNTER_STEP, attribute_error, counter_step, send_batch, send_one,
         write as write_in_batches,
     };
-    pub use crate::tree::create::ensure_pinned_path;
+    pub use crate::tree::create::ensure_path_pinned;
     pub use crate::tree::cut::{INTERRUPTED, Tracker, Value, some_of};
     pub use crate::tree::diff::{
         check_root_identity, common_scope, compared_scope, no_acls, pairs, root_identity,
@@ -88,7 +88,7 @@ pub mod tree {
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
     };
-    pub use crate::tree::remove::remove_pinned;
+    pub use crate::tree::remove::remove_all_pinned;
     pub use crate::tree::scan::{get_all, scan_all};
     pub use crate::tree::stats::{is_large, stats, stats_by_size};
     pub use crate::tree::walk::depth_first;

@@ -138,12 +138,12 @@ pub fn ensure_path(
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(ENSURE_PATH))?;
-        ensure_pinned_path(conn, &TreePin::default(), &path).await
+        ensure_path_pinned(conn, &TreePin::default(), &path).await
     }
 }
 
 /// Like [`ensure_path`], for the tree of `pin`.
-pub async fn ensure_pinned_path(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
+pub async fn ensure_path_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
     lost_write::repeat(|| create_if_missing(conn, pin, path)).await
 }
 

@@ -57,12 +57,12 @@ pub fn remove_all(
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
-        remove_pinned(conn, &pin, &path).await
+        remove_all_pinned(conn, &pin, &path).await
     }
 }
 
 /// Like [`remove_all`], with a `pin` that was taken at `path`.
-pub async fn remove_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<usize> {
+pub async fn remove_all_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<usize> {
     let mut tally = Tally::default();
     let mut interruptions = 0;
     loop {

@@ -8,7 +8,7 @@ use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
 use zkcells::tree::Entry;
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{
-    Batch, TreePin, attribute_error, counter_step, ensure_pinned_path, get_all, remove_pinned,
+    Batch, TreePin, attribute_error, counter_step, ensure_path_pinned, get_all, remove_all_pinned,
     send_batch, send_one,
 };
 use zkcells::{
@@ -144,7 +144,7 @@ pub(super) async fn send_run(
 async fn create_cell_root(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
     match path.parent().filter(|parent| is_cell(parent) || is_cell(path)) {
         Some(parent) if conn.exists(&parent).await?.is_none() => {
-            ensure_pinned_path(conn, pin, &parent).await
+            ensure_path_pinned(conn, pin, &parent).await
         }
         _ => Ok(()),
     }
@@ -211,10 +211,10 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
             pin.send(conn, Request::new(op, before.path.clone()))
         }
         (Edit::DeleteAll { path, .. }, _) => {
-            // The subtree is pinned first, so that the check covers the session to which its deletes are bound.
+            // Pin the subtree before `sync`, so that `sync` verifies the session that sends the deletes.
             let subtree = TreePin::take(conn, path).await?;
             pin.sync(conn, path).await?;
-            return if_exists(remove_pinned(conn, &subtree, path).await).map(|_| None);
+            return if_exists(remove_all_pinned(conn, &subtree, path).await).map(|_| None);
         }
         _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
     };

@@ -674,10 +674,11 @@ async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_n
 
 #[tokio::test]
 async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
+    const AFTER_LAST_REQUEST: usize = 20;
     let jobs = path("a", "jobs");
     for is_create in [true, false] {
         // The address switches before this request of the rollout.
-        for switch_at in 0..8 {
+        for switch_at in 0..=AFTER_LAST_REQUEST {
             let first = Arc::new(fleet().await);
             let second = Arc::new(MemoryConn::new());
             // Its nodes get other zxids, and its session another id.
@@ -697,13 +698,18 @@ async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
             rollout.set_pin(cell, pin);
             let other = second.clone();
             let mut requests = 0;
-            let conn = Intercept::new(first).on(move |request| {
+            let conn = Intercept::new(first.clone()).on(move |request| {
                 requests += 1;
                 (requests > switch_at).then(|| other.call(request.clone()))
             });
             let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
             let after = tree::walk(&second, "/").await.unwrap();
             assert_eq!(after, before, "{cell} {switch_at}: {report:?}");
+            if switch_at == AFTER_LAST_REQUEST {
+                assert!(report.failure.is_none(), "{cell}: {report:?}");
+                let written = if is_create { &new } else { &jobs };
+                assert_eq!(first.exists(written).await.unwrap().is_some(), is_create);
+            }
         }
     }
 }
