@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::fault::OpKind;
 use zkcells_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
@@ -472,6 +473,30 @@ async fn an_undo_restores_data_after_later_acls_and_deletes_were_undone() {
     fleet.ok("node=/zk/a/app/config; zk set $node []
         zk acl add ip:10.0.0.1:r $node; zk acl add ip:10.0.0.2:r $node; zk rm $node
         for change in 4 3 2 1; do zk undo $change --yes; done");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_restore_a_secret_after_a_later_undo_has_left_the_new_acl() {
+    let fleet = Fleet::start().await;
+    let stdout = fleet.ok(r#"echo ann:word > ann; export ZK_AUTH=digest:ann ZK_JOURNAL=off
+        node=/zk/a/app/config; source=/zk/b/app/dir
+        zk set $node '{"key":"secret","a":1,"b":1}'; zk acl set auth::rwa,ip:10.0.0.1:r $node
+        zk set $source '{"key":"none","a":2,"b":1}'; zk acl set auth::rwa,ip:10.0.0.2:r $source
+        export ZK_JOURNAL=journal; zk patch $node key=none; zk sync $source $node --yes
+        ZK_JOURNAL=off zk patch $node b=2; zk undo 2 --yes || true
+        zk undo 1 --yes 2>&1 | grep 'ACL has been changed'; zk cat $node"#);
+    assert!(stdout.ends_with(r#"{"key":"none","a":1,"b":2}"#), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn earlier_changes_are_undone_after_a_node_was_restored_in_two_writes() {
+    let fleet = Fleet::start().await;
+    std::fs::write(fleet.workdir.dir.join("large"), vec![b'x'; MAX_REQUEST - 50]).unwrap();
+    fleet.ok(
+        "node=/zk/a/app/dir/leaf; zk cp large $node; zk acl add ip:10.0.0.1:r $node; zk rm $node
+        for change in 3 2 1; do zk undo $change --yes; done",
+    );
     assert!(fleet.is_unchanged());
 }
 

@@ -6,7 +6,6 @@
 //! The journal is a directory with a file `NUMBER.jsonl` for each change. A file is only appended to. Without an ending,
 //! it is in use if it is locked, and otherwise its process was interrupted.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write};
@@ -19,7 +18,7 @@ use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{AclVersion, Edit, EditState, Plan, Rollout, RolloutEvent, key_of};
+use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, key_of};
 
 const FORMAT: u32 = 3;
 const MAX_FILES: usize = 1000;
@@ -436,8 +435,6 @@ impl Journal {
         let may_restore = is_restoring || listed.ending != Some(Ending::Done);
         let Some(file) = File::open(&path).ok().filter(|_| may_restore) else { return };
         let mut old_czxids = HashMap::new();
-        let restored_acls =
-            LazyCell::new(|| self.replaced_acls(listed.header.undoes.unwrap_or(id)));
         // Without these receipts, the nodes are only left as they are.
         let _ = read_lines(&file, &path, |line| match line {
             Line::Edit(Edit::Delete(node) | Edit::Create(node)) => {
@@ -447,14 +444,7 @@ impl Journal {
             Line::Event(RolloutEvent::Wrote(receipts)) if is_restoring => {
                 earlier.rollout.accept(&receipts);
                 for receipt in receipts {
-                    let key = key_of(receipt.path());
-                    let old_czxid = old_czxids.get(&key);
-                    if receipt.is_of_acl() || old_czxid.is_some() {
-                        earlier
-                            .rollout
-                            .note_restored_acl(&receipt, restored_acls.get(&key).copied());
-                    }
-                    let Some(old) = old_czxid else { continue };
+                    let Some(old) = old_czxids.get(&key_of(receipt.path())) else { continue };
                     for tree in earlier.trees.values_mut() {
                         tree.identity.add_successor(receipt.path(), *old, receipt.czxid());
                     }
@@ -462,22 +452,6 @@ impl Journal {
             }
             _ => {}
         });
-    }
-
-    /// Returns the ACLs that the change `id` has replaced or deleted, by [`key_of`] their paths.
-    fn replaced_acls(&self, id: u64) -> HashMap<u64, AclVersion> {
-        let mut acls = HashMap::new();
-        let path = self.path(id);
-        let Ok(file) = File::open(&path) else { return acls };
-        // Without these ACLs, the data of their nodes is only left as it is.
-        let _ = read_lines(&file, &path, |line| {
-            if let Line::Edit(edit @ (Edit::SetAcl { before, .. } | Edit::Delete(before))) = &line
-                && !edit.is_later_acl()
-            {
-                acls.entry(key_of(before.path.as_str())).or_insert(AclVersion::of(before));
-            }
-        });
-        acls
     }
 }
 

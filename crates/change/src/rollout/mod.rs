@@ -28,6 +28,7 @@
 //! Other clients always win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
 //! version that the plan saw. Each write is then conditional on that version. A write is rolled back only if this
 //! rollout was the last to write the node, or by field, if others have only changed other fields of its data.
+//! Old data is restored only under the ACL that the node had when its data was replaced.
 //!
 //! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
@@ -71,9 +72,8 @@ pub(crate) use self::plan::key_of;
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
-    missing_ancestors, plan_change, plan_create, plan_removal, read_with_acl,
+    add_acls_to_sets, missing_ancestors, plan_change, plan_create, plan_removal, read_with_acl,
 };
-pub(crate) use self::progress::AclVersion;
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
@@ -310,28 +310,27 @@ impl Rollout {
                     progress.set_states(edits, *state);
                 }
             }
-            RolloutEvent::Wrote(receipts) => self.accept(receipts),
+            RolloutEvent::Wrote(receipts) => {
+                for receipt in receipts {
+                    if let Some(progress) = self.progress_of(receipt.cell()) {
+                        progress.accept(receipt);
+                    }
+                }
+            }
             RolloutEvent::Named { cell, edit, path } => self.plan.name(*cell, *edit, path),
             RolloutEvent::Checked(cells) => self.checked = *cells,
             RolloutEvent::RollingBack => self.is_rolling_back = true,
         }
     }
 
-    /// Treats the writes with these receipts as its own.
+    /// Accepts the writes of a later undo or rollback, which have these `receipts`, in place of its own.
     ///
     /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
     pub(crate) fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
             if let Some(progress) = self.progress_of(receipt.cell()) {
-                progress.accept(receipt);
+                progress.accept_later(receipt);
             }
-        }
-    }
-
-    /// Notes that the create or the ACL change of a later rollout with `receipt` has restored the ACL `earlier`.
-    pub(crate) fn note_restored_acl(&mut self, receipt: &Receipt, earlier: Option<AclVersion>) {
-        if let Some(progress) = self.progress_of(receipt.cell()) {
-            progress.note_restored_acl(receipt, earlier);
         }
     }
 

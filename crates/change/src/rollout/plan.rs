@@ -26,7 +26,7 @@ pub enum Edit {
     Create(Entry),
     /// Replaces the data of a node.
     Set {
-        /// The node as the plan saw it.
+        /// The node as the plan saw it. If its ACL is empty, any write of the ACL by others prevents a rollback.
         before: Entry,
         /// The new data.
         data: Bytes,
@@ -267,6 +267,11 @@ impl Plan {
     /// Returns the cells that have edits, and those that were [put first](Self::put_first).
     pub fn cells(&self) -> &[CellPlan] {
         &self.cells
+    }
+
+    /// Returns the edits of each cell, so that details can be added to them.
+    pub(super) fn edits_mut(&mut self) -> impl Iterator<Item = &mut Edits> {
+        self.cells.iter_mut().map(|cell| &mut cell.edits)
     }
 
     /// Returns all edits, cell by cell. For errors, see [`Edits`].

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use zkcells::tree::{self, Entry, ScanOptions};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::{BatchReader, Window, is_same_acl_version};
@@ -10,8 +11,8 @@ use zkcells::{
     Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Node, Read, ReadReply, Result, ZkPath,
 };
 
-use super::apply::read_acls;
-use super::{Edit, OPERATION, Plan};
+use super::apply::{read_acl, read_acls};
+use super::{Edit, Edits, OPERATION, Plan};
 
 /// Returns the edits for what [`retry_change`](zkcells::change::retry_change) would do now.
 ///
@@ -31,11 +32,16 @@ pub async fn plan_change<D: Into<Bytes>>(
     path: &ZkPath,
     compute: impl FnOnce(Option<&Node>) -> Result<Option<D>>,
 ) -> Result<Vec<Edit>> {
-    let node = if_exists(conn.get(path).await)?;
+    let (node, with_acl) = tokio::join!(conn.get(path), read_acl(conn, path.clone()));
+    let node = if_exists(node)?;
     let Some(data) = compute(node.as_ref())?.map(Into::into) else { return Ok(Vec::new()) };
     match node {
         Some(node) if node.data == data => Ok(Vec::new()),
-        Some(node) => Ok(vec![Edit::Set { before: Entry::without_acl(path.clone(), node), data }]),
+        Some(node) => {
+            let mut before = Entry::without_acl(path.clone(), node);
+            adopt_acl(&mut before, with_acl);
+            Ok(vec![Edit::Set { before, data }])
+        }
         None => plan_create(conn, path, data, &CreateOptions::default()).await,
     }
 }
@@ -173,6 +179,70 @@ impl Removal {
     pub(crate) fn finish(mut self) -> Plan {
         self.leave_until(None);
         self.plan
+    }
+}
+
+/// Reads the ACLs that the nodes of the [`Edit::Set`]s of `plan` lack. A rollback compares them before it restores data.
+///
+/// An ACL stays empty if it cannot be read, or if it has changed since its node was read.
+///
+/// # Errors
+///
+/// See [`Edits`].
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn add_acls_to_sets(conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
+    let mut cells = Vec::new();
+    for edits in plan.edits_mut().filter(|edits| edits.counts().contains_key("set")) {
+        cells.push(add_acls_to_cell(conn, edits));
+    }
+    try_join_all(cells).await.map(drop)
+}
+
+async fn add_acls_to_cell(conn: &dyn Conn, edits: &mut Edits) -> Result<()> {
+    if let Some(page) = edits.only_page() {
+        add_acls_to_page(conn, page).await;
+        return Ok(());
+    }
+    let lacks_acl = |edit| matches!(edit, Ok(Edit::Set { before, .. }) if before.acl.is_empty());
+    if !edits.without_creates().any(lacks_acl) {
+        return Ok(());
+    }
+    let mut completed = Edits::default();
+    for page in edits.pages() {
+        let mut page = page?;
+        add_acls_to_page(conn, &mut page.edits).await;
+        for edit in page.edits {
+            completed.push(edit);
+        }
+    }
+    *edits = completed;
+    Ok(())
+}
+
+async fn add_acls_to_page(conn: &dyn Conn, edits: &mut [Edit]) {
+    let mut lacking = Vec::new();
+    for edit in edits {
+        if let Edit::Set { before, .. } = edit
+            && before.acl.is_empty()
+        {
+            lacking.push(before);
+        }
+    }
+    let found = read_acls(conn, &lacking).await;
+    for (node, found) in lacking.into_iter().zip(found) {
+        adopt_acl(node, found);
+    }
+}
+
+/// Gives `node` the ACL that a separate read has `found`, unless that ACL belongs to another time.
+fn adopt_acl(node: &mut Entry, found: Result<Entry>) {
+    if let Ok(found) = found
+        && is_same_acl_version(&node.stat, &found.stat)
+    {
+        node.acl = found.acl;
     }
 }
 

@@ -1,11 +1,11 @@
 //! What a rollout knows about its own writes, and how it recognizes them in a node.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
-use zkcells::unstable::tree::TreePin;
+use zkcells::unstable::tree::{TreePin, is_same_acl_version};
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 
@@ -13,6 +13,9 @@ use super::left::Left;
 use super::plan::{cell_name, key_of};
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::merge;
+
+/// The most bytes of data with which a create is always one write.
+const MAX_SMALL_DATA: usize = MAX_REQUEST / 2;
 
 /// How far one edit has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,19 +80,6 @@ enum WrittenVersion {
     Acl(i32),
 }
 
-/// Identifies an ACL that the node at some path has had. An earlier ACL is less than a later one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct AclVersion {
-    czxid: i64,
-    aversion: i32,
-}
-
-impl AclVersion {
-    pub(crate) fn of(node: &Entry) -> Self {
-        AclVersion { czxid: node.stat.czxid, aversion: node.stat.aversion }
-    }
-}
-
 impl Receipt {
     /// Returns the receipt for the write that gave the node with this `czxid` its data `version`.
     pub(super) fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
@@ -119,10 +109,6 @@ impl Receipt {
         self.czxid
     }
 
-    pub(crate) fn is_of_acl(&self) -> bool {
-        matches!(self.version, WrittenVersion::Acl(_))
-    }
-
     pub(super) fn cell(&self) -> &str {
         cell_name(&self.path)
     }
@@ -135,11 +121,10 @@ pub(super) struct CellProgress {
     cell: usize,
     /// One entry for each edit.
     pub(super) states: Vec<EditState>,
-    /// The keys of the receipts.
+    /// The keys of the receipts of this rollout.
     receipts: HashSet<u64>,
-    /// For each ACL that a later undo or rollback has written, the earlier ACL that it restores, if that is known.
-    /// It is keyed by [`key_of`] a path and an [`AclVersion`].
-    restored_acls: HashMap<u64, Option<AclVersion>>,
+    /// The keys of the receipts of later undos and rollbacks. These may have restored what another client has written.
+    later_receipts: HashSet<u64>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
@@ -171,7 +156,7 @@ impl CellProgress {
             cell,
             states,
             receipts: HashSet::new(),
-            restored_acls: HashMap::new(),
+            later_receipts: HashSet::new(),
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
@@ -208,18 +193,13 @@ impl CellProgress {
         self.receipts.insert(key_of(receipt));
     }
 
-    /// Notes that the create or the ACL change with `receipt` has restored the ACL `earlier`.
-    pub(super) fn note_restored_acl(&mut self, receipt: &Receipt, earlier: Option<AclVersion>) {
-        let aversion = match receipt.version {
-            WrittenVersion::Acl(aversion) => aversion,
-            WrittenVersion::Data(_) => 0,
-        };
-        let written = AclVersion { czxid: receipt.czxid, aversion };
-        self.restored_acls.insert(key_of((receipt.path(), written)), earlier);
+    pub(super) fn accept_later(&mut self, receipt: &Receipt) {
+        self.later_receipts.insert(key_of(receipt));
     }
 
     fn has(&self, receipt: Receipt) -> bool {
-        self.receipts.contains(&key_of(receipt))
+        let key = key_of(receipt);
+        self.receipts.contains(&key) || self.later_receipts.contains(&key)
     }
 
     pub(super) fn set_states(&mut self, edits: &[usize], state: EditState) {
@@ -280,28 +260,19 @@ impl CellProgress {
             || (node.stat.aversion == 0 && self.has_created(node))
     }
 
-    /// Whether the create of `node` has a receipt.
+    /// Whether the create of `node` has a receipt. If a create takes two writes, only the second has a receipt.
     pub(super) fn has_created(&self, node: &Entry) -> bool {
-        [node.stat.czxid, 0]
-            .into_iter()
-            .any(|czxid| self.has(Receipt::of_data(&node.path, czxid, 0)))
+        let has = |czxid, version| self.has(Receipt::of_data(&node.path, czxid, version));
+        let czxid = node.stat.czxid;
+        // The data of `node` may not have been read.
+        let is_large = usize::try_from(node.stat.data_length).is_ok_and(|it| it > MAX_SMALL_DATA);
+        has(czxid, 0) || has(0, 0) || (is_large && has(czxid, 1))
     }
 
-    /// Whether `node` has the ACL that it had as `before`, or one that this rollout has written.
-    ///
-    /// A later undo may have restored such an ACL. But it may also have restored one that another client has set.
+    /// Whether the `Stat` of `node` shows the ACL that it had as `before`, or an ACL that this rollout has written itself.
     pub(super) fn has_known_acl(&self, before: &Entry, node: &Entry) -> bool {
-        let path = &node.path;
-        let restored = |version| self.restored_acls.get(&key_of((path.as_str(), version)));
-        let mut version = AclVersion::of(node);
-        while version != AclVersion::of(before) {
-            match restored(version).or_else(|| restored(AclVersion { czxid: 0, ..version })) {
-                Some(Some(earlier)) if *earlier < version => version = *earlier,
-                Some(_) => return false,
-                None => return self.has(Receipt::of_acl(path, version.czxid, version.aversion)),
-            }
-        }
-        true
+        let receipt = Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion);
+        is_same_acl_version(&before.stat, &node.stat) || self.receipts.contains(&key_of(receipt))
     }
 
     /// Like [`is_as_planned`], with two more conditions.
@@ -333,7 +304,7 @@ pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
 
 /// Whether the create of `new` may take two writes.
 pub(super) fn is_large(new: &Entry) -> bool {
-    new.data.len() > MAX_REQUEST / 2
+    new.data.len() > MAX_SMALL_DATA
 }
 
 /// Whether `node` was created without data, and has not been set.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use zkcells::tree::{Entry, Versions};
-use zkcells::unstable::tree::is_open;
+use zkcells::unstable::tree::{is_open, is_same_acl_version};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read};
@@ -52,6 +52,8 @@ pub(super) struct CellReversal {
     last_acls: BTreeMap<ZkPath, Edit>,
     /// The nodes whose ACL edits have been visited, so that `left` knows if they have another ACL.
     checked_acls: HashSet<u64>,
+    /// The result of [`acls_before_sets`].
+    acls_before_sets: HashMap<u64, Vec<Acl>>,
     /// How many children of each node `plan` deletes, and how many it creates.
     deleted_children: HashMap<u64, i32>,
     created_children: HashMap<u64, u32>,
@@ -77,6 +79,7 @@ pub(super) async fn plan(
         return Ok(reversal);
     }
     progress.unreachable.clone().map_or(Ok(()), Err)?;
+    reversal.acls_before_sets = acls_before_sets(edits)?;
     for page in edits.pages().rev() {
         reversal.add_page(conn, &page?, progress).await?;
     }
@@ -85,6 +88,27 @@ pub(super) async fn plan(
         reversal.plan.push(edit);
     }
     Ok(reversal)
+}
+
+/// Returns the ACLs that `edits` give to nodes before they replace their data, by [`key_of`] their paths.
+fn acls_before_sets(edits: &Edits) -> Result<HashMap<u64, Vec<Acl>>> {
+    let mut before_sets = HashMap::new();
+    if !["acl", "set"].iter().all(|name| edits.counts().contains_key(name)) {
+        return Ok(before_sets);
+    }
+    let mut written = HashMap::new();
+    for edit in edits.without_creates() {
+        match edit? {
+            Edit::SetAcl { before, acl } => {
+                written.insert(key_of(&before.path), acl);
+            }
+            Edit::Set { before, .. } => {
+                before_sets.extend(written.remove_entry(&key_of(&before.path)));
+            }
+            _ => {}
+        }
+    }
+    Ok(before_sets)
 }
 
 /// Returns the positions of the `edits` that need no further attempt, because their nodes are not `left`.
@@ -104,15 +128,16 @@ pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> R
     Ok(finished)
 }
 
-/// Adds the ACLs of the nodes that exist in the place of deleted ones, and of created ones, so that their deletes can be
-/// undone.
-async fn add_acls_of_new_nodes(
+/// Gives `nodes` the ACLs that the reversal compares, and that an undo of its writes needs.
+///
+/// An ACL is read only if it does not follow from the edit.
+async fn add_present_acls(
     conn: &dyn Conn,
     edits: &[(&Edit, EditState)],
     nodes: &mut [Result<Option<Entry>>],
     evidence: Evidence,
 ) {
-    let mut new = Vec::new();
+    let mut unknown = Vec::new();
     for ((edit, state), node) in edits.iter().zip(nodes) {
         let Ok(Some(node)) = node else { continue };
         // A promotion or a restore resets ACL versions.
@@ -121,15 +146,22 @@ async fn add_acls_of_new_nodes(
             && evidence != Evidence::Content;
         let is_literal = |acl: &[Acl]| !acl.is_empty() && acl.iter().all(|it| it.scheme != "auth");
         match edit {
-            Edit::Delete(before) if before.stat.czxid != node.stat.czxid => new.push(node),
+            Edit::Delete(before) if before.stat.czxid != node.stat.czxid => unknown.push(node),
             Edit::Create(planned) if has_first_acl && is_literal(&planned.acl) => {
                 node.acl.clone_from(&planned.acl);
             }
-            Edit::Create(_) => new.push(node),
+            Edit::Set { before, .. }
+                if evidence != Evidence::Content
+                    && !before.acl.is_empty()
+                    && is_same_acl_version(&before.stat, &node.stat) =>
+            {
+                node.acl.clone_from(&before.acl);
+            }
+            Edit::Create(_) | Edit::Set { .. } => unknown.push(node),
             _ => {}
         }
     }
-    add_acls(conn, new).await;
+    add_acls(conn, unknown).await;
 }
 
 /// Returns the ACL under which the children of `node` can be created, if its own lets no client do that.
@@ -175,7 +207,7 @@ impl CellReversal {
         let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
         let mut nodes = nodes?;
         self.missing = missing;
-        add_acls_of_new_nodes(conn, &needed, &mut nodes, progress.evidence).await;
+        add_present_acls(conn, &needed, &mut nodes, progress.evidence).await;
         for ((edit, state), node) in needed.into_iter().zip(nodes) {
             let is_there = match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
@@ -234,6 +266,10 @@ impl CellReversal {
         let node = match node {
             Ok(Some(node)) if is_applied_acl => Some(node),
             Ok(node) if is_as_planned(edit, node.as_ref()) => {
+                // In another tree, the `Stat` may match by chance, so the ACL has yet to be compared.
+                if matches!(edit, Edit::SetAcl { .. }) && !edit.is_later_acl() {
+                    self.checked_acls.remove(&key_of(path));
+                }
                 return self.resume_temporary_acl(edit, node);
             }
             Ok(node) => node,
@@ -276,15 +312,13 @@ impl CellReversal {
                 if !is_own {
                     self.left.note_other_data(path);
                 }
-                let has_known_acl = by_content
-                    || progress.has_known_acl(before, &node)
-                    || self.checked_acls.contains(&key_of(path));
+                let has_old_acl = self.has_old_acl(before, &node, progress);
                 // A client that has written the same data again wants it to stay.
                 let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
                 let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
                 match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
                     Some(data) if data == node.data && !is_own => {}
-                    Some(_) if !has_known_acl => self.leave(edit, state, CHANGED_ACL),
+                    Some(_) if !has_old_acl => self.leave(edit, state, CHANGED_ACL),
                     Some(data) => {
                         self.push(edit, Edit::Set { before: node, data });
                     }
@@ -339,6 +373,23 @@ impl CellReversal {
             }
             _ => {}
         }
+    }
+
+    /// Whether the data of `before` would be restored to `node` under an ACL that this data has had.
+    fn has_old_acl(&self, before: &Entry, node: &Entry, progress: &CellProgress) -> bool {
+        let key = key_of(&node.path);
+        // The inverse of a later edit restores the ACL first. If it cannot, `left` forbids the write of the data.
+        if self.checked_acls.contains(&key) {
+            return true;
+        }
+        let by_content = progress.evidence == Evidence::Content;
+        if !by_content && progress.has_known_acl(before, node) {
+            return true;
+        }
+        let has = |acl: &[Acl]| !acl.is_empty() && is_stored_acl(acl, &node.acl);
+        let may_be_own = by_content || progress.has_acl_receipt(node);
+        has(&before.acl)
+            || (may_be_own && self.acls_before_sets.get(&key).is_some_and(|it| has(it)))
     }
 
     fn add_unconditional(&mut self, edit: &Edit, state: EditState) {

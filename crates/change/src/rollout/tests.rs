@@ -652,6 +652,41 @@ async fn data_is_neither_written_nor_restored_under_another_acl() {
 }
 
 #[tokio::test]
+async fn data_is_restored_by_content_only_under_the_acl_under_which_it_was_replaced() {
+    for sets_acl_first in [false, true] {
+        let conn = fleet().await;
+        let node = path("a", "config");
+        let mut edits = vec![set(&conn, &node, "public").await];
+        if sets_acl_first {
+            let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+            edits.insert(0, Edit::SetAcl { before, acl: numbered_acl(1) });
+        }
+        let mut rollout = run(&conn, edits).await;
+        rollout.set_evidence("a", Evidence::Content);
+        let (own_acl, _) = conn.acl(&node).await.unwrap();
+        for (acl, data) in [(numbered_acl(2), "public"), (own_acl, "a")] {
+            conn.set_acl(&node, acl, Version::Any).await.unwrap();
+            rollout.roll_back(&conn, &Unsupervised).await;
+            assert_eq!(conn.get(&node).await.unwrap().data, data, "{sets_acl_first}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn sets_get_their_acls_in_plans_of_any_size() {
+    let conn = fleet().await;
+    let edit = set(&conn, &path("a", "config"), "new").await;
+    let mut lacking = edit.clone();
+    let Edit::Set { before, .. } = &mut lacking else { unreachable!() };
+    assert_eq!(std::mem::take(&mut before.acl), Acl::open());
+    for length in [1, 10] {
+        let mut plan = Plan::from_iter(vec![lacking.clone(); length]);
+        add_acls_to_sets(&conn, &mut plan).await.unwrap();
+        assert!(plan.has_same_edits(&Plan::from_iter(vec![edit.clone(); length])));
+    }
+}
+
+#[tokio::test]
 async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_next() {
     for number in 0..3 {
         let conn = fleet().await;

@@ -320,13 +320,12 @@ impl Pass<'_> {
         let mut open = OpenNode { path, counter, counter_lag, last_acl: None };
         let skip = match target {
             None => self.create(&mut open, source, needs, may_open).await?,
-            Some(mut target) => {
+            Some(target) => {
                 let mut skip = None;
                 if acl_differs {
                     skip = self.set_acl(&mut open, &target, source.acl, needs, may_open).await?;
                 }
                 if data_differs && skip.is_none() {
-                    target.acl.clear();
                     self.phases.writes.push(Edit::Set { before: target, data: source.data });
                 }
                 skip

@@ -16,7 +16,7 @@ use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::fields::{self, MissingFields};
 use zkcells_change::journal::Change;
 use zkcells_change::plans;
-use zkcells_change::rollout::{CellOutcome, Plan, RolloutReport, Unsupervised, plan_change};
+use zkcells_change::rollout::{CellOutcome, Edit, Plan, RolloutReport, Unsupervised, plan_change};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
@@ -53,7 +53,11 @@ struct Planned {
 impl Planned {
     fn digest(&self) -> String {
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        for edit in self.plan.edits().flatten() {
+        for mut edit in self.plan.edits().flatten() {
+            // A digest of password hashes would let the user guess passwords. The ACL version stands for the ACL.
+            if let Edit::Set { before, .. } = &mut edit {
+                before.acl.clear();
+            }
             // An edit has only strings and numbers, so it always converts.
             digest.update(&serde_json::to_vec(&edit).unwrap_or_default());
         }

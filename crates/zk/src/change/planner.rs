@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::Entry;
 use zkcells::unstable::Backoff;
-use zkcells::unstable::tree::{NODES_PER_ROUND_TRIP, TreePin};
-use zkcells::{CellName, Conn, Error, ErrorKind, Node, ZkPath};
+use zkcells::unstable::tree::{NODES_PER_ROUND_TRIP, TreePin, is_same_acl_version};
+use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;
-use zkcells_change::rollout::{Edit, Plan, PlanAge, missing_ancestors};
+use zkcells_change::rollout::{Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
 use zkcells_change::{Depth, Fingerprint};
 
 use super::PlanArgs;
@@ -280,15 +280,20 @@ impl<'a> Planner<'a> {
         let progress = Progress::new("paths planned");
         progress.add_total(paths.len());
         let mut ahead = ReadAhead::new(conn.clone(), paths.to_vec());
-        let first = futures::future::join(ahead.next(), missing_ancestors(&*conn, may_be_new));
-        let (mut read, mut missing) = self.while_pinning(paths, first).await;
+        // A small change reads its ACLs with its data, so that `finish_draft` needs no round trip.
+        let is_small = paths.len() <= NODES_PER_ROUND_TRIP;
+        let acls = read_acls(&*conn, if is_small && self.needs_acls() { paths } else { &[] });
+        let first = join3(ahead.next(), missing_ancestors(&*conn, may_be_new), acls);
+        let (mut read, mut missing, acls) = self.while_pinning(paths, first).await;
+        let mut acls = acls.into_iter();
         // A new node must follow the new parents that the same change names, so creates then wait for the end.
         let names_parents = paths.iter().any(|path| missing.contains(path));
         let mut creates = Vec::new();
         for (position, path) in paths.iter().enumerate() {
             let Some(node) = read else { break };
             progress.add(1);
-            match found_at(path, node).and_then(|found| edit_of(position, path, found)) {
+            let found = found_at(path, node, acls.next().flatten());
+            match found.and_then(|found| edit_of(position, path, found)) {
                 Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
                 Ok(Some(create @ Edit::Create(_))) => {
                     self.add(path, with_ancestors(create, parents, &mut missing, &HashMap::new()));
@@ -355,6 +360,21 @@ impl<'a> Planner<'a> {
         plan.cells().iter().any(|cell| !view.counts(cell).is_empty())
     }
 
+    /// Whether the plan may be applied, so that its rollback needs the ACLs of the nodes that it sets.
+    fn needs_acls(&self) -> bool {
+        !self.args.confirm.dry_run || self.args.save.is_some()
+    }
+
+    /// Returns the draft with the ACLs that its rollback needs, and what its failures leave out.
+    async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
+        let mut draft = std::mem::take(&mut self.draft);
+        let left_out = draft.check_failures(context, self.args)?;
+        if self.needs_acls() {
+            add_acls_to_sets(&*self.conn, &mut draft.plan).await?;
+        }
+        Ok((draft, left_out))
+    }
+
     /// Executes the plan once. Returns whether the nodes are now as it wants them.
     pub(crate) async fn run(mut self, context: &mut Context) -> Result<bool, Stop> {
         self.execute(context).await?;
@@ -367,8 +387,7 @@ impl<'a> Planner<'a> {
     /// Executes the plan. The planner stays open if another client has got in the way of a change that asks nothing.
     pub(crate) async fn execute(&mut self, context: &mut Context) -> Result<(), Stop> {
         self.state = State::NotApplied;
-        let mut draft = std::mem::take(&mut self.draft);
-        let left_out = draft.check_failures(context, self.args)?;
+        let (draft, left_out) = self.finish_draft(context).await?;
         if let Some((plan, err)) = self.last_conflict.take()
             && plan.has_same_edits(&draft.plan)
         {
@@ -404,8 +423,7 @@ impl<'a> Planner<'a> {
 
     /// Shows the plan and asks, but leaves the writing to the caller. Returns `None` if the plan is only shown.
     pub(crate) async fn approve(mut self, context: &mut Context) -> Result<Option<Approved>, Stop> {
-        let mut draft = std::mem::take(&mut self.draft);
-        draft.check_failures(context, self.args)?;
+        let (draft, _) = self.finish_draft(context).await?;
         let (proposal, view) = self.propose(context, draft).await?;
         terminal::approve(context, &*self.conn, proposal, view, self.args).await
     }
@@ -527,10 +545,24 @@ fn concurrency(depth: Depth) -> usize {
     if depth == Depth::Node { MAX_CONCURRENT_NODES } else { MAX_CONCURRENT_TREES }
 }
 
-fn found_at(path: &ZkPath, read: Result<Node, Error>) -> Result<Found, Error> {
+/// Returns the ACL of each of `paths` that has a readable ACL. The reads of the data report errors.
+async fn read_acls(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Option<(Vec<Acl>, Stat)>> {
+    let reads: Vec<_> = paths.iter().map(|path| conn.acl(path)).collect();
+    join_all(reads).await.into_iter().map(Result::ok).collect()
+}
+
+fn found_at(
+    path: &ZkPath,
+    read: Result<Node, Error>,
+    acl: Option<(Vec<Acl>, Stat)>,
+) -> Result<Found, Error> {
     let is_cell = path.components().count() == 2;
     match read {
-        Ok(node) => Ok(Found::Node(Entry::new(path.clone(), node.data, node.stat))),
+        Ok(node) => {
+            let acl = acl.filter(|(_, stat)| is_same_acl_version(stat, &node.stat));
+            let acl = acl.map(|(acl, _)| acl).unwrap_or_default();
+            Ok(Found::Node(Entry::new(path.clone(), node.data, node.stat).with_acl(acl)))
+        }
         Err(err) if err.kind() == ErrorKind::NoNode => Ok(Found::Missing),
         Err(err) if err.kind() == ErrorKind::NoCellRoot && is_cell => Ok(Found::Missing),
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Found::Unreadable(err)),

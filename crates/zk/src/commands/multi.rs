@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree::Entry;
-use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells::{Cells, Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::rollout::{Edit, read_with_acl};
 
 use crate::change::{JsonArgs, PlanArgs, Planner};
@@ -140,8 +139,7 @@ async fn plan_op(
             return Ok(Edit::create(path.clone(), data.clone(), options.clone()));
         }
         MultiOp::Set { path, data, version } => {
-            let before =
-                conn.get(path).await.map(|node| Entry::new(path.clone(), node.data, node.stat));
+            let before = read_with_acl(conn, path).await;
             let edit = before.map(|before| Edit::Set { before, data: data.clone() });
             json.check(edit.as_ref().map(std::slice::from_ref).unwrap_or_default())?;
             (edit, *version)
