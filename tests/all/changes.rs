@@ -491,13 +491,17 @@ async fn an_undo_does_not_restore_a_secret_after_a_later_undo_has_left_the_new_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn earlier_changes_are_undone_after_a_node_was_restored_in_two_writes() {
-    let fleet = Fleet::start().await;
-    std::fs::write(fleet.workdir.dir.join("large"), vec![b'x'; MAX_REQUEST - 50]).unwrap();
-    fleet.ok(
-        "node=/zk/a/app/dir/leaf; zk cp large $node; zk acl add ip:10.0.0.1:r $node; zk rm $node
-        for change in 3 2 1; do zk undo $change --yes; done",
-    );
-    assert!(fleet.is_unchanged());
+    let copy = "zk cp large $node";
+    let protect = "zk acl add ip:10.0.0.1:r $node";
+    for (first, second) in [(copy, protect), (protect, copy)] {
+        let fleet = Fleet::start().await;
+        std::fs::write(fleet.workdir.dir.join("large"), vec![b'x'; MAX_REQUEST - 50]).unwrap();
+        fleet.ok(&format!(
+            "node=/zk/a/app/dir/leaf; {first}; {second}; zk rm $node
+            for change in 3 2 1; do zk undo $change --yes; done"
+        ));
+        assert!(fleet.is_unchanged(), "{first}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -237,7 +237,7 @@ async fn add_acls_to_page(conn: &dyn Conn, edits: &mut [Edit]) {
     }
 }
 
-/// Gives `node` the ACL that a separate read has `found`, unless that ACL belongs to another time.
+/// Gives `node` the ACL that a separate read has `found`, unless the ACL changed between the two reads.
 fn adopt_acl(node: &mut Entry, found: Result<Entry>) {
     if let Ok(found) = found
         && is_same_acl_version(&node.stat, &found.stat)

@@ -14,9 +14,6 @@ use super::plan::{cell_name, key_of};
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::merge;
 
-/// The most bytes of data with which a create is always one write.
-const MAX_SMALL_DATA: usize = MAX_REQUEST / 2;
-
 /// How far one edit has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -77,6 +74,8 @@ pub struct Receipt {
 #[serde(rename_all = "snake_case")]
 enum WrittenVersion {
     Data(i32),
+    /// The data version of a new node whose create took several writes.
+    Created(i32),
     Acl(i32),
 }
 
@@ -93,12 +92,22 @@ impl Receipt {
     /// Returns the receipt of the write `edit`, which has left its node with `stat`. Deletes and sequence counters have none.
     pub(super) fn of_result(edit: &Edit, stat: &Stat) -> Option<Self> {
         match edit {
+            Edit::Create(_) if stat.version != 0 => {
+                let version = WrittenVersion::Created(stat.version);
+                Some(Receipt { path: edit.path().to_string(), czxid: stat.czxid, version })
+            }
             Edit::Create(_) | Edit::Set { .. } | Edit::RaiseVersion(_) => {
                 Some(Receipt::of_data(edit.path(), stat.czxid, stat.version))
             }
             Edit::SetAcl { .. } => Some(Receipt::of_acl(edit.path(), stat.czxid, stat.aversion)),
             _ => None,
         }
+    }
+
+    /// Returns the keys of the writes that this receipt confirms.
+    fn keys(&self) -> [u64; 2] {
+        let WrittenVersion::Created(version) = self.version else { return [key_of(self); 2] };
+        [0, version].map(|it| key_of(Receipt { version: WrittenVersion::Data(it), ..self.clone() }))
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -190,11 +199,11 @@ impl CellProgress {
     }
 
     pub(super) fn accept(&mut self, receipt: &Receipt) {
-        self.receipts.insert(key_of(receipt));
+        self.receipts.extend(receipt.keys());
     }
 
     pub(super) fn accept_later(&mut self, receipt: &Receipt) {
-        self.later_receipts.insert(key_of(receipt));
+        self.later_receipts.extend(receipt.keys());
     }
 
     fn has(&self, receipt: Receipt) -> bool {
@@ -244,7 +253,7 @@ impl CellProgress {
         if receipts.is_empty() {
             return Ok(());
         }
-        self.receipts.extend(receipts.iter().map(key_of));
+        self.receipts.extend(receipts.iter().flat_map(Receipt::keys));
         supervisor.record(&RolloutEvent::Wrote(receipts))
     }
 
@@ -260,13 +269,11 @@ impl CellProgress {
             || (node.stat.aversion == 0 && self.has_created(node))
     }
 
-    /// Whether the create of `node` has a receipt. If a create takes two writes, only the second has a receipt.
+    /// Whether the create of `node` has a receipt.
     pub(super) fn has_created(&self, node: &Entry) -> bool {
-        let has = |czxid, version| self.has(Receipt::of_data(&node.path, czxid, version));
-        let czxid = node.stat.czxid;
-        // The data of `node` may not have been read.
-        let is_large = usize::try_from(node.stat.data_length).is_ok_and(|it| it > MAX_SMALL_DATA);
-        has(czxid, 0) || has(0, 0) || (is_large && has(czxid, 1))
+        [node.stat.czxid, 0]
+            .into_iter()
+            .any(|czxid| self.has(Receipt::of_data(&node.path, czxid, 0)))
     }
 
     /// Whether the `Stat` of `node` shows the ACL that it had as `before`, or an ACL that this rollout has written itself.
@@ -304,7 +311,7 @@ pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
 
 /// Whether the create of `new` may take two writes.
 pub(super) fn is_large(new: &Entry) -> bool {
-    new.data.len() > MAX_SMALL_DATA
+    new.data.len() > MAX_REQUEST / 2
 }
 
 /// Whether `node` was created without data, and has not been set.

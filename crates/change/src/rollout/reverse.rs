@@ -52,7 +52,7 @@ pub(super) struct CellReversal {
     last_acls: BTreeMap<ZkPath, Edit>,
     /// The nodes whose ACL edits have been visited, so that `left` knows if they have another ACL.
     checked_acls: HashSet<u64>,
-    /// The result of [`acls_before_sets`].
+    /// The ACLs that the rollout has set before it replaced the data.
     acls_before_sets: HashMap<u64, Vec<Acl>>,
     /// How many children of each node `plan` deletes, and how many it creates.
     deleted_children: HashMap<u64, i32>,
@@ -266,11 +266,12 @@ impl CellReversal {
         let node = match node {
             Ok(Some(node)) if is_applied_acl => Some(node),
             Ok(node) if is_as_planned(edit, node.as_ref()) => {
+                self.resume_temporary_acl(edit, node);
                 // In another tree, the `Stat` may match by chance, so the ACL has yet to be compared.
-                if matches!(edit, Edit::SetAcl { .. }) && !edit.is_later_acl() {
+                if matches!(edit, Edit::SetAcl { .. }) && !self.last_acls.contains_key(path) {
                     self.checked_acls.remove(&key_of(path));
                 }
-                return self.resume_temporary_acl(edit, node);
+                return;
             }
             Ok(node) => node,
             Err(err) => return self.left.add(edit, err),

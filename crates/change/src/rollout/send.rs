@@ -223,14 +223,14 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
         (Ok(Reply::Stat(stat)), _) => Ok(Receipt::of_result(edit, &stat)),
         (Ok(_), _) => Ok(None),
         (Err(err), Edit::Create(node)) if err.kind() == ErrorKind::TooLarge => {
-            create_in_two_writes(conn, pin, node).await
+            create_in_two_writes(conn, pin, edit, node).await
         }
         (Err(err), _) => Err(err),
     }
 }
 
 /// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL. Or finishes that.
-async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> Sent {
+async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node: &Entry) -> Sent {
     let path = node.path.clone();
     let is_own = |existing: Entry| {
         is_half_created(node, &existing)
@@ -242,7 +242,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> S
         send_one(conn, pin, create).await?;
     }
     match send_one(conn, pin, set(&path, node.data.clone(), 0)).await {
-        Ok(Reply::Stat(stat)) => Ok(Some(Receipt::of_data(&path, stat.czxid, stat.version))),
+        Ok(Reply::Stat(stat)) => Ok(Receipt::of_result(edit, &stat)),
         Ok(_) => Err(Error::unexpected_reply(OPERATION, path).after_write()),
         Err(err) if err.kind() == ErrorKind::TooLarge => {
             let delete = MultiOp::Delete { path, version: Version::Exact(0) };

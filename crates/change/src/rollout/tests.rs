@@ -673,6 +673,22 @@ async fn data_is_restored_by_content_only_under_the_acl_under_which_it_was_repla
 }
 
 #[tokio::test]
+async fn an_acl_edit_in_doubt_does_not_stand_for_the_acl_of_another_tree() {
+    let conn = fleet().await;
+    let node = path("a", "config");
+    let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+    let temporary = Edit::SetAcl { before, acl: numbered_acl(1) };
+    let last = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+    let mut rollout = run(&conn, vec![temporary, set(&conn, &node, "public").await, last]).await;
+    rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![2], state: EditState::InDoubt });
+    rollout.set_evidence("a", Evidence::Content);
+    conn.delete(&node, Version::Any).await.unwrap();
+    conn.create(&node, "public", CreateOptions::default().with_acl(numbered_acl(3))).await.unwrap();
+    rollout.roll_back(&conn, &Unsupervised).await;
+    assert_eq!(conn.get(&node).await.unwrap().data, "public");
+}
+
+#[tokio::test]
 async fn sets_get_their_acls_in_plans_of_any_size() {
     let conn = fleet().await;
     let edit = set(&conn, &path("a", "config"), "new").await;
