@@ -8,6 +8,7 @@ pub use crate::cells::missing_root::TopLevel;
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::global::relayed::Primary;
 pub use crate::conn::global::status::Report as ReplicationReport;
+pub use crate::conn::meta::moved_to;
 pub use crate::conn::rebase::call as call_rebased;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};

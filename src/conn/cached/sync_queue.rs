@@ -1,4 +1,4 @@
-//! Merges the syncs of concurrent `fresh` reads, or of the clients of a gateway, into one request.
+//! Merges the syncs of concurrent `fresh` reads, or of the clients of the HTTP API, into one request.
 
 use std::collections::HashMap;
 use std::sync::Arc;

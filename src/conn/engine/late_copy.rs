@@ -14,7 +14,7 @@
 //! | the session was resumed, and has never asked for an ephemeral node | impossible: a local session can be resumed only on its own server, which keeps the order |
 //! | otherwise | possible |
 //!
-//! A gateway creates an ephemeral node in each session that writes, so the fifth row does not apply there.
+//! A gateway does not show what its servers are, so the second and the fifth row do not apply there.
 
 use crate::conn::options::SessionOptions;
 use crate::model::{Op, Request};

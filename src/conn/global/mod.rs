@@ -8,7 +8,7 @@
 //! | `witness` | whether the primary has been replaced |
 //! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
 //! | `replicator`, `round` | which process copies changes to a replica, and how |
-//! | `relayed` | how a gateway finds the primary, and has its clients' writes confirmed |
+//! | `relayed` | how a gateway finds the primary |
 //! | `pairs`, `compare`, `status` | where replicas differ, and what is wrong with them |
 //! | `admin`, `promote`, `risk` | how operators change the cell, and what that may lose |
 //!

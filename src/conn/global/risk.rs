@@ -86,8 +86,8 @@ pub enum RiskKind {
     RivalPromotion,
     /// A warning: the new primary has too few replicas, so the cell rejects calls until `init` has run.
     TooFewReplicas,
-    /// A warning: the zxids of the new primary may be lower. Clients that connect to it through a gateway, or
-    /// without a `GlobalConn`, do not know its epoch, so their fencing tokens go back.
+    /// A warning: the zxids of the new primary may be lower. Clients that connect to it without a
+    /// `GlobalConn` do not know its epoch, so their fencing tokens go back.
     LowerZxids,
     /// A warning: holders of locks on the old primary learn of the promotion only after a delay.
     OldHolders,
@@ -359,7 +359,7 @@ impl ReplicatedCell {
         let old_zxid = chosen.applied.position.map_or(i64::MAX, |(_, zxid)| zxid);
         if !chosen.is_primary() && chosen.applied_stat.mzxid >> 32 <= old_zxid >> 32 {
             let text =
-                "fencing tokens may go back for clients of a gateway, which get plain zxids".into();
+                "fencing tokens may go back for direct clients, which get plain zxids".into();
             risks.push(Risk::new(RiskKind::LowerZxids, text));
         }
         let until = if has_old_primary {

@@ -178,6 +178,12 @@ impl AddressHandle {
         }
     }
 
+    /// Returns the configuration with the address to which the cell has moved, if a request has been forwarded.
+    pub(super) fn destination(&self) -> Option<CellConfig> {
+        let place = self.0.place.lock();
+        (place.forwards > 0).then(|| place.config.clone())
+    }
+
     /// Whether a forwarding address has led to the servers of `config`.
     pub(super) fn has_moved_to(&self, config: &CellConfig) -> bool {
         let place = self.0.place.lock();

@@ -15,8 +15,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::{Conn, Pending, rebase};
-use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
+use crate::cells::{CellConfig, Cells};
+use crate::model::{CellName, Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
 use dialer::Dialer;
 use pool::{CellRoute, ConnCache};
 
@@ -135,6 +135,11 @@ impl MetaConn {
 
 fn no_cell(path: &ZkPath) -> Error {
     Error::new("cell", path, ErrorKind::UnknownCell).with_detail("expected /zk/<cell>/…")
+}
+
+/// Returns the configuration with the address to which `zk split` has moved `cell`, if `conn` has followed it there.
+pub fn moved_to(conn: &MetaConn, cell: &CellName) -> Option<CellConfig> {
+    conn.cache.moved_to(cell)
 }
 
 impl Conn for MetaConn {

@@ -116,6 +116,12 @@ impl ConnCache {
         Ok(())
     }
 
+    /// Implements [`moved_to`](super::moved_to).
+    pub(super) fn moved_to(&self, cell: &CellName) -> Option<CellConfig> {
+        let handle = self.0.state.lock().slots.as_ref()?.get(cell)?.dialled.forwarded.clone();
+        handle?.destination()
+    }
+
     /// Returns the route for `name`, the cell name or alias in a path.
     pub(crate) fn route(&self, name: &str) -> Result<Arc<CellRoute>> {
         let state = &mut *self.0.state.lock();

@@ -289,7 +289,12 @@ async fn run_other(
 /// ZooKeeper's own `sync` does not involve the quorum if the leader itself serves the session, and
 /// a deposed leader still answers it. A multi with one check is a proposal like any write, even if
 /// the check fails. So no readable node is needed.
+///
+/// The read port of a gateway rejects proposals, so it gets a plain `sync`.
 pub(super) async fn commit(client: &zk::Client, path: &str) -> Result<(), zk::Error> {
+    if zkcells_wire::rules::is_gateway_session(client.session_id().0) {
+        return client.sync(path).await;
+    }
     match check(client, path).await {
         Ok(()) | Err(zk::MultiWriteError::OperationFailed { .. }) => Ok(()),
         Err(zk::MultiWriteError::RequestFailed { source }) => Err(source),
