@@ -5,32 +5,19 @@ from pathlib import Path
 
 # The name of a rule, a file, a piece of it, and what replaces that piece. BROKEN is true while the rule is broken.
 EDITS = [
-    ("2-order", "main_port/dispatch.rs", "!is_on_current)", "(!is_on_current && !BROKEN))"),
-    (
-        "3-no-close",
-        "main_port/machine.rs",
-        "pub(super) fn end(&mut self, stop: Stop) {",
-        "pub(super) fn end(&mut self, stop: Stop) { if BROKEN { self.close_sessions(Farewell::Silent); }",
-    ),
-    ("4-proof", "main_port/session.rs", "self.proofs.answered <= recent", "self.proofs.answered <= recent && !BROKEN"),
-    ("5-timeout", "cell.rs", "Duration::from_millis(self.max_timeout", "if BROKEN { return Duration::MAX; } Duration::from_millis(self.max_timeout"),
-    ("6-watches", "shared_link.rs", "unarmed.iter().map(", "unarmed.iter().filter(|_| !BROKEN).map("),
-    ("7-own-writes", "written.rs", "self.slot(path).map_or(", "self.slot(path).filter(|_| !BROKEN).map_or("),
-    (
-        "8-whole-multi",
-        "shared_link.rs",
-        "kind, reply.zxid));",
-        "kind, reply.zxid)); if BROKEN { state.apply_staged_events(); }",
-    ),
-    ("9-fence", "main_port/dispatch.rs", "if needs_fence {", "if needs_fence && !BROKEN {"),
-    ("9-record-watch", "main_port/machine.rs", "if is_own {", "if is_own || BROKEN {"),
-    ("10-disconnect", "main_port/clock.rs", "let at = self.now.plus(delay);", "if BROKEN { return; } let at = self.now.plus(delay);"),
-    ("11-meaning", "main_port/takeover.rs", "if *here != record.meaning {", "if *here != record.meaning && !BROKEN {"),
-    ("11-all-records", "main_port/takeover.rs", "if self.lacks_a_record(cx) {", "if self.lacks_a_record(cx) && !BROKEN {"),
-    ("11-restore", "shared_link.rs", "let is_restored = zxid < known;", "let is_restored = zxid < known && !BROKEN;"),
-    ("11-position", "main_port/takeover.rs", "    if is_ahead {\n", "    let is_ahead = is_ahead && !BROKEN;\n    if is_ahead {\n"),
-    ("12-bulk", "shared_link.rs", "if bytes > MAX_AHEAD_BYTES {", "if bytes > MAX_AHEAD_BYTES && !BROKEN {"),
-    ("13-admission", "cache.rs", "self.has_node(path) ||", "BROKEN || self.has_node(path) ||"),
+    ("2-order", "ports/read_port/dispatch.rs", "!is_on_current)", "(!is_on_current && !BROKEN))"),
+    ("3-watches", "cache/shared_link.rs", "unarmed.iter().map(", "unarmed.iter().filter(|_| !BROKEN).map("),
+    ("4-sync", "cache/entries.rs", "fetched.reply > least.reply", "(fetched.reply > least.reply || BROKEN)"),
+    ("5-whole-multi", "cache/shared_link.rs", "kind, reply.zxid));", "kind, reply.zxid)); if BROKEN { state.apply_staged_events(); }"),
+    ("6-anchor", "upstream/link_task.rs", "(None, Some(anchor)) =>", "(None, _) if BROKEN => Some(Tag::of(&upstream.meaning)), (None, Some(anchor)) =>"),
+    ("6-ahead", "cache/position.rs", "            Standing::Ahead\n", "if BROKEN { Standing::At(newest) } else { Standing::Ahead }"),
+    ("7-disconnect", "ports/read_port/clock.rs", "let at = self.now.plus(delay);", "if BROKEN { return; } let at = self.now.plus(delay);"),
+    ("7-patience", "ports/read_port/client.rs", "self.timeout / 2", "self.timeout / if BROKEN { 12 } else { 2 }"),
+    ("7-missed-events", "upstream/link_task.rs", "into_requests(known)", "into_requests(if BROKEN { i64::MAX } else { known })"),
+    ("7-wipe", "upstream/link_task.rs", "last.anchor == anchor", "last.anchor == anchor || BROKEN"),
+    ("8-bulk", "cache/shared_link.rs", "if bytes > MAX_AHEAD_BYTES.min(room) {", "if bytes > MAX_AHEAD_BYTES.min(room) && !BROKEN {"),
+    ("9-admission", "cache/entries.rs", "self.has_node(path) ||", "BROKEN || self.has_node(path) ||"),
+    ("10-no-writes", "ports/read_port/dispatch.rs", "Work::Request(write) if is_write(write)", "Work::Request(write) if is_write(write) && !BROKEN"),
 ]
 
 source = Path(sys.argv[1])

@@ -23,15 +23,9 @@ use zkcells_wire::{
 };
 
 use super::fleet::{CELLS, Fleet, Instance, client_host, gateway_host, number};
-use super::history::{History, Node, Violation};
-use super::network::Endpoint;
+use super::history::{CONFIG, FLAG, History, Node, Violation};
+use super::network::{Endpoint, Port};
 use crate::socket::Socket;
-
-/// A node that changes without a gateway.
-pub(super) const CONFIG: &str = "/config";
-
-/// A node that appears and vanishes.
-pub(super) const FLAG: &str = "/flag";
 
 /// An ephemeral node with the number of the session that holds it.
 pub(super) const LOCK: &str = "/lock";
@@ -48,31 +42,33 @@ pub(super) enum Library {
     ZkConn,
 }
 
-/// What a client does. Cells are named as in paths, so a name may be `local`.
+/// What a client does.
 #[derive(Clone, Debug)]
 pub(super) struct Role {
     pub(super) library: Library,
     pub(super) timeout: Duration,
+    pub(super) port: Port,
+    /// The cells in which it watches nodes through the read port. A name may be `local`.
     pub(super) watches: Vec<&'static str>,
-    /// Whether it also reads without watches.
+    /// Whether it reads without watches through the read port, sometimes behind a `sync`.
     pub(super) polls: bool,
-    pub(super) writes: Option<&'static str>,
-    pub(super) locks: Option<&'static str>,
+    /// Whether it writes its own node through a cell port.
+    pub(super) writes: bool,
+    /// Whether it takes the lock through a cell port.
+    pub(super) locks: bool,
     pub(super) has_credentials: bool,
-    /// Whether it closes its session after some steps, so that first writes are frequent.
+    /// Whether it closes its session after some steps.
     pub(super) is_short_lived: bool,
     /// Whether it breaks ZooKeeper's rules, and keeps its lock while it is disconnected. This is for a control.
     pub(super) ignores_disconnects: bool,
 }
 
-impl Role {
-    /// Whether the client may write to `cell`.
-    pub(super) fn may_write_to(&self, cell: usize) -> bool {
-        [self.writes, self.locks]
-            .into_iter()
-            .flatten()
-            .any(|it| [CELLS[cell], "local"].contains(&it))
-    }
+/// What the faults of a run give a client no reason to lose. Each includes the one before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Keeps {
+    Nothing,
+    Session,
+    Connection,
 }
 
 /// What a request is for.
@@ -103,7 +99,7 @@ enum Watch {
     /// The node must be read, with this many retries.
     Due(u32),
     Reading(u32),
-    /// The watch is set on the node, and changes after this value must fire it.
+    /// The watch is set on the node, and must fire when that no longer has this value.
     Set(Node, u64),
     /// Only a reconnect starts the watcher again.
     Dead,
@@ -134,8 +130,6 @@ struct Session {
     lock: Lock,
     /// A value whose write has an unknown outcome.
     unknown_write: Option<u64>,
-    /// The first cell to which it has written, with a reply.
-    home: Option<usize>,
 }
 
 struct Connection {
@@ -182,8 +176,7 @@ pub(super) struct Client {
     count: usize,
     gateway: usize,
     session: Session,
-    /// Whether the faults of the run give no reason for a session to end.
-    keeps_sessions: bool,
+    keeps: Keeps,
     last_success: Instant,
 }
 
@@ -205,7 +198,6 @@ impl Session {
             seen: BTreeMap::new(),
             lock: Lock::Free,
             unknown_write: None,
-            home: None,
         }
     }
 }
@@ -223,7 +215,7 @@ impl Client {
         fleet: &Arc<Fleet>,
         (id, count): (usize, usize),
         role: Role,
-        keeps_sessions: bool,
+        keeps: Keeps,
     ) -> Client {
         let session = Session::new(&role, &mut fleet.history.lock());
         Client {
@@ -234,7 +226,7 @@ impl Client {
             role,
             count,
             session,
-            keeps_sessions,
+            keeps,
         }
     }
 
@@ -266,10 +258,8 @@ impl Client {
         };
         for (path, watch) in &self.session.watches {
             let node = connection.node(path);
-            let current = self.fleet.cells[node.0].read(&node.1).await.map(|(value, _)| value);
-            let is_current =
-                matches!(watch, Watch::Set(_, value) if current.is_none_or(|it| it == *value));
-            if !is_current {
+            let current = self.fleet.cells[node.0].state(&node.1).await;
+            if *watch != Watch::Set(node, current) {
                 self.violated(
                     Violation::StaleWatcher,
                     format_args!("{path}: {watch:?}, {current:?}"),
@@ -279,7 +269,7 @@ impl Client {
     }
 
     fn is_silent(&self) -> bool {
-        !self.role.polls && self.role.writes.is_none() && self.role.locks.is_none()
+        !self.role.polls && !self.role.writes && !self.role.locks
     }
 
     async fn keep_connected(&mut self, current: &mut Option<Connection>) {
@@ -310,21 +300,24 @@ impl Client {
                 .suspended_since
                 .is_some_and(|since| since.elapsed() > self.role.timeout);
         if is_due {
-            self.on_lost_session("gives its session up");
+            self.on_lost_session("gives its session up", self.keeps >= Keeps::Session);
         }
         is_due
     }
 
-    fn on_lost_session(&self, how: &str) {
+    fn on_lost_session(&self, how: &str, is_wrong: bool) {
         self.note(format_args!("{how}"));
-        if self.keeps_sessions && self.session.handshake.session_id != 0 {
+        if is_wrong && self.session.handshake.session_id != 0 {
             self.violated(Violation::LostSession, format_args!("{how}"));
         }
     }
 
     async fn connect(&mut self) -> Result<Connection, End> {
-        let connecting =
-            self.fleet.network.connect(client_host(self.id), gateway_host(self.gateway));
+        let connecting = self.fleet.network.connect(
+            client_host(self.id),
+            gateway_host(self.gateway),
+            self.role.port,
+        );
         let mut socket = Socket::new(connecting.await.map_err(|_| End::Broken)?);
         let gateway = self.fleet.gateway(self.gateway);
         let opened = Instant::now();
@@ -333,7 +326,10 @@ impl Client {
         let greeting = socket.frame(usize::MAX).await.map_err(|_| End::Broken)?;
         let greeting = ConnectResponse::decode(greeting).unwrap();
         if greeting.timeout == 0 {
-            self.on_lost_session("has expired");
+            self.on_lost_session(
+                "has expired",
+                self.keeps >= Keeps::Session || self.role.port.is_none(),
+            );
             return Err(End::SessionOver);
         }
         self.note(format_args!("session {} at gateway {}", self.session.number, self.gateway));
@@ -368,9 +364,9 @@ impl Client {
         let mut exist = Vec::new();
         for (path, watch) in &mut self.session.watches {
             match watch {
-                Watch::Set(_, seen) if is_curator && path.ends_with(FLAG) => {
-                    // A node that comes and goes without a connection is missed, as on a server.
-                    *seen = u64::MAX;
+                Watch::Set(node, 0) if is_curator && path.ends_with(FLAG) => {
+                    // Here, `local` may be another cell whose flag is missing, too.
+                    *node = connection.node(path);
                     exist.push(path.clone());
                 }
                 Watch::Set(..) if is_curator => data.push(path.clone()),
@@ -386,6 +382,9 @@ impl Client {
 
     fn on_disconnect(&mut self, connection: Connection) {
         self.note(format_args!("disconnected"));
+        if self.keeps == Keeps::Connection {
+            self.violated(Violation::NeedlessDisconnect, format_args!("gateway {}", self.gateway));
+        }
         self.history().disconnected(self.session.number);
         self.suspend();
         for call in connection.calls {
@@ -443,11 +442,8 @@ impl Client {
     /// A reply that the network has delayed proves little, on a direct connection, too. So the time also counts from
     /// the request.
     fn update_lease(&self, connection: &Connection) {
-        let Some(cell) = self.role.locks else { return };
-        let cell = connection.node(&path(cell, LOCK)).0;
-        // Only the zxid of the home cell travels with a client.
-        let cannot_know = self.history().is_restored(cell)
-            && (self.session.home != Some(cell) || self.role.library == Library::ZkConn);
+        let Some(cell) = self.role.port else { return };
+        let cannot_know = self.history().was_replaced(cell, self.session.number);
         if self.session.lock != Lock::Held || self.session.suspended_since.is_some() || cannot_know
         {
             return;
@@ -466,19 +462,14 @@ impl Client {
         let limit = self.role.timeout + Duration::from_secs(1);
         for (path, watch) in &self.session.watches {
             let Watch::Set(node, seen) = watch else { continue };
-            // The move to a dedicated session can miss a node that comes and goes.
-            let may_move = self.role.writes.is_some() || self.role.locks.is_some();
-            if connection.opened.elapsed() <= limit || (path.ends_with(FLAG) && may_move) {
-                continue;
-            }
-            let has_other_meaning = !path.ends_with(FLAG) && connection.node(path) != *node;
-            let changed = self.history().first_change(node, *seen);
-            // A gateway has 2T/3 to disconnect the client. If it freezes before that, the client's own timer decides.
-            let is_deaf = changed.is_some_and(|at| {
-                let due = at.max(connection.opened) + self.role.timeout * 2 / 3;
-                at.elapsed() > limit && connection.last_heard > due
-            });
-            if has_other_meaning || is_deaf {
+            let outdated = if connection.node(path) == *node {
+                self.history().outdated_since(node, *seen)
+            } else {
+                Some(connection.opened)
+            };
+            let Some(start) = outdated.map(|at| at.max(connection.opened)) else { continue };
+            let gateway = gateway_host(self.gateway);
+            if self.history().time_in_reach(gateway, client_host(self.id), start) > limit {
                 self.violated(Violation::DeafWatcher, format_args!("{path} after {seen}"));
             }
         }
@@ -506,23 +497,28 @@ impl Client {
         {
             return;
         }
-        if self.role.is_short_lived && self.session.home.is_some() && fastrand::bool() {
+        if self.role.is_short_lived && fastrand::u8(..4) == 0 {
             self.history().stop_holding(self.id);
             self.session.lock = Lock::Unknown;
             return connection.send(Request::CloseSession {}, Purpose::Close);
         }
-        if let Some(cell) = self.role.writes.filter(|_| fastrand::u8(..4) > 0) {
-            self.write(connection, path(cell, &own_node(self.id)));
+        if self.role.writes && fastrand::u8(..4) > 0 {
+            self.write(connection, own_node(self.id));
         }
-        if let Some(cell) = self.role.locks {
-            self.use_lock(connection, path(cell, LOCK));
+        if self.role.locks {
+            self.use_lock(connection, LOCK.into());
         }
         for _ in 0..if self.role.polls { fastrand::usize(1..4) } else { 0 } {
             let cell = fastrand::choice(CELLS).unwrap();
             let own = own_node(fastrand::usize(..self.count));
             let path = path(cell, if fastrand::bool() { CONFIG } else { &own });
-            let least =
-                self.history().last_write(connection.gateway.number, connection.node(&path));
+            let mut least = 0;
+            if let Some(synced) =
+                fastrand::choice([None, None, None, Some("/"), Some(path.as_str())]).unwrap()
+            {
+                least = self.history().last_write(&connection.node(&path));
+                connection.send(Request::Sync { path: synced.into() }, Purpose::Other);
+            }
             let request = Request::GetData { path: path.clone(), watch: false };
             connection.send(request, Purpose::Poll(path, least));
         }
@@ -586,9 +582,9 @@ impl Client {
         }
         match (reply.decode(call.op), call.purpose) {
             (Ok(_), Purpose::Close) => return Some(End::SessionOver),
-            (Err(code @ (ErrorCode::CONNECTION_LOSS | ErrorCode::SYSTEM)), purpose) => {
+            (Err(code @ ErrorCode::CONNECTION_LOSS), purpose) => {
                 self.note(format_args!("{purpose:?} fails with {code}"));
-                if code == ErrorCode::CONNECTION_LOSS && self.role.library == Library::Curator {
+                if self.role.library == Library::Curator {
                     self.suspend();
                 }
                 // Without its `sync`, the read behind it decides nothing.
@@ -648,12 +644,13 @@ impl Client {
             Ok(Response::GetData { data, .. }) => Some(number(data.as_deref().unwrap())),
             _ => None,
         };
-        let written = self.role.writes.map(|cell| connection.node(&path(cell, &own_node(self.id))));
+        let written = self.role.port.map(|cell| (cell, own_node(self.id)));
         match (purpose, value) {
             (Purpose::Watch(path), _) if path.ends_with(FLAG) => {
-                // Whatever the read has shown, any later change must fire the watch.
-                let now = self.history().next_number();
-                self.session.watches.insert(path.clone(), Watch::Set(connection.node(&path), now));
+                let exists = u64::from(result.is_ok());
+                self.session
+                    .watches
+                    .insert(path.clone(), Watch::Set(connection.node(&path), exists));
             }
             (Purpose::Watch(path), Some(value)) => {
                 self.on_value(connection, &path, value);
@@ -662,21 +659,18 @@ impl Client {
                     .insert(path.clone(), Watch::Set(connection.node(&path), value));
             }
             (Purpose::Poll(path, least), Some(value)) => {
-                if value < least && !self.history().is_restored(connection.node(&path).0) {
+                if value < least && !self.history().is_restored[connection.node(&path).0] {
                     self.violated(Violation::StaleRead, format_args!("{path}: {value} < {least}"));
                 }
                 self.on_value(connection, &path, value);
             }
             (Purpose::Write(value), _) if result.is_ok() => {
-                let node = written.unwrap();
-                self.session.home.get_or_insert(node.0);
-                self.history().finish_write(connection.gateway.number, node, value);
+                self.history().finish_write(written.unwrap(), value);
             }
             (Purpose::CheckWrite(unknown), Some(value)) => {
                 self.note(format_args!("finds {value} after the write of {unknown}"));
                 self.session.unknown_write = None;
-                // At another gateway, `local` may be another cell.
-                if value < unknown && self.role.writes != Some("local") {
+                if value < unknown {
                     tokio::spawn(watch_for_late_write(
                         self.fleet.clone(),
                         written.unwrap(),
@@ -687,10 +681,8 @@ impl Client {
             (Purpose::Acquire, _) if result == Err(ErrorCode::NODE_EXISTS) => {
                 self.session.lock = Lock::Unknown;
             }
-            (Purpose::Acquire, _) if result.is_ok() => self.on_acquired(connection),
-            (Purpose::CheckLock, Some(owner)) if owner == self.session.number => {
-                self.on_acquired(connection)
-            }
+            (Purpose::Acquire, _) if result.is_ok() => self.on_acquired(),
+            (Purpose::CheckLock, Some(owner)) if owner == self.session.number => self.on_acquired(),
             (Purpose::CheckLock | Purpose::Release, _) => self.session.lock = Lock::Free,
             (Purpose::Other, _) => {}
             (purpose, _) => {
@@ -700,19 +692,15 @@ impl Client {
         }
     }
 
-    fn on_acquired(&mut self, connection: &Connection) {
+    fn on_acquired(&mut self) {
         self.note(format_args!("holds the lock"));
         self.session.lock = Lock::Held;
-        let cell = connection.node(&path(self.role.locks.unwrap(), LOCK)).0;
-        // A write with a lost reply may have chosen the home.
-        let may_have_other_home = self.role.writes.is_some() && self.session.home.is_none();
-        self.session.home.get_or_insert(if may_have_other_home { usize::MAX } else { cell });
     }
 
     /// Checks a value that a read has returned.
     fn on_value(&mut self, connection: &Connection, path: &str, value: u64) {
         let node = connection.node(path);
-        if self.history().is_restored(node.0) {
+        if self.history().is_restored[node.0] {
             return;
         }
         if let Some(Watch::Set(watched, seen)) = self.session.watches.get(path)
@@ -734,7 +722,7 @@ async fn watch_for_late_write(fleet: Arc<Fleet>, node: Node, value: u64) {
         let cell = &fleet.cells[node.0];
         if cell.read(&node.1).await.is_some_and(|(found, _)| found == value) {
             let mut history = fleet.history.lock();
-            if !history.is_restored(node.0) {
+            if !history.is_restored[node.0] {
                 history.violated(Violation::LateWrite, format_args!("{value} in {node:?}"));
             }
         }

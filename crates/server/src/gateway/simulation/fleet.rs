@@ -10,11 +10,13 @@ use serde_json::json;
 use tokio::time::sleep;
 use zkcells::unstable::served::ServedSettings;
 use zkcells::unstable::wall_clock;
-use zkcells::{CellName, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Stat, tree};
+use zkcells::{
+    CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Stat, tree,
+};
 use zkcells_wire::server::status::MemberMode;
 
-use super::history::History;
-use super::network::{Endpoint, HostId, Network, Process};
+use super::history::{CONFIG, FLAG, History};
+use super::network::{Endpoint, HostId, Network, Port, Process};
 use crate::connection::{self, ServerState};
 use crate::gateway::Gateway;
 use crate::gateway::ports::accept;
@@ -51,6 +53,8 @@ pub(super) struct Cell {
     /// A connection that no fault hits.
     pub(super) direct: MemoryConn,
     root: String,
+    /// The nodes with which the cell starts, also after a wipe.
+    nodes: Vec<String>,
 }
 
 impl Cell {
@@ -63,12 +67,35 @@ impl Cell {
         serve_ensemble(network, index, &ensemble);
         let (chroot, root) = ROOTS[index];
         let root = [chroot, root.trim_end_matches('/')].concat();
-        for node in nodes {
-            tree::create_all(&direct, format!("{root}{node}"), "0", Mode::Persistent)
+        let cell = Cell { ensemble, direct, root, nodes: nodes.to_vec() };
+        cell.fill(&cell.direct, 0).await;
+        cell
+    }
+
+    async fn fill(&self, conn: &MemoryConn, value: u64) {
+        for node in &self.nodes {
+            tree::create_all(conn, self.path(node), value.to_string(), Mode::Persistent)
                 .await
                 .unwrap();
         }
-        Cell { ensemble, direct, root }
+    }
+
+    /// Replaces the ensemble by a new one whose nodes have `value`. Only its last zxid is above the old ones.
+    async fn wipe(&self, value: u64) {
+        let new = MemoryEnsemble::new();
+        self.fill(&new.connect(), value).await;
+        let reached = self.zxid();
+        self.ensemble.restore(&new.snapshot());
+        self.ensemble.skip_zxids(reached);
+    }
+
+    pub(super) fn zxid(&self) -> i64 {
+        self.ensemble.status(0).tree.unwrap().zxid
+    }
+
+    /// Returns the number in `node`; 0 if it is missing.
+    pub(super) async fn state(&self, node: &str) -> u64 {
+        self.read(node).await.map_or(0, |(value, _)| value)
     }
 
     /// Returns the path on the servers for a path below the root.
@@ -98,7 +125,7 @@ pub(super) fn serve_ensemble(network: &Network, host: HostId, ensemble: &MemoryE
     let server = ServerState::new(ensemble.clone(), Limits::default());
     let expiring = server.clone();
     tokio::spawn(async move { expiring.expire_sessions().await });
-    network.listen(host, move |stream| {
+    network.listen(host, move |stream, _| {
         tokio::spawn(connection::serve(stream, address(0), server.clone(), None));
     });
 }
@@ -118,8 +145,8 @@ pub(super) struct Configuration {
     pub(super) local: usize,
     /// A cell that the gateway does not know.
     pub(super) missing: Option<usize>,
-    /// The cell whose cell port the gateway serves, in place of the read port.
-    pub(super) cell_port: Option<usize>,
+    /// The size of the cache, unless it is the default.
+    pub(super) cache_bytes: Option<u64>,
     /// For a control: the links of clients do not watch the state of a split.
     pub(super) lacks_fence: bool,
 }
@@ -195,6 +222,10 @@ pub(super) enum Fault {
     Restore {
         cell: usize,
     },
+    /// At the end, a new ensemble replaces the servers. It has the same paths with other values, and no sessions.
+    Wipe {
+        cell: usize,
+    },
 }
 
 /// Everything but the clients.
@@ -228,20 +259,18 @@ impl Fleet {
             process.remove_fence();
         }
         let mut options = Gateway::builder(configuration.cells()).without_top();
+        if let Some(bytes) = configuration.cache_bytes {
+            options = options.with_cache(CacheOptions::default().with_max_bytes(bytes));
+        }
         options.process = Some(process.clone());
         let core = Core::start(options).unwrap();
         let number = self.history.lock().next_number();
         let instance = Instance { configuration, number, core, process };
         let accepting = instance.clone();
         let last_key = AtomicI64::new(0);
-        self.network.listen(gateway_host(gateway), move |stream| {
+        self.network.listen(gateway_host(gateway), move |stream, port| {
             let key = last_key.fetch_add(1, Ordering::Relaxed) + 1;
-            accepting.process.spawn(serve(
-                accepting.core.clone(),
-                key,
-                stream,
-                configuration.cell_port,
-            ));
+            accepting.process.spawn(serve(accepting.core.clone(), key, stream, port));
         });
         instance
     }
@@ -284,6 +313,7 @@ impl Fleet {
             }
             Fault::Freeze { gateway } => {
                 let process = self.gateway(gateway).process;
+                self.history.lock().silenced(gateway_host(gateway), None, duration);
                 process.freeze();
                 sleep(duration).await;
                 process.thaw();
@@ -294,6 +324,7 @@ impl Fleet {
                 self.reload(gateway, None);
             }
             Fault::Cut { from, to } => {
+                self.history.lock().silenced(from, Some(to), duration);
                 self.network.change((from, to), |path| path.cuts += 1);
                 sleep(duration).await;
                 self.network.change((from, to), |path| path.cuts -= 1);
@@ -319,14 +350,29 @@ impl Fleet {
             Fault::Restore { cell } => {
                 let ensemble = &self.cells[cell].ensemble;
                 let copy = ensemble.snapshot();
-                let first_lost = self.history.lock().next_number();
                 ensemble.skip_zxids(LOST_TRANSACTIONS);
                 sleep(duration).await;
                 ensemble.restore_with_sessions(&copy);
-                self.history.lock().restored(cell, first_lost);
+                self.history.lock().is_restored[cell] = true;
+                self.on_replaced(cell).await;
+            }
+            Fault::Wipe { cell } => {
+                sleep(duration).await;
+                let value = self.history.lock().next_number();
+                self.cells[cell].wipe(value).await;
+                self.on_replaced(cell).await;
             }
         }
         self.history.lock().note(format_args!("end of {fault:?}"));
+    }
+
+    /// Tells the history that `cell` has another tree.
+    async fn on_replaced(&self, cell: usize) {
+        self.history.lock().replaced(cell);
+        for node in [CONFIG, FLAG] {
+            let value = self.cells[cell].state(node).await;
+            self.history.lock().changed((cell, node.into()), value);
+        }
     }
 
     /// Breaks the reference cycles between the network and its listeners.
@@ -339,8 +385,8 @@ impl Fleet {
     }
 }
 
-async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, cell_port: Option<usize>) {
-    let cell = cell_port.map(|cell| CellName::new(CELLS[cell]).unwrap());
+async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, port: Port) {
+    let cell = port.map(|cell| CellName::new(CELLS[cell]).unwrap());
     let port = cell.map_or(PortKind::Read, PortKind::Cell);
     let mut socket = Socket::new(ClientStream::Simulated(Box::new(stream)));
     if let Some(request) = socket.handshake(|_| None).await {

@@ -2,11 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::fleet::CELLS;
+use super::network::HostId;
+
+/// A node that changes without a gateway.
+pub(super) const CONFIG: &str = "/config";
+
+/// A node that appears and vanishes. Its value is 1 while it exists, and otherwise 0.
+pub(super) const FLAG: &str = "/flag";
 
 /// A promise that a run has broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,17 +23,19 @@ pub(super) enum Violation {
     Order,
     /// A session has read an older value after a newer one.
     ReadWentBack,
-    /// A read has missed a write that another client had finished through the same gateway.
+    /// A read has missed a write that had finished before its `sync`.
     StaleRead,
     /// A node that exists was reported as missing or deleted.
     FalseDeletion,
-    /// A connection has stayed open for a session timeout after a watched node changed, without the event,
-    /// and the gateway still sent frames when its disconnect was due.
+    /// A connection has stayed open for a session timeout after a watched node changed, without the event.
+    /// The time does not count in which the gateway was frozen, or cut off from the client.
     DeafWatcher,
+    /// A client of a shared link was disconnected, although no fault has lasted longer than a second.
+    NeedlessDisconnect,
     TwoHolders,
     /// A write was applied after a `sync` and a read had shown that it was not.
     LateWrite,
-    /// A session has ended although no cell failed in which it had written.
+    /// A session of the read port has expired, or any session has ended although no fault gave a reason.
     LostSession,
     /// A watcher still has an old value long after the last fault.
     StaleWatcher,
@@ -47,15 +57,20 @@ pub(super) struct History {
     last_number: u64,
     /// The times and values of the changes that bypass the gateways.
     changes: BTreeMap<Node, Vec<(Instant, u64)>>,
-    /// The last value that was written through each gateway process.
-    finished: BTreeMap<(u64, Node), u64>,
+    /// The last value whose write has finished.
+    finished: BTreeMap<Node, u64>,
+    /// When a host could not reach another one, or any if that is `None`.
+    silences: Vec<(HostId, Option<HostId>, Range<Instant>)>,
     /// For each client that takes itself for a lock holder, the cell, and until when.
     holders: BTreeMap<usize, (usize, Instant)>,
     /// When each session that is not connected was last connected.
     absent: BTreeMap<u64, Instant>,
     /// When the servers of each cell last gave all sessions a new timeout.
     renewed: [Instant; CELLS.len()],
-    is_restored: [bool; CELLS.len()],
+    /// The sessions below this number have begun before the cell was restored or wiped.
+    first_session: [u64; CELLS.len()],
+    /// Whether the values of a cell have gone back.
+    pub(super) is_restored: [bool; CELLS.len()],
 }
 
 impl History {
@@ -67,9 +82,11 @@ impl History {
             last_number: 0,
             changes: BTreeMap::new(),
             finished: BTreeMap::new(),
+            silences: Vec::new(),
             holders: BTreeMap::new(),
             absent: BTreeMap::new(),
             renewed: [Instant::now(); CELLS.len()],
+            first_session: [0; CELLS.len()],
             is_restored: [false; CELLS.len()],
         }
     }
@@ -93,20 +110,41 @@ impl History {
 
     pub(super) fn changed(&mut self, node: Node, value: u64) {
         self.note(format_args!("{node:?} becomes {value}"));
+        self.finish_write(node.clone(), value);
         self.changes.entry(node).or_default().push((Instant::now(), value));
     }
 
-    /// Returns the time of the first change of `node` to a value above `seen`.
-    pub(super) fn first_change(&self, node: &Node, seen: u64) -> Option<Instant> {
-        self.changes.get(node)?.iter().find(|(_, value)| *value > seen).map(|(at, _)| *at)
+    /// Returns since when `node` has not had the value `seen`.
+    pub(super) fn outdated_since(&self, node: &Node, seen: u64) -> Option<Instant> {
+        let newest_first = self.changes.get(node)?.iter().rev();
+        newest_first.take_while(|(_, value)| *value != seen).last().map(|(at, _)| *at)
     }
 
-    pub(super) fn finish_write(&mut self, process: u64, node: Node, value: u64) {
-        self.finished.insert((process, node), value);
+    pub(super) fn finish_write(&mut self, node: Node, value: u64) {
+        self.finished.insert(node, value);
     }
 
-    pub(super) fn last_write(&self, process: u64, node: Node) -> u64 {
-        self.finished.get(&(process, node)).copied().unwrap_or_default()
+    pub(super) fn last_write(&self, node: &Node) -> u64 {
+        self.finished.get(node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn silenced(&mut self, from: HostId, to: Option<HostId>, duration: Duration) {
+        self.silences.push((from, to, Instant::now()..Instant::now() + duration));
+    }
+
+    /// Returns for how long after `start` the host `from` has been able to reach `to`.
+    pub(super) fn time_in_reach(&self, from: HostId, to: HostId, start: Instant) -> Duration {
+        let now = Instant::now();
+        let mut counted_to = start;
+        let mut silent = Duration::ZERO;
+        for (host, other, time) in &self.silences {
+            if *host == from && other.is_none_or(|other| other == to) {
+                let end = time.end.min(now);
+                silent += end.saturating_duration_since(time.start.max(counted_to));
+                counted_to = counted_to.max(end);
+            }
+        }
+        now - start - silent
     }
 
     /// Notes that `client` takes itself for the holder of the lock in `cell` up to `until`.
@@ -143,18 +181,15 @@ impl History {
         self.renewed[cell] = Instant::now();
     }
 
-    /// Notes that `cell` has lost the values from `first_lost` on. A watcher that reads afterwards gets no event for them.
-    pub(super) fn restored(&mut self, cell: usize, first_lost: u64) {
-        for (_, changes) in self.changes.iter_mut().filter(|(node, _)| node.0 == cell) {
-            changes.retain(|(_, value)| *value < first_lost);
-        }
-        self.is_restored[cell] = true;
-        // The clients are about to notice that their connections have broken.
+    /// Notes that `cell` was restored or wiped. Its lock holders cannot know that.
+    pub(super) fn replaced(&mut self, cell: usize) {
+        self.first_session[cell] = self.next_number();
         self.holders.retain(|_, held| held.0 != cell);
         self.sessions_renewed(cell);
     }
 
-    pub(super) fn is_restored(&self, cell: usize) -> bool {
-        self.is_restored[cell]
+    /// Whether `cell` was restored or wiped during `session`.
+    pub(super) fn was_replaced(&self, cell: usize, session: u64) -> bool {
+        session < self.first_session[cell]
     }
 }

@@ -1,4 +1,4 @@
-//! A deterministic simulation of the read port, on Tokio's paused clock.
+//! A deterministic simulation of the read port and the cell ports, on Tokio's paused clock.
 //!
 //! A run lasts one virtual minute. It has up to three real gateways, three aged cells in memory, and six clients. Faults
 //! happen in its first half, and everything must have recovered at its end. The seed decides all of it.
@@ -23,9 +23,9 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use zkcells::{ConnExt as _, Mode, Version};
 
-use self::client::{CONFIG, Client, FLAG, LOCK, Library, Role, own_node};
+use self::client::{Client, Keeps, LOCK, Library, Role, own_node};
 use self::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
-use self::history::Violation;
+use self::history::{CONFIG, FLAG, Violation};
 pub(crate) use self::network::{Endpoint, Process};
 
 const CLIENTS: usize = 6;
@@ -48,8 +48,28 @@ struct Plan {
     roles: Vec<Role>,
     /// Each fault with its start and its duration.
     faults: Vec<(Duration, Fault, Duration)>,
-    /// The one cell that all faults hit, if there is one. Clients that do not write there must keep their sessions.
-    only_cell: Option<usize>,
+    scope: Scope,
+}
+
+/// Which faults a run has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    Any,
+    /// They all hit this cell.
+    OneCell(usize),
+    /// Links to the cells break or stall for at most a second, one at a time.
+    Hiccups,
+}
+
+impl Scope {
+    fn spares(self, role: &Role) -> Keeps {
+        match self {
+            Scope::Any => Keeps::Nothing,
+            Scope::OneCell(cell) if role.port == Some(cell) => Keeps::Nothing,
+            Scope::Hiccups if role.port.is_none() && !role.has_credentials => Keeps::Connection,
+            Scope::OneCell(_) | Scope::Hiccups => Keeps::Session,
+        }
+    }
 }
 
 fn millis(range: std::ops::Range<u64>) -> Duration {
@@ -67,17 +87,34 @@ fn any_name() -> &'static str {
 impl Plan {
     fn random() -> Plan {
         let mut gateways = vec![Configuration::default(); fastrand::usize(1..=GATEWAYS)];
-        let only_cell = one_in(4).then(|| fastrand::usize(..CELLS.len()));
-        if only_cell.is_none() && one_in(4) {
+        let scope = match fastrand::u8(..8) {
+            0 => Scope::Hiccups,
+            1 | 2 => Scope::OneCell(fastrand::usize(..CELLS.len())),
+            _ => Scope::Any,
+        };
+        if scope == Scope::Any && one_in(4) {
             gateways[0].local = 1;
         }
         let timeout = Duration::from_secs(fastrand::choice([6, 6, 8, 10]).unwrap());
         let roles = (0..CLIENTS).map(|_| random_role(timeout)).collect();
-        let mut plan = Plan { gateways, timeout, roles, faults: Vec::new(), only_cell };
-        for _ in 0..fastrand::usize(1..6) {
-            plan.add_faults();
+        let mut plan = Plan { gateways, timeout, roles, faults: Vec::new(), scope };
+        if scope == Scope::Hiccups {
+            (1..=6).for_each(|number| plan.add_hiccup(Duration::from_secs(5 * number)));
+        } else {
+            (0..fastrand::usize(1..6)).for_each(|_| plan.add_faults());
         }
         plan
+    }
+
+    fn add_hiccup(&mut self, start: Duration) {
+        let host = gateway_host(fastrand::usize(..self.gateways.len()));
+        let cell = fastrand::usize(..CELLS.len());
+        let faults = [
+            Fault::LoseQuorum { cell },
+            Fault::Reset { told: host, other: cell },
+            Fault::Cut { from: cell, to: host },
+        ];
+        self.faults.push((start, fastrand::choice(faults).unwrap(), millis(100..1000)));
     }
 
     /// Adds one fault, or several that begin together.
@@ -88,11 +125,15 @@ impl Plan {
         let gateway = fastrand::usize(..self.gateways.len());
         let host = gateway_host(gateway);
         let all = (0..self.gateways.len()).map(gateway_host);
-        let cell = self.only_cell.unwrap_or_else(|| fastrand::usize(..CELLS.len()));
+        let cell = match self.scope {
+            Scope::OneCell(cell) => cell,
+            _ => fastrand::usize(..CELLS.len()),
+        };
         let client = client_host(fastrand::usize(..CLIENTS));
-        let is_restored = self.faults.iter().any(|it| matches!(it.1, Fault::Restore { .. }));
+        let is_replaced =
+            self.faults.iter().any(|it| matches!(it.1, Fault::Restore { .. } | Fault::Wipe { .. }));
         let mut later = Vec::new();
-        let faults = match fastrand::u8(..if self.only_cell.is_some() { 7 } else { 16 }) {
+        let faults = match fastrand::u8(..if self.scope == Scope::Any { 17 } else { 7 }) {
             0 => vec![Fault::LoseQuorum { cell }],
             1 => vec![Fault::Cut { from: host, to: cell }],
             2 => vec![Fault::Cut { from: cell, to: host }],
@@ -108,9 +149,10 @@ impl Plan {
             9 => vec![Fault::Cut { from: client, to: host }],
             10 => vec![Fault::Cut { from: host, to: client }],
             11 => vec![Fault::RemoveCell { gateway, cell: 2 }],
-            12 if !is_restored => vec![Fault::Restore { cell }],
+            12 if !is_replaced => vec![Fault::Restore { cell }],
+            13 if !is_replaced => vec![Fault::Wipe { cell }],
             // Clients move on while their gateway waits for the cell.
-            12..=14 => {
+            12..=15 => {
                 later.extend(self.resets(host));
                 vec![Fault::Cut { from: host, to: cell }]
             }
@@ -133,18 +175,19 @@ impl Plan {
 fn random_role(timeout: Duration) -> Role {
     let libraries =
         [Library::Curator, Library::Curator, Library::Kazoo, Library::Kazoo, Library::ZkConn];
-    let writes = one_in(3).then(any_name);
-    let locks = one_in(2).then(any_name);
+    let port = one_in(2).then(|| fastrand::choice([0, 0, 0, 1, 2]).unwrap());
+    let watches = if port.is_none() { fastrand::usize(..3) } else { 0 };
     Role {
         library: fastrand::choice(libraries).unwrap(),
-        watches: (0..fastrand::usize(..3)).map(|_| any_name()).collect(),
-        polls: one_in(2),
-        has_credentials: one_in(6),
-        is_short_lived: writes.or(locks).is_some() && one_in(3),
+        watches: (0..watches).map(|_| any_name()).collect(),
+        polls: port.is_none() && one_in(2),
+        writes: port.is_some() && !one_in(3),
+        locks: port.is_some() && !one_in(4),
+        has_credentials: one_in(4),
+        is_short_lived: port.is_some() && one_in(4),
         ignores_disconnects: false,
         timeout,
-        writes,
-        locks,
+        port,
     }
 }
 
@@ -188,8 +231,8 @@ async fn execute(plan: Plan) -> Outcome {
     let mut clients = Vec::new();
     for (id, role) in plan.roles.into_iter().enumerate() {
         fleet.history.lock().note(format_args!("client {id}: {role:?}"));
-        let keeps_sessions = plan.only_cell.is_some_and(|cell| !role.may_write_to(cell));
-        let client = Client::new(&fleet, (id, CLIENTS), role, keeps_sessions);
+        let keeps = plan.scope.spares(&role);
+        let client = Client::new(&fleet, (id, CLIENTS), role, keeps);
         clients.push(tokio::spawn(client.run(start + LENGTH)));
     }
     join_all(clients).await.into_iter().for_each(Result::unwrap);
@@ -200,24 +243,23 @@ async fn execute(plan: Plan) -> Outcome {
 
 /// Changes the watched nodes until `end`, as the direct clients of the cells do.
 async fn change_nodes(fleet: Arc<Fleet>, end: Instant) {
-    let changed = |index, node: &str| {
-        let mut history = fleet.history.lock();
-        let value = history.next_number();
-        history.changed((index, node.into()), value);
-        value.to_string()
-    };
+    let changed =
+        |index, node: &str, value| fleet.history.lock().changed((index, node.into()), value);
     while Instant::now() < end {
         let index = fastrand::usize(..CELLS.len());
         let cell = &fleet.cells[index];
         if !cell.has_quorum() {
             // Nothing changes there.
-        } else if one_in(4) {
-            // A restore may have brought the node back.
-            let _ =
-                cell.direct.create(cell.path(FLAG), changed(index, FLAG), Mode::Persistent).await;
-            cell.direct.delete(cell.path(FLAG), Version::Any).await.unwrap();
+        } else if !one_in(4) {
+            let value = fleet.history.lock().next_number();
+            changed(index, CONFIG, value);
+            cell.direct.set(cell.path(CONFIG), value.to_string(), Version::Any).await.unwrap();
+        } else if cell.state(FLAG).await == 0 {
+            changed(index, FLAG, 1);
+            cell.direct.create(cell.path(FLAG), "1", Mode::Persistent).await.unwrap();
         } else {
-            cell.direct.set(cell.path(CONFIG), changed(index, CONFIG), Version::Any).await.unwrap();
+            changed(index, FLAG, 0);
+            cell.direct.delete(cell.path(FLAG), Version::Any).await.unwrap();
         }
         sleep_until(end.min(Instant::now() + millis(50..2000))).await;
     }
@@ -270,18 +312,6 @@ fn promises_hold_under_random_faults() {
     assert!(found.is_empty(), "repeat a run with ZKCELLS_SEED=… ZKCELLS_RUNS=1");
 }
 
-/// In this run, a reload adds a cell while a read of it waits behind the `setWatches` that has missed the cell.
-#[test]
-fn a_read_of_a_new_cell_does_not_overtake_its_event() {
-    assert_eq!(run(300_358, |_| {}).0, []);
-}
-
-/// In this run, a gateway freezes before it disconnects a client whose watches it could not restore.
-#[test]
-fn a_watcher_leaves_a_gateway_that_freezes_during_an_outage() {
-    assert_eq!(run(12_932_091_028, |_| {}).0, []);
-}
-
 #[test]
 fn a_seed_repeats_its_run_exactly() {
     for seed in 0..4 {
@@ -296,12 +326,15 @@ fn a_seed_repeats_its_run_exactly() {
 #[test]
 fn holders_that_ignore_disconnects_are_caught() {
     let cut_off_in_turn = |plan: &mut Plan| {
-        plan.only_cell = None;
+        plan.scope = Scope::Any;
         plan.faults.clear();
         for (client, role) in plan.roles.iter_mut().enumerate() {
             *role = Role {
                 library: Library::Kazoo,
-                locks: Some("nyc"),
+                port: Some(0),
+                watches: Vec::new(),
+                polls: false,
+                locks: true,
                 ignores_disconnects: true,
                 ..role.clone()
             };

@@ -17,6 +17,9 @@ use tokio::time::{Instant, Sleep, sleep};
 /// The number of a machine.
 pub(super) type HostId = usize;
 
+/// A port of a host: the cell of a gateway's cell port, or `None` for its read port and for a server.
+pub(super) type Port = Option<usize>;
+
 /// The pause before TCP repeats a connection request that got no reply.
 const SYN_RETRY: Duration = Duration::from_secs(1);
 
@@ -30,6 +33,8 @@ pub(super) struct Path {
     pub(super) cuts: u32,
     /// The number of faults that drop only new connections, as a full firewall table does.
     pub(super) blocks: u32,
+    /// The bytes that have been sent.
+    pub(super) carried: usize,
 }
 
 /// One direction of a connection.
@@ -44,7 +49,7 @@ struct Pipe {
     reader: Option<Waker>,
 }
 
-type Listener = Arc<dyn Fn(Endpoint) + Send + Sync>;
+type Listener = Arc<dyn Fn(Endpoint, Port) + Send + Sync>;
 
 #[derive(Default)]
 struct State {
@@ -79,7 +84,11 @@ impl Network {
         }
     }
 
-    pub(super) fn listen(&self, host: HostId, accept: impl Fn(Endpoint) + Send + Sync + 'static) {
+    pub(super) fn listen(
+        &self,
+        host: HostId,
+        accept: impl Fn(Endpoint, Port) + Send + Sync + 'static,
+    ) {
         self.0.lock().listeners.insert(host, Arc::new(accept));
     }
 
@@ -93,6 +102,7 @@ impl Network {
         self: &Arc<Self>,
         from: HostId,
         to: HostId,
+        port: Port,
     ) -> io::Result<Endpoint> {
         loop {
             let there = self.0.lock().paths.entry((from, to)).or_default().clone();
@@ -108,7 +118,7 @@ impl Network {
         let first = state.pipes.len();
         state.pipes.extend([(from, to), (to, from)].map(Pipe::new));
         drop(state);
-        accept(Endpoint::new(self, first));
+        accept(Endpoint::new(self, first), port);
         Ok(Endpoint::new(self, first + 1))
     }
 }
@@ -160,7 +170,8 @@ impl Endpoint {
         if pipe.is_lost {
             return;
         }
-        let path = &state.paths[&pipe.ends];
+        let path = state.paths.get_mut(&pipe.ends).unwrap();
+        path.carried += bytes.len();
         let transfer = bytes.len().checked_div(path.rate).unwrap_or_default();
         let start = pipe.last_arrival.max(Instant::now() + path.latency);
         pipe.last_arrival = start + Duration::from_millis(transfer as u64);
@@ -258,7 +269,7 @@ impl Process {
     /// Connects to the cell whose address is `hosts`. The port is the number of its host, plus one.
     pub(crate) async fn connect(&self, hosts: &str) -> io::Result<Endpoint> {
         let port = hosts.split([':', '/']).nth(1).unwrap().parse::<HostId>().unwrap();
-        self.network.connect(self.host, port - 1).await
+        self.network.connect(self.host, port - 1, None).await
     }
 
     /// Starts a task that stands still while the process is frozen.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use zkcells::{Acl, ConnExt as _, EventKind, Mode, Version, tree};
+use zkcells::{Acl, ConnExt as _, EventKind, Mode, Version};
 use zkcells_wire::raw::{self, RawReply};
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{
@@ -13,7 +13,7 @@ use zkcells_wire::{
 };
 
 use super::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
-use super::network::Endpoint;
+use super::network::{Endpoint, Port};
 use super::simulate;
 use crate::socket::Socket;
 
@@ -28,12 +28,6 @@ const SECOND: Duration = Duration::from_secs(1);
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 type Reply = Result<Response, ErrorCode>;
-
-#[derive(Debug, PartialEq, Eq)]
-enum Refusal {
-    Expired,
-    Closed,
-}
 
 /// One connection to a gateway.
 struct Raw {
@@ -58,26 +52,30 @@ fn new_session() -> ConnectRequest {
 
 impl Raw {
     async fn connect(fleet: &Fleet, gateway: usize) -> Raw {
-        Raw::handshake(fleet, gateway, &new_session()).await.unwrap()
+        Raw::handshake(fleet, gateway, &new_session()).await
     }
 
-    async fn handshake(
-        fleet: &Fleet,
-        gateway: usize,
-        request: &ConnectRequest,
-    ) -> Result<Raw, Refusal> {
-        let stream = fleet.network.connect(client_host(0), gateway_host(gateway)).await.unwrap();
+    async fn handshake(fleet: &Fleet, gateway: usize, request: &ConnectRequest) -> Raw {
+        Raw::open(fleet, (gateway, None), request).await
+    }
+
+    /// Connects to the cell port of `nyc`.
+    async fn writer(fleet: &Fleet, gateway: usize) -> Raw {
+        Raw::open(fleet, (gateway, Some(NYC)), &new_session()).await
+    }
+
+    async fn open(fleet: &Fleet, (gateway, port): (usize, Port), request: &ConnectRequest) -> Raw {
+        let stream =
+            fleet.network.connect(client_host(0), gateway_host(gateway), port).await.unwrap();
         let mut socket = Socket::new(stream);
         socket.put(&request.encode());
         socket.flush().await.unwrap();
-        let greeting = socket.frame(usize::MAX).await.map_err(|_| Refusal::Closed)?;
+        let greeting = socket.frame(usize::MAX).await.unwrap();
         let ConnectResponse { session_id, passwd, timeout, .. } =
             ConnectResponse::decode(greeting).unwrap();
         let session = ConnectRequest { session_id, passwd, timeout, ..request.clone() };
-        if timeout == 0 {
-            return Err(Refusal::Expired);
-        }
-        Ok(Raw { socket, session, last_xid: 0, last_sent: Instant::now(), events: Vec::new() })
+        assert!(timeout > 0, "the session has expired");
+        Raw { socket, session, last_xid: 0, last_sent: Instant::now(), events: Vec::new() }
     }
 
     async fn send(&mut self, requests: &[Request]) {
@@ -144,12 +142,14 @@ impl Raw {
 
     /// Resumes the session at `gateway`, and sets data watches again.
     async fn resume_watching(&self, fleet: &Fleet, gateway: usize, data: Vec<String>) -> Raw {
-        let mut next = Raw::handshake(fleet, gateway, &self.session).await.unwrap();
-        let relative_zxid = self.session.last_zxid_seen;
-        next.call(Request::SetWatches { relative_zxid, data, exist: vec![], child: vec![] })
-            .await
-            .unwrap();
+        let mut next = Raw::handshake(fleet, gateway, &self.session).await;
+        next.call(self.set_watches(data)).await.unwrap();
         next
+    }
+
+    fn set_watches(&self, data: Vec<String>) -> Request {
+        let relative_zxid = self.session.last_zxid_seen;
+        Request::SetWatches { relative_zxid, data, exist: vec![], child: vec![] }
     }
 }
 
@@ -169,10 +169,17 @@ fn sync(path: &str) -> Request {
     Request::Sync { path: path.into() }
 }
 
-fn lock(cell: &str) -> Request {
+fn create(path: &str, flags: i32) -> Request {
     let acl = Some(Acl::open().into_iter().map(Into::into).collect());
-    let path = format!("/zk/{cell}/lock");
-    Request::Create { path, data: Some("1".into()), acl, flags: create_flags::EPHEMERAL }
+    Request::Create { path: path.into(), data: Some("1".into()), acl, flags }
+}
+
+fn auth() -> Request {
+    Request::Auth { kind: 0, scheme: "digest".into(), auth: Hidden::from(&b"a:b"[..]) }
+}
+
+fn changed(path: &str) -> (EventKind, String) {
+    (EventKind::DataChanged, path.into())
 }
 
 fn data(reply: Reply) -> Bytes {
@@ -208,8 +215,14 @@ fn stall(cell: usize) -> Fault {
     Fault::Cut { from: gateway_host(0), to: cell }
 }
 
-async fn has_lock(fleet: &Fleet, cell: usize) -> bool {
-    fleet.cells[cell].read("/lock").await.is_some()
+fn block(cell: usize) -> Fault {
+    Fault::Block { from: gateway_host(0), to: cell }
+}
+
+/// Sets the data of `/a` in `cell` to `1`, without a gateway.
+async fn change_a(fleet: &Fleet, cell: usize) {
+    let cell = &fleet.cells[cell];
+    cell.direct.set(cell.path("/a"), "1", Version::Any).await.unwrap();
 }
 
 /// Creates `count` nodes with `bytes` of data each in `nyc`, and returns their paths.
@@ -237,43 +250,60 @@ mod rules {
     use super::*;
 
     #[test]
-    fn writes_to_two_cells_keep_their_order() {
+    fn replies_of_two_cells_keep_their_order() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
-            client.call_all(&[set("/zk/nyc/b", "1"), set("/zk/sjc/b", "1")]).await;
+            change_a(fleet, NYC).await;
+            client.call_all(&[auth(), get("/zk/nyc/b"), get("/zk/sjc/b")]).await;
             begin(fleet, stall(NYC), SECOND).await;
-            client.send(&[set("/zk/nyc/a", "1"), set("/zk/sjc/a", "1")]).await;
-            sleep(SECOND / 2).await;
-            assert_eq!(fleet.cells[SJC].read("/a").await.unwrap().0, 0);
+            let replies = client.pipeline(&[get("/zk/nyc/a"), get("/zk/sjc/a")]).await;
+            assert_eq!(replies.into_iter().map(data).collect::<Vec<_>>(), ["1", "0"]);
         });
     }
 
     #[test]
-    fn a_session_outlives_its_connection() {
-        scenario(async |fleet| {
-            Raw::connect(fleet, 0).await.call(lock("nyc")).await.unwrap();
-            sleep(T / 2).await;
-            assert!(has_lock(fleet, NYC).await);
-        });
-    }
-
-    #[test]
-    fn a_holder_is_disconnected_before_its_lock_expires() {
+    fn writes_are_rejected_ever_more_slowly_and_reach_no_cell() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
-            client.call(lock("nyc")).await.unwrap();
-            begin(fleet, stall(NYC), T * 10).await;
-            begin(fleet, Fault::Cut { from: NYC, to: gateway_host(0) }, T * 10).await;
-            assert!(client.time_to_disconnect().await.is_some());
-            assert!(has_lock(fleet, NYC).await);
+            let zxid = fleet.cells[NYC].zxid();
+            let mut delays = Vec::new();
+            for _ in 0..9 {
+                let start = Instant::now();
+                assert_eq!(client.call(set("/zk/nyc/a", "1")).await, Err(ErrorCode::NOT_READ_ONLY));
+                delays.push(start.elapsed().as_millis());
+            }
+            assert_eq!(delays, [0, 10, 20, 40, 80, 160, 320, 500, 500]);
+            let creates = ["/zk/nyc/a", "/zk/nyc/c"].map(|it| create(it, create_flags::PERSISTENT));
+            let expected = [ErrorCode::NODE_EXISTS, ErrorCode::NOT_READ_ONLY].map(Err);
+            assert_eq!(client.pipeline(&creates).await, expected);
+            assert_eq!(fleet.cells[NYC].zxid(), zxid);
         });
     }
 
     #[test]
-    fn no_timeout_is_longer_than_a_cell_grants() {
+    fn a_dedicated_session_ends_with_its_connection() {
         scenario(async |fleet| {
-            let patient = ConnectRequest { timeout: 40_000, ..new_session() };
-            assert_eq!(Raw::handshake(fleet, 0, &patient).await.unwrap().session.timeout, 30_000);
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call_all(&[auth(), watch("/zk/nyc/a")]).await;
+            assert_eq!(dedicated_sessions(fleet), 1);
+            let zxid = fleet.cells[NYC].zxid();
+            drop(client);
+            sleep(ROUND_TRIP * 2).await;
+            assert_eq!(dedicated_sessions(fleet), 0);
+            assert_eq!(fleet.cells[NYC].zxid(), zxid + 1, "closing a session is a transaction");
+        });
+    }
+
+    #[test]
+    fn a_sync_shows_a_change_that_has_no_event() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(watch("/zk/nyc/a")).await.unwrap();
+            let acl = Some(vec![Acl::world(zkcells::Perms::ADMIN).into()]);
+            let deny = Request::SetAcl { path: "/a".into(), acl, version: -1 };
+            Raw::writer(fleet, 1).await.call(deny).await.unwrap();
+            let replies = client.pipeline(&[sync("/zk/nyc"), get("/zk/nyc/a")]).await;
+            assert_eq!(replies[1], Err(ErrorCode::NO_AUTH));
         });
     }
 
@@ -298,8 +328,9 @@ mod rules {
             client.call_all(&paths.iter().map(|path| watch(path)).collect::<Vec<_>>()).await;
             // So the events arrive in several segments.
             fleet.network.change((NYC, gateway_host(0)), |path| path.rate = 100);
-            let ops = MultiRequest(paths.iter().map(|path| set(path, "1")).collect());
-            Raw::connect(fleet, 1)
+            let ops =
+                MultiRequest(paths.iter().map(|path| set(&path["/zk/nyc".len()..], "1")).collect());
+            Raw::writer(fleet, 1)
                 .await
                 .send(&[Request::Multi { ops }, Request::CloseSession {}])
                 .await;
@@ -313,14 +344,15 @@ mod outages {
     use super::*;
 
     #[test]
-    fn a_watcher_is_told_of_a_stalled_cell_again_and_again_and_when_it_is_back() {
+    fn a_watcher_is_disconnected_after_half_its_timeout_and_again_until_its_cell_recovers() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
             client.call(watch("/zk/sjc/a")).await.unwrap();
             begin(fleet, stall(SJC), T * 2).await;
             let start = Instant::now();
-            assert!(client.time_to_disconnect().await.is_some_and(|time| time < T / 3));
-            fleet.cells[SJC].direct.set("/zk/sjc/a", "1", Version::Any).await.unwrap();
+            let time = client.time_to_disconnect().await.unwrap();
+            assert!((T / 2..T / 2 + SECOND * 2).contains(&time), "{time:?}");
+            change_a(fleet, SJC).await;
             let mut disconnects = 0;
             loop {
                 client = client.resume_watching(fleet, 0, vec!["/zk/sjc/a".into()]).await;
@@ -337,43 +369,83 @@ mod outages {
 
     /// Curator 5.4 and Kazoo 2.11 retry only `ConnectionLoss`, and start their recipes again only after a reconnect.
     #[test]
-    fn a_request_for_a_cell_that_is_down_fails_with_connection_loss_and_a_reconnect_follows() {
+    fn a_read_of_a_dead_cell_fails_early_if_another_cell_waits_and_a_reconnect_follows() {
+        // The link looks for silence twice a second.
+        for (fault, millis) in [(Fault::LoseQuorum { cell: SJC }, 2500), (stall(SJC), 3000)] {
+            scenario(async |fleet| {
+                let mut client = Raw::connect(fleet, 0).await;
+                begin(fleet, fault, T * 10).await;
+                let start = Instant::now();
+                let replies = client.pipeline(&[get("/zk/sjc/a"), get("/zk/nyc/a")]).await;
+                assert_eq!(replies[0], Err(ErrorCode::CONNECTION_LOSS));
+                assert!(replies[1].is_ok());
+                assert!(start.elapsed() < Duration::from_millis(millis) + ROUND_TRIP * 3);
+                assert!(client.time_to_disconnect().await.is_some_and(|time| time < T / 3));
+            });
+        }
+    }
+
+    /// go-zookeeper has such a handshake, and does not know `ConnectionLoss`.
+    #[test]
+    fn a_client_without_the_read_only_flag_is_disconnected_in_place_of_connection_loss() {
         scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(lock("nyc")).await.unwrap();
+            let old = ConnectRequest { read_only: None, ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &old).await;
             begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 10).await;
-            let start = Instant::now();
-            let replies =
-                client.pipeline(&[get("/zk/sjc/a"), set("/zk/sjc/a", "1"), get("/zk/nyc/a")]).await;
-            assert_eq!(replies[..2], [const { Err(ErrorCode::CONNECTION_LOSS) }; 2]);
-            assert!(replies[2].is_ok() && start.elapsed() < SECOND + ROUND_TRIP * 2);
-            assert!(client.time_to_disconnect().await.is_some_and(|time| time < T / 3));
-            let mut client = Raw::handshake(fleet, 1, &client.session).await.unwrap();
-            client.call(get("/zk/nyc/lock")).await.unwrap();
+            client.send(&[get("/zk/sjc/a")]).await;
+            assert!(client.frame().await.is_none());
         });
     }
 
-    #[test]
-    fn a_short_break_of_the_shared_link_disconnects_its_watchers_and_no_other_reader() {
-        scenario(async |fleet| {
-            let mut watcher = Raw::connect(fleet, 0).await;
-            let mut reader = Raw::connect(fleet, 0).await;
-            watcher.call(watch("/zk/sjc/a")).await.unwrap();
-            reader.call(get("/zk/sjc/a")).await.unwrap();
-            begin(fleet, Fault::Reset { told: gateway_host(0), other: SJC }, SECOND).await;
-            reader.call(get("/zk/sjc/b")).await.unwrap();
-            assert!(watcher.time_to_disconnect().await.is_some());
-            assert_eq!(reader.time_to_disconnect().await, None);
-        });
+    #[derive(Clone, Copy, Debug)]
+    enum Hiccup {
+        Stall,
+        Break,
+        Expiry,
     }
 
     #[test]
-    fn a_holder_with_credentials_stays_connected_when_a_cell_fails_that_it_has_only_read() {
+    fn a_hiccup_of_the_shared_link_disconnects_no_watcher_and_loses_no_event() {
+        let hiccups = [Hiccup::Stall, Hiccup::Break, Hiccup::Expiry];
+        for (hiccup, seconds) in hiccups.into_iter().flat_map(|it| [(it, 2), (it, 4)]) {
+            scenario(async |fleet| {
+                let nyc = &fleet.cells[NYC];
+                let mut client = Raw::connect(fleet, 0).await;
+                let list = Request::GetChildren { path: "/zk/nyc/b".into(), watch: true };
+                let exists = Request::Exists { path: "/zk/nyc/c".into(), watch: true };
+                client.pipeline(&[watch("/zk/nyc/a"), watch("/zk/nyc/b"), list, exists]).await;
+                begin(fleet, block(NYC), SECOND * seconds).await;
+                match hiccup {
+                    Hiccup::Stall => begin(fleet, stall(NYC), SECOND * seconds).await,
+                    Hiccup::Break => fleet.network.reset(gateway_host(0), NYC),
+                    Hiccup::Expiry => nyc.ensemble.restore(&nyc.ensemble.snapshot()),
+                }
+                change_a(fleet, NYC).await;
+                nyc.direct.create("/b/1", "", Mode::Persistent).await.unwrap();
+                nyc.direct.create("/c", "", Mode::Persistent).await.unwrap();
+                // This read has no entry, so it waits for the link.
+                client.call(get("/zk/nyc/b/1")).await.unwrap();
+                client.events.sort_by(|one, other| one.1.cmp(&other.1));
+                let expected = [
+                    changed("/zk/nyc/a"),
+                    (EventKind::ChildrenChanged, "/zk/nyc/b".into()),
+                    (EventKind::Created, "/zk/nyc/c".into()),
+                ];
+                assert_eq!(std::mem::take(&mut client.events), expected, "{hiccup:?}, {seconds} s");
+                assert_eq!(data(client.call(get("/zk/nyc/a")).await), "1");
+                nyc.direct.set("/b", "1", Version::Any).await.unwrap();
+                client.call(sync("/zk/nyc")).await.unwrap();
+                assert_eq!(client.events, [changed("/zk/nyc/b")]);
+                assert_eq!(client.time_to_disconnect().await, None, "{hiccup:?}, {seconds} s");
+            });
+        }
+    }
+
+    #[test]
+    fn a_client_with_credentials_stays_connected_when_a_cell_fails_in_which_it_has_no_watch() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
-            let auth =
-                Request::Auth { kind: 0, scheme: "digest".into(), auth: Hidden::from(&b"a:b"[..]) };
-            client.call_all(&[auth, lock("nyc"), get("/zk/sjc/a")]).await;
+            client.call_all(&[auth(), watch("/zk/nyc/a"), get("/zk/sjc/a")]).await;
             begin(fleet, stall(SJC), T * 10).await;
             assert_eq!(client.time_to_disconnect().await, None);
         });
@@ -381,32 +453,23 @@ mod outages {
 
     /// `ZkConn` resumes with zxid 0.
     #[test]
-    fn a_reader_without_a_zxid_resumes_at_its_gateway_while_a_cell_is_down() {
+    fn a_dead_cell_delays_no_resume_and_no_reader_of_another_cell() {
         scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(get("/zk/nyc/a")).await.unwrap();
+            let session = Raw::connect(fleet, 1).await.session;
             begin(fleet, stall(SJC), T * 10).await;
-            assert_eq!(client.time_to_disconnect().await, None);
-            let session = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
-            Raw::handshake(fleet, 0, &session).await.unwrap().call(get("/zk/nyc/a")).await.unwrap();
+            let mut waiting = Raw::connect(fleet, 0).await;
+            waiting.send(&[get("/zk/sjc/a")]).await;
+            for _ in 0..10 {
+                let start = Instant::now();
+                Raw::handshake(fleet, 0, &session).await.call(get("/zk/nyc/a")).await.unwrap();
+                assert!(start.elapsed() < ROUND_TRIP * 3);
+                sleep(SECOND).await;
+            }
         });
     }
 
     #[test]
-    fn a_client_without_a_zxid_that_has_written_elsewhere_is_not_taken_for_a_reader() {
-        scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(get("/zk/nyc/a")).await.unwrap();
-            let mut client = Raw::handshake(fleet, 1, &client.session).await.unwrap();
-            client.call(lock("sjc")).await.unwrap();
-            begin(fleet, stall(SJC), T * 10).await;
-            let session = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
-            assert_eq!(Raw::handshake(fleet, 0, &session).await.err(), Some(Refusal::Closed));
-        });
-    }
-
-    #[test]
-    fn only_a_client_that_allows_read_only_mode_reads_a_stale_cache() {
+    fn a_stale_cache_is_only_for_read_only_mode_and_a_session_that_was_never_elsewhere() {
         scenario(async |fleet| {
             let mut plain = Raw::connect(fleet, 0).await;
             plain.call(watch("/zk/sjc/a")).await.unwrap();
@@ -417,8 +480,12 @@ mod outages {
                 Err(ErrorCode::CONNECTION_LOSS)
             );
             let lenient = ConnectRequest { read_only: Some(true), ..new_session() };
-            let mut lenient = Raw::handshake(fleet, 0, &lenient).await.unwrap();
-            assert_eq!(data(lenient.call(get("/zk/sjc/a")).await), "0");
+            let mut session = lenient;
+            for (gateway, may_read) in [(0, true), (0, true), (1, false), (0, false)] {
+                let mut client = Raw::handshake(fleet, gateway, &session).await;
+                assert_eq!(client.call(get("/zk/sjc/a")).await.is_ok(), may_read);
+                session = client.session;
+            }
         });
     }
 
@@ -431,14 +498,21 @@ mod outages {
             let mut watcher = watcher.resume_watching(fleet, 1, vec!["/zk/lax/a".into()]).await;
             assert_eq!(watcher.call(get("/zk/lax/a")).await, Err(ErrorCode::CONNECTION_LOSS));
             assert!(watcher.time_to_disconnect().await.is_some() && watcher.events.is_empty());
+        });
+    }
 
-            let mut writer = Raw::connect(fleet, 0).await;
-            writer.call(lock("lax")).await.unwrap();
-            assert_eq!(
-                Raw::handshake(fleet, 1, &writer.session).await.err(),
-                Some(Refusal::Closed)
-            );
-            Raw::handshake(fleet, 0, &writer.session).await.unwrap();
+    #[test]
+    fn a_read_of_a_cell_that_a_reload_adds_does_not_overtake_its_event() {
+        scenario(async |fleet| {
+            let mut old = Raw::connect(fleet, 1).await;
+            old.call_all(&[watch("/zk/nyc/a"), watch("/zk/lax/a")]).await;
+            change_a(fleet, LAX).await;
+            begin(fleet, Fault::RemoveCell { gateway: 0, cell: LAX }, SECOND / 2).await;
+            begin(fleet, stall(NYC), SECOND).await;
+            let mut client = Raw::handshake(fleet, 0, &old.session).await;
+            let restore = old.set_watches(vec!["/zk/nyc/a".into(), "/zk/lax/a".into()]);
+            let replies = client.pipeline(&[restore, get("/zk/lax/a")]).await;
+            assert_eq!(replies[1], Err(ErrorCode::CONNECTION_LOSS));
         });
     }
 }
@@ -447,40 +521,15 @@ mod resumes {
     use super::*;
 
     #[test]
-    fn a_session_whose_newest_record_was_deleted_expires() {
-        for has_zxid in [true, false] {
-            scenario(async |fleet| {
-                let mut client = Raw::connect(fleet, 0).await;
-                let nyc = &fleet.cells[NYC].direct;
-                client.call(set("/zk/nyc/a", "1")).await.unwrap();
-                let first = nyc.children("/zkcells/sessions").await.unwrap().names;
-                client.call(lock("sjc")).await.unwrap();
-                let all = nyc.children("/zkcells/sessions").await.unwrap().names;
-                let newest = all.iter().find(|name| !first.contains(name)).unwrap();
-                nyc.delete(format!("/zkcells/sessions/{newest}"), Version::Any).await.unwrap();
-                client.session.last_zxid_seen *= i64::from(has_zxid);
-                assert_eq!(
-                    Raw::handshake(fleet, 1, &client.session).await.err(),
-                    Some(Refusal::Expired)
-                );
-            });
-        }
-    }
-
-    #[test]
-    fn a_writer_does_not_resume_where_the_local_cell_is_another_one() {
-        let other = Configuration { local: SJC, ..Configuration::default() };
-        with_gateways(&[Configuration::default(), other], async |fleet| {
+    fn only_the_watches_of_changed_nodes_fire_at_another_gateway() {
+        scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
-            client.call(lock("local")).await.unwrap();
-            let without_zxid = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
-            for session in [&client.session, &without_zxid] {
-                assert_eq!(Raw::handshake(fleet, 1, session).await.err(), Some(Refusal::Closed));
-            }
-            sleep(T).await;
+            client.call_all(&[watch("/zk/nyc/a"), watch("/zk/nyc/b")]).await;
+            change_a(fleet, NYC).await;
+            let paths = vec!["/zk/nyc/a".into(), "/zk/nyc/b".into()];
             assert_eq!(
-                Raw::handshake(fleet, 1, &client.session).await.err(),
-                Some(Refusal::Expired)
+                client.resume_watching(fleet, 1, paths).await.events,
+                [changed("/zk/nyc/a")]
             );
         });
     }
@@ -492,177 +541,72 @@ mod resumes {
             let mut client = Raw::connect(fleet, 0).await;
             client.call_all(&[get("/zk/sjc/b"), watch("/zk/local/a")]).await;
             let client = client.resume_watching(fleet, 1, vec!["/zk/local/a".into()]).await;
-            assert_eq!(client.events, [(EventKind::DataChanged, "/zk/local/a".into())]);
+            assert_eq!(client.events, [changed("/zk/local/a")]);
         });
     }
 
     #[test]
-    fn a_session_expires_if_a_cell_has_lost_its_lock_by_a_restore() {
-        for cell in [NYC, SJC] {
+    fn watchers_of_a_restored_or_wiped_cell_are_disconnected_and_notified_at_any_gateway() {
+        for fault in [Fault::Restore { cell: NYC }, Fault::Wipe { cell: NYC }] {
             scenario(async |fleet| {
-                let mut client = Raw::connect(fleet, 0).await;
-                client.call_all(&[set("/zk/nyc/a", "1"), set("/zk/sjc/a", "1")]).await;
-                begin(fleet, Fault::Restore { cell }, SECOND * 3).await;
-                client.call(lock(CELLS[cell])).await.unwrap();
-                client.time_to_disconnect().await.unwrap();
-                sleep(SECOND).await;
-                assert!(!has_lock(fleet, cell).await);
-                assert_eq!(
-                    Raw::handshake(fleet, 1, &client.session).await.err(),
-                    Some(Refusal::Expired)
-                );
-            });
-        }
-    }
-
-    #[test]
-    fn a_new_gateway_expires_a_client_that_is_ahead_of_its_cell() {
-        for request in [get("/zk/nyc/a"), lock("nyc")] {
-            scenario(async |fleet| {
-                let mut client = Raw::connect(fleet, 0).await;
-                client.call(set("/zk/nyc/b", "1")).await.unwrap();
-                if request == get("/zk/nyc/a") {
-                    client = Raw::connect(fleet, 0).await;
-                }
+                begin(fleet, fault, SECOND).await;
                 begin(fleet, Fault::Kill { gateway: 1 }, SECOND * 2).await;
-                begin(fleet, Fault::Restore { cell: NYC }, SECOND).await;
-                client.call(request).await.unwrap();
-                sleep(SECOND * 3).await;
-                assert_eq!(
-                    Raw::handshake(fleet, 1, &client.session).await.err(),
-                    Some(Refusal::Expired)
-                );
-            });
-        }
-    }
-
-    /// Kazoo 2.11 leaves each handshake after T divided by the number of its hosts.
-    #[test]
-    fn the_attempts_of_a_locked_out_client_do_not_keep_its_lock() {
-        for (held, blocked) in [(NYC, SJC), (SJC, NYC)] {
-            scenario(async |fleet| {
+                change_a(fleet, NYC).await;
                 let mut client = Raw::connect(fleet, 0).await;
-                client
-                    .call_all(&[set("/zk/nyc/a", "1"), set("/zk/sjc/a", "1"), lock(CELLS[held])])
-                    .await;
-                for from in (0..GATEWAYS).map(gateway_host) {
-                    begin(fleet, Fault::Block { from, to: blocked }, T * 10).await;
-                }
-                let session = client.session.clone();
-                drop(client);
-                let start = Instant::now();
-                for gateway in (0..GATEWAYS).cycle() {
-                    let attempt =
-                        timeout(T / 3 - ROUND_TRIP, Raw::handshake(fleet, gateway, &session)).await;
-                    assert!(!matches!(attempt, Ok(Ok(_))) && start.elapsed() < T * 3);
-                    if !has_lock(fleet, held).await {
-                        break;
-                    }
-                    sleep(ROUND_TRIP).await;
+                client.call(watch("/zk/nyc/a")).await.unwrap();
+                assert!(client.time_to_disconnect().await.is_some_and(|time| time < SECOND * 2));
+                sleep(SECOND * 2).await;
+                for gateway in 0..GATEWAYS {
+                    let mut next =
+                        client.resume_watching(fleet, gateway, vec!["/zk/nyc/a".into()]).await;
+                    assert_eq!(next.events, [changed("/zk/nyc/a")], "{fault:?}, gateway {gateway}");
+                    assert_ne!(data(next.call(get("/zk/nyc/a")).await), "1");
                 }
             });
         }
     }
 
-    /// Sends a first write whose record is delayed, and resumes at another gateway without closing the old socket.
-    async fn move_during_first_write(fleet: &Arc<Fleet>) -> [Raw; 2] {
-        Raw::connect(fleet, 0).await.call(set("/zk/sjc/b", "creates the directory")).await.unwrap();
-        let mut old = Raw::connect(fleet, 0).await;
-        old.call(get("/zk/sjc/a")).await.unwrap();
-        begin(fleet, stall(SJC), Duration::from_millis(900)).await;
-        old.send(&[lock("sjc")]).await;
-        let new = Raw::handshake(fleet, 1, &old.session).await.unwrap();
-        [old, new]
-    }
-
     #[test]
-    fn a_first_write_never_lands_after_a_sync_has_shown_that_it_did_not() {
-        for path in ["/zk/sjc", "/"] {
-            scenario(async |fleet| {
-                let [_old, mut new] = move_during_first_write(fleet).await;
-                let replies = new.pipeline(&[sync(path), get("/zk/sjc/lock")]).await;
-                assert_eq!(replies[1], Err(ErrorCode::NO_NODE));
-                sleep(SECOND * 3).await;
-                assert!(!has_lock(fleet, SJC).await);
-                // The fence does not tie the session to the cell.
-                begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 10).await;
-                Raw::handshake(fleet, 2, &new.session).await.unwrap();
-            });
-        }
-    }
-
-    /// Curator 5.4 finds its lock node by name after a lost reply, without a `sync`, and takes it for its own.
-    #[test]
-    fn a_client_sees_a_late_first_write_only_once_its_session_is_adopted() {
+    fn a_watch_fires_if_its_cell_is_wiped_while_the_shared_link_restores_it() {
         scenario(async |fleet| {
-            let [_old, mut new] = move_during_first_write(fleet).await;
-            assert_eq!(new.call(get("/zk/sjc/lock")).await, Err(ErrorCode::NO_NODE));
-            assert!(new.time_to_disconnect().await.is_some());
-            sleep(SECOND).await;
-            let mut new = Raw::handshake(fleet, 2, &new.session).await.unwrap();
-            new.call(get("/zk/sjc/lock")).await.unwrap();
-            assert_eq!(new.time_to_disconnect().await, None);
-            assert!(has_lock(fleet, SJC).await);
+            let mut old = Raw::connect(fleet, 1).await;
+            old.call(watch("/zk/nyc/a")).await.unwrap();
+            // That is after the gateway's `sync`, and before its read of the node.
+            begin(fleet, Fault::Wipe { cell: NYC }, ROUND_TRIP).await;
+            let mut client = old.resume_watching(fleet, 0, vec!["/zk/nyc/a".into()]).await;
+            assert!(client.time_to_disconnect().await.is_some());
+            let client = client.resume_watching(fleet, 0, vec!["/zk/nyc/a".into()]).await;
+            assert_eq!(client.events, [changed("/zk/nyc/a")]);
         });
     }
 
     #[test]
-    fn an_old_password_without_a_zxid_leads_to_the_sessions_that_came_later() {
+    fn a_watcher_is_disconnected_if_its_dedicated_session_finds_a_wiped_cell_first() {
         scenario(async |fleet| {
-            let mut first = Raw::connect(fleet, 0).await;
-            let saved = first.session.clone();
-            first.call(get("/zk/nyc/a")).await.unwrap();
-            Raw::handshake(fleet, 1, &first.session)
-                .await
-                .unwrap()
-                .call(lock("sjc"))
-                .await
-                .unwrap();
-            for _ in 0..2 {
-                let mut client = Raw::handshake(fleet, 0, &saved).await.unwrap();
-                assert_eq!(client.time_to_disconnect().await, None);
-                assert!(has_lock(fleet, SJC).await);
-            }
+            let mut old = Raw::connect(fleet, 1).await;
+            old.call(watch("/zk/nyc/a")).await.unwrap();
+            // Connection requests are repeated each second, so the shared link comes half a second later.
+            begin(fleet, block(NYC), SECOND * 9 / 10).await;
+            begin(fleet, Fault::Wipe { cell: NYC }, SECOND / 2).await;
+            let mut client = Raw::handshake(fleet, 0, &old.session).await;
+            client.call_all(&[auth(), old.set_watches(vec!["/zk/nyc/a".into()])]).await;
+            assert!(client.time_to_disconnect().await.is_some());
         });
     }
 
     #[test]
-    fn a_cell_with_a_fence_is_not_taken_for_the_home() {
+    fn a_lock_of_a_cell_port_moves_to_another_gateway_and_expires_without_its_client() {
         scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(get("/zk/sjc/a")).await.unwrap();
-            let mut client = Raw::handshake(fleet, 1, &client.session).await.unwrap();
-            client.call_all(&[sync("/zk/sjc"), lock("nyc"), set("/zk/sjc/a", "1")]).await;
-            // The search finds the fence, and does not wait for nyc.
-            fleet.set_latency(gateway_host(2), NYC, Duration::from_millis(200));
-            let session = ConnectRequest { last_zxid_seen: 0, ..client.session.clone() };
-            let mut client = Raw::handshake(fleet, 2, &session).await.unwrap();
+            let mut client = Raw::writer(fleet, 0).await;
+            client.call(create("/lock", create_flags::EPHEMERAL)).await.unwrap();
+            begin(fleet, Fault::Kill { gateway: 0 }, T * 10).await;
+            sleep(T / 2).await;
+            let mut client = Raw::open(fleet, (1, Some(NYC)), &client.session).await;
             assert_eq!(client.time_to_disconnect().await, None);
-            assert!(has_lock(fleet, NYC).await);
-        });
-    }
-
-    #[test]
-    fn a_writer_stays_connected_to_a_cell_that_is_slower_than_a_sixth_of_its_timeout() {
-        scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(lock("nyc")).await.unwrap();
-            fleet.set_latency(gateway_host(0), NYC, T / 10);
-            assert_eq!(client.time_to_disconnect().await, None);
-        });
-    }
-
-    #[test]
-    fn a_session_lasts_for_its_whole_timeout_after_the_last_ping() {
-        scenario(async |fleet| {
-            let mut client = Raw::connect(fleet, 0).await;
-            client.call(lock("nyc")).await.unwrap();
-            sleep(T / 6 - ROUND_TRIP * 2).await;
-            client.send(&[Request::Ping {}]).await;
-            sleep(T - ROUND_TRIP).await;
-            assert!(has_lock(fleet, NYC).await);
-            sleep(T / 4).await;
-            assert!(!has_lock(fleet, NYC).await);
+            assert_eq!(fleet.cells[NYC].state("/lock").await, 1);
+            drop(client);
+            sleep(T + SECOND).await;
+            assert_eq!(fleet.cells[NYC].state("/lock").await, 0);
         });
     }
 }
@@ -671,56 +615,27 @@ mod reads {
     use super::*;
 
     #[test]
-    fn a_read_sees_what_another_client_has_written_through_the_same_gateway() {
-        scenario(async |fleet| {
-            let mut reader = Raw::connect(fleet, 0).await;
-            let mut writer = Raw::connect(fleet, 0).await;
-            let list = Request::GetChildren { path: "/zk/sjc".into(), watch: false };
-            writer.call(lock("sjc")).await.unwrap();
-            reader.call_all(&[watch("/zk/sjc/a"), list.clone(), list.clone()]).await;
-            writer.call(set("/zk/sjc/a", "1")).await.unwrap();
-            assert_eq!(data(reader.call(get("/zk/sjc/a")).await), "1");
-            writer.call(Request::CloseSession {}).await.unwrap();
-            let Ok(Response::GetChildren { children }) = reader.call(list).await else { panic!() };
-            assert!(!children.contains(&"lock".into()));
+    fn a_small_cache_does_not_multiply_the_bytes_of_pipelined_reads() {
+        let small = Configuration { cache_bytes: Some(20_000), ..Configuration::default() };
+        with_gateways(&[small], async |fleet| {
+            let paths = many_nodes(fleet, 100, 2000).await;
+            let reads: Vec<_> = paths.iter().map(|path| watch(path)).collect();
+            Raw::connect(fleet, 0).await.call_all(&reads).await;
+            fleet.network.change((NYC, gateway_host(0)), |path| {
+                assert!(path.carried < 100 * 2000 * 3 / 2, "{}", path.carried);
+            });
         });
     }
 
     #[test]
-    fn clients_do_not_see_the_nodes_of_the_gateway() {
+    fn a_node_that_comes_and_goes_fires_its_watch() {
         scenario(async |fleet| {
-            let mut reader = Raw::connect(fleet, 0).await;
-            let mut watcher = Raw::connect(fleet, 1).await;
-            let path = || "/zk/nyc".to_string();
-            let visible = tree::walk(&fleet.cells[NYC].direct, "/").await.unwrap();
-            let visible = visible
-                .iter()
-                .filter(|it| !it.as_str().starts_with("/zkcells") && !it.is_root())
-                .count();
-            let list = Request::GetChildren2 { path: path(), watch: true };
-            let Ok(Response::GetChildren2 { children, .. }) = reader.call(list).await else {
-                panic!()
-            };
-            watcher.call(Request::AddWatch { path: path(), mode: 1 }).await.unwrap();
-            Raw::connect(fleet, 2).await.call(set("/zk/nyc/a", "1")).await.unwrap();
-            for client in [&mut reader, &mut watcher] {
-                let count = Request::GetAllChildrenNumber { path: path() };
-                let exists = Request::Exists { path: path(), watch: false };
-                let replies = client
-                    .pipeline(&[sync("/zk/nyc"), exists, get("/zk/nyc/zkcells"), count])
-                    .await;
-                assert!(
-                    matches!(replies[1], Ok(Response::Exists { stat }) if stat.num_children as usize == children.len())
-                );
-                assert_eq!(replies[2], Err(ErrorCode::NO_NODE));
-                assert_eq!(
-                    replies[3],
-                    Ok(Response::GetAllChildrenNumber { total: visible as i32 })
-                );
-            }
-            assert!(!children.contains(&"zkcells".into()));
-            assert_eq!(reader.events, []);
-            assert_eq!(watcher.events, [(EventKind::DataChanged, "/zk/nyc/a".into())]);
+            let mut client = Raw::connect(fleet, 0).await;
+            client.pipeline(&[Request::Exists { path: "/zk/nyc/c".into(), watch: true }]).await;
+            fleet.cells[NYC].direct.create("/c", "", Mode::Persistent).await.unwrap();
+            fleet.cells[NYC].direct.delete("/c", Version::Any).await.unwrap();
+            client.call(sync("/zk/nyc")).await.unwrap();
+            assert_eq!(client.events, [(EventKind::Created, "/zk/nyc/c".into())]);
         });
     }
 
@@ -731,10 +646,8 @@ mod reads {
                 let large = many_nodes(fleet, 60, 500_000).await;
                 let mut bulk = Raw::connect(fleet, 0).await;
                 let mut watcher = Raw::connect(fleet, 0).await;
-                let mut holder = Raw::connect(fleet, 0).await;
                 bulk.call_all(&vec![read("/zk/nyc/a"); 100]).await;
                 watcher.call(watch("/zk/nyc/b")).await.unwrap();
-                holder.call(lock("nyc")).await.unwrap();
                 fleet.network.change((NYC, gateway_host(0)), |path| path.rate = 1500);
                 let reads: Vec<_> = large.iter().map(|path| read(path)).collect();
                 let reading = tokio::spawn(async move { bulk.call_all(&reads).await });
@@ -743,7 +656,7 @@ mod reads {
                 fleet.cells[NYC].direct.set("/b", "1", Version::Any).await.unwrap();
                 watcher.frame().await.unwrap();
                 assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
-                Raw::handshake(fleet, 0, &holder.session).await.unwrap();
+                watcher.resume_watching(fleet, 0, vec!["/zk/nyc/b".into()]).await;
                 assert!(start.elapsed() < SECOND * 2, "{:?}", start.elapsed());
                 reading.await.unwrap();
             });
@@ -842,7 +755,7 @@ mod reads {
             let before = requests(fleet);
             let client = client.resume_watching(fleet, 1, paths).await;
             assert!(requests(fleet) - before < 15);
-            assert_eq!(client.events, [(EventKind::DataChanged, "/zk/nyc/a/7".into())]);
+            assert_eq!(client.events, [changed("/zk/nyc/a/7")]);
         });
     }
 

@@ -1,6 +1,7 @@
 //! `zk split` in the simulation: each party is killed, frozen or cut off at each step of a move.
 //!
 //! The gateways and the mover's protocol are the real ones. A copy of the ensemble in memory stands for the snapshot.
+//! Writers use the cell ports, and readers the read ports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,9 @@ use zkcells::{
 use zkcells_ops::split::{Claim, Gateways, Outcome, SplitError, Steps};
 use zkcells_wire::raw::{self, RawReply};
 use zkcells_wire::rules::create_flags;
-use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, Request};
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, ErrorCode, Hidden, OpCode, Request, Response, xid,
+};
 
 use super::fleet::{Configuration, Fault, Fleet, client_host, gateway_host, serve_ensemble};
 use super::network::{Endpoint, HostId, Process};
@@ -31,7 +34,9 @@ const ROOT: &str = "/zk/sjc";
 pub(super) const NEW: HostId = 30;
 const MOVER: HostId = 31;
 
-const CLIENTS: usize = 4;
+/// The clients after the writers are readers, and the last one has credentials.
+const WRITERS: usize = 4;
+const CLIENTS: usize = WRITERS + 2;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(12);
 const MOVER_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a run lasts, apart from its fault.
@@ -69,7 +74,6 @@ struct Case {
     trouble: Trouble,
     step: Step,
     duration: Duration,
-    has_cell_ports: bool,
     has_fence: bool,
 }
 
@@ -79,9 +83,13 @@ enum Violation {
     LostSession,
     TwoHolders,
     ZxidWentBack,
+    /// A read behind a `sync` has missed a confirmed write.
+    StaleRead,
+    /// A read has shown a change before its event.
+    MissedEvent,
     NoProgress,
     WrongOutcome,
-    /// A client was disconnected more than once by a move without faults.
+    /// A writer was disconnected more than once by a move without faults.
     Flapping,
 }
 
@@ -119,34 +127,41 @@ impl Run {
     }
 }
 
-/// Writes one node after the other, and takes a lock now and then.
+/// Writes one node after the other, and takes a lock now and then. Or reads these nodes, and watches the lock.
 struct Client {
     run: Arc<Run>,
     id: usize,
     handshake: ConnectRequest,
     writes: usize,
+    events: usize,
     connections: usize,
     last_success: Instant,
 }
 
 impl Client {
     async fn work(&mut self) {
-        for gateway in (0..2).cycle().skip(self.id) {
+        // Readers start at the gateway that the faults hit.
+        for gateway in (0..2).cycle().skip(self.id.min(WRITERS)) {
             sleep(millis(10..300)).await;
             if let Ok(Some(socket)) = timeout(SESSION_TIMEOUT / 4, self.connect(gateway)).await {
+                if self.id >= WRITERS {
+                    self.read(socket).await;
+                    continue;
+                }
                 self.connections += 1;
                 if self.connections > 2 && self.run.case.trouble == Trouble::None {
                     self.run.violated(Violation::Flapping);
                 }
-                self.serve(socket).await;
+                self.write(socket).await;
             }
             self.run.seen.lock().holder.take_if(|(holder, _)| *holder == self.id);
         }
     }
 
     async fn connect(&mut self, gateway: usize) -> Option<Socket<Endpoint>> {
+        let port = (self.id < WRITERS).then_some(OLD);
         let stream =
-            self.run.fleet.network.connect(client_host(self.id), gateway_host(gateway)).await;
+            self.run.fleet.network.connect(client_host(self.id), gateway_host(gateway), port).await;
         let mut socket = Socket::new(stream.ok()?);
         socket.put(&self.handshake.encode());
         socket.flush().await.ok()?;
@@ -161,36 +176,64 @@ impl Client {
         Some(socket)
     }
 
-    fn path(&self, node: &str) -> String {
-        if self.run.case.has_cell_ports { node.into() } else { format!("{ROOT}{node}") }
-    }
-
     fn create(&self, node: &str, flags: i32) -> Request {
         let acl = Some(Acl::open().into_iter().map(Into::into).collect());
-        Request::Create { path: self.path(node), data: None, acl, flags }
+        Request::Create { path: node.into(), data: None, acl, flags }
     }
 
-    /// Returns the code of the reply; `None` if the client must reconnect.
-    async fn call(&mut self, socket: &mut Socket<Endpoint>, request: Request) -> Option<ErrorCode> {
+    /// Returns the reply; `None` if the client must reconnect.
+    async fn call(&mut self, socket: &mut Socket<Endpoint>, request: Request) -> Option<RawReply> {
         raw::put_request(&mut socket.output, 1, &request);
         socket.flush().await.ok()?;
-        let frame = timeout(SESSION_TIMEOUT * 2 / 3, socket.frame(1 << 20)).await.ok()?.ok()?;
-        let reply = RawReply::split(frame).unwrap();
-        if reply.code == ErrorCode::CONNECTION_LOSS {
-            return None;
+        loop {
+            let frame = timeout(SESSION_TIMEOUT * 2 / 3, socket.frame(1 << 20)).await.ok()?.ok()?;
+            let reply = RawReply::split(frame).unwrap();
+            if reply.xid == xid::EVENT {
+                self.events += 1;
+                continue;
+            }
+            if self.id < WRITERS && reply.zxid < self.handshake.last_zxid_seen {
+                self.run.violated(Violation::ZxidWentBack);
+            }
+            self.handshake.last_zxid_seen = reply.zxid;
+            return (reply.code != ErrorCode::CONNECTION_LOSS).then_some(reply);
         }
-        if self.run.case.has_cell_ports && reply.zxid < self.handshake.last_zxid_seen {
-            self.run.violated(Violation::ZxidWentBack);
-        }
-        self.handshake.last_zxid_seen = reply.zxid;
-        Some(reply.code)
     }
 
-    async fn serve(&mut self, mut socket: Socket<Endpoint>) -> Option<()> {
+    async fn read(&mut self, mut socket: Socket<Endpoint>) -> Option<()> {
+        if self.id == CLIENTS - 1 {
+            let auth = Hidden::from(&b"user:secret"[..]);
+            self.call(&mut socket, Request::Auth { kind: 0, scheme: "digest".into(), auth })
+                .await?;
+        }
+        let mut watched = None;
+        loop {
+            let confirmed = self.run.seen.lock().confirmed.last().cloned();
+            self.call(&mut socket, Request::Sync { path: ROOT.into() }).await?;
+            if let Some(node) = confirmed {
+                let exists = Request::Exists { path: format!("{ROOT}{node}"), watch: false };
+                if self.call(&mut socket, exists).await?.code != ErrorCode::OK {
+                    self.run.violated(Violation::StaleRead);
+                }
+            }
+            // The lock comes and goes in this list.
+            let list = Request::GetChildren { path: ROOT.into(), watch: true };
+            let reply = self.call(&mut socket, list).await?.decode(OpCode::GetChildren);
+            let Ok(Response::GetChildren { children }) = reply else { panic!("{reply:?}") };
+            let before = watched.replace(children.len());
+            if std::mem::take(&mut self.events) == 0 && before.is_some() && before != watched {
+                self.run.violated(Violation::MissedEvent);
+            }
+            self.last_success = Instant::now();
+            sleep(millis(10..1500)).await;
+        }
+    }
+
+    async fn write(&mut self, mut socket: Socket<Endpoint>) -> Option<()> {
         loop {
             self.writes += 1;
             let node = format!("/writes/{}-{}", self.id, self.writes);
-            if self.call(&mut socket, self.create(&node, create_flags::PERSISTENT)).await?
+            if self.call(&mut socket, self.create(&node, create_flags::PERSISTENT)).await?.code
                 == ErrorCode::OK
             {
                 self.run.seen.lock().confirmed.push(node);
@@ -198,7 +241,7 @@ impl Client {
             }
             sleep(millis(10..400)).await;
             let sent = Instant::now();
-            if self.call(&mut socket, self.create("/lock", create_flags::EPHEMERAL)).await?
+            if self.call(&mut socket, self.create("/lock", create_flags::EPHEMERAL)).await?.code
                 != ErrorCode::OK
             {
                 continue;
@@ -211,8 +254,7 @@ impl Client {
             // A lock whose release is lost stays with its session, which is what the copy must keep.
             sleep(millis(10..800)).await;
             self.run.seen.lock().holder.take_if(|(holder, _)| *holder == self.id);
-            self.call(&mut socket, Request::Delete { path: self.path("/lock"), version: -1 })
-                .await?;
+            self.call(&mut socket, Request::Delete { path: "/lock".into(), version: -1 }).await?;
         }
     }
 }
@@ -259,7 +301,7 @@ async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     let mut gateways = Gateways::default();
     claim.collect_answers(&mut gateways).await.ok()?;
     if run.case.trouble == Trouble::None {
-        assert!(gateways.sessions.len() >= CLIENTS + 2, "{gateways:?}");
+        assert!(gateways.sessions.len() >= WRITERS + 2, "{gateways:?}");
     }
     run.reach(Step::BeforePause).await;
     match claim.switch(SESSION_TIMEOUT / 4, &mut Copier(run.clone())).await {
@@ -322,8 +364,7 @@ async fn suffer(run: Arc<Run>, mover: Arc<Process>, conn: Arc<MemoryConn>) {
 
 /// Returns whether the cell has moved, and the violations.
 async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
-    let cell_port = case.has_cell_ports.then_some(OLD);
-    let sound = Configuration { cell_port, ..Configuration::default() };
+    let sound = Configuration::default();
     let first = Configuration { lacks_fence: !case.has_fence, ..sound };
     let fleet = Fleet::start(&["/writes".into()], &[first, sound]).await;
     for gateway in (0..2).map(gateway_host) {
@@ -353,6 +394,7 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
             id,
             handshake,
             writes: 0,
+            events: 0,
             connections: 0,
             last_success: Instant::now(),
         };
@@ -391,22 +433,16 @@ fn seeds() -> std::ops::Range<u64> {
     first..first + super::variable("ZKCELLS_RUNS").map_or(1, |runs| runs.div_ceil(200))
 }
 
-/// Runs `troubles` at each step, on both kinds of ports, briefly and for longer than any timeout.
+/// Runs `troubles` at each step, briefly and for longer than any timeout.
 fn check(troubles: &[Trouble]) {
     let mut number = 0;
     let mut moves = 0;
     for (&trouble, step) in troubles.iter().flat_map(|trouble| STEPS.map(|step| (trouble, step))) {
-        for (has_cell_ports, seconds) in [(true, 4), (false, 4), (true, 20), (false, 20)] {
-            let case = Case {
-                trouble,
-                step,
-                duration: Duration::from_secs(seconds),
-                has_cell_ports,
-                has_fence: true,
-            };
+        for seconds in [4, 20] {
+            let case =
+                Case { trouble, step, duration: Duration::from_secs(seconds), has_fence: true };
             number += 1;
-            // A single seed has each kind of port with one of the durations, in turn.
-            for seed in seeds().filter(|seed| (number % 4 / 2 + number / 4 + seed) % 2 == 0) {
+            for seed in seeds() {
                 let (has_moved, mut violations) = simulate(seed * 1000 + number, execute(case));
                 // The mover's troubles must cost no session. The others' may, as they do without a move.
                 let is_of_mover = !matches!(
@@ -454,18 +490,14 @@ fn a_split_is_safe_whatever_happens_to_the_mover() {
 /// The control: a gateway that wakes up after the commit confirms a write before its shared link learns of the move.
 #[test]
 fn without_the_fence_a_frozen_gateway_loses_a_write() {
-    for has_cell_ports in [true, false] {
-        let duration = Duration::from_secs(4);
-        let case = Case {
-            trouble: Trouble::FreezeGateway,
-            step: Step::BeforePause,
-            duration,
-            has_cell_ports,
-            has_fence: false,
-        };
-        let loses_write =
-            |case, seed| simulate(seed, execute(case)).1.contains(&Violation::LostWrite);
-        let seed = (0..20).find(|seed| loses_write(case, *seed)).expect("no write was lost");
-        assert!(!loses_write(Case { has_fence: true, ..case }, seed));
-    }
+    let duration = Duration::from_secs(4);
+    let case = Case {
+        trouble: Trouble::FreezeGateway,
+        step: Step::BeforePause,
+        duration,
+        has_fence: false,
+    };
+    let loses_write = |case, seed| simulate(seed, execute(case)).1.contains(&Violation::LostWrite);
+    let seed = (0..20).find(|seed| loses_write(case, *seed)).expect("no write was lost");
+    assert!(!loses_write(Case { has_fence: true, ..case }, seed));
 }
