@@ -32,7 +32,7 @@ const MAX_READ: usize = 10;
 
 /// Returns the ACL of `/zkcells`. It is never more open than the cell's `acl`.
 ///
-/// With credentials, their creator is the administrator, and other clients can only read and add nodes. Without
+/// With credentials, its creator is the administrator, and other clients can only read and add nodes. Without
 /// credentials, whoever administers the other nodes of the cell must be able to delete these, too.
 pub(crate) fn directory_acl(config: &CellConfig) -> Vec<Acl> {
     let mut acl = config.acl.clone().unwrap_or_else(Acl::open);

@@ -115,12 +115,12 @@ impl Gateway {
         let core = Core::start(options)?;
         let site = site_of(&core).inspect_err(|_| core.stop())?;
         let tidied = core.clone();
-        let sources = site.sources.clone();
+        let tidied_site = site.clone();
         let tidy = async move {
             loop {
                 sleep(TIDY_INTERVAL).await;
                 tidied.tidy();
-                sources.close_if_idle();
+                tidied_site.close_if_idle();
             }
         };
         let runtime = Handle::current();
@@ -272,7 +272,7 @@ impl Gateway {
     /// Stops the gateway without failing requests in flight.
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
-    /// flight, or after 5 s. Its session stays open, and it can resume the session at another gateway.
+    /// flight, or after 5 s. It can resume its session at another gateway.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

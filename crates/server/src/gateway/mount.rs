@@ -21,9 +21,9 @@ impl Mount {
         Arc::new(Mount { names, server })
     }
 
-    /// Returns the client's path of the cell's root.
+    /// Returns the path of the cell's root on the read port.
     pub(crate) fn root(&self) -> &str {
-        self.names.first().filter(|name| !name.is_empty()).map_or("/", String::as_str)
+        self.names.first().map_or("/", String::as_str)
     }
 
     pub(crate) fn spellings(&self) -> usize {

@@ -7,7 +7,7 @@ use ring::digest::{SHA256, digest};
 
 use super::cache::position::random;
 
-/// How many sessions are remembered to have lost their mark. Beyond that, all sessions lose it.
+/// The maximum number of revoked marks. Beyond it, all sessions lose theirs.
 const MAX_REVOKED: usize = 100_000;
 
 /// Identifies the gateway process whose caches are all that a session has read.

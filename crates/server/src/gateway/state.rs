@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use zkcells::{CellName, Cells, Error, Moment};
+use zkcells::{Address, CellConfig, CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
@@ -149,8 +149,14 @@ impl Core {
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
         let mut current = self.cells.lock();
         let mut started = Vec::new();
-        // The web UI alone needs no links.
-        let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
+        let mut known = cells.known();
+        if !self.options.has_zookeeper_ports {
+            // The web UI alone needs no links. But its writes to a replicated cell wait for a replicator.
+            let is_replicated = |cell: CellConfig| matches!(cell.address, Address::Replicated(_));
+            known.retain(|name| {
+                self.options.web.allows_writes && cells.cell(name).is_ok_and(is_replicated)
+            });
+        }
         for name in &known {
             let config = cells.cell(name)?;
             if !current.1.get_mut(name.as_str()).is_some_and(|cell| cell.accepts(&config)) {

@@ -11,7 +11,7 @@ use zkcells::ErrorKind;
 use super::AppState;
 use super::admission::HttpUser;
 use super::extract::Params;
-use super::fleet::{MonitoredCell, RootState};
+use super::fleet::{MonitoredCell, RootProbe};
 use super::monitor::CellState;
 use super::site::Site;
 
@@ -20,10 +20,10 @@ const FIRST_POLL: Duration = Duration::from_secs(2);
 
 /// Returns the state of the ensemble that serves the cell, or `Degraded` if only replication has a problem.
 fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
-    if cell.root == RootState::Missing {
+    if cell.root == RootProbe::Missing {
         return (CellState::Down, Some(ErrorKind::NoCellRoot.to_string()));
     }
-    let has_answered = |index| index == cell.primary && cell.root == RootState::Answered;
+    let has_answered = |index| index == cell.primary && cell.root == RootProbe::Answered;
     let ensembles = cell.ensembles.iter().enumerate();
     let states: Vec<_> =
         ensembles.map(|(index, (_, it))| it.health.lock().state(has_answered(index))).collect();
@@ -39,7 +39,7 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
     let is_refused = cell.replication.is_failover_ready() == Some(false);
     let failing = failing.or(is_refused.then(|| "a failover would be refused".into()));
     match states.get(cell.primary).cloned() {
-        Some((CellState::Up, _)) if cell.root == RootState::Unchecked => {
+        Some((CellState::Up, _)) if cell.root == RootProbe::Unchecked => {
             (CellState::Checking, None)
         }
         Some((CellState::Up, _)) if failing.is_some() => (CellState::Degraded, failing),

@@ -13,7 +13,7 @@ use zkcells_ops::{CheckOptions, Report, Target, Verdict, check_servers};
 /// The time between two checks of an ensemble.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The same while the ensemble has a fault, so that its recovery shows soon.
-const SICK_INTERVAL: Duration = Duration::from_secs(10);
+const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time between two checks, however often roles change.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -58,8 +58,11 @@ impl Examination {
             }) {
                 changed.send_replace(());
             }
-            let interval =
-                if report.verdict >= Verdict::Degraded { SICK_INTERVAL } else { CHECK_INTERVAL };
+            let interval = if report.verdict >= Verdict::Degraded {
+                UNHEALTHY_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
             sleep(MIN_CHECK_INTERVAL).await;
             // Either way, the next check is due.
             let _ = timeout(interval - MIN_CHECK_INTERVAL, self.is_due.notified()).await;

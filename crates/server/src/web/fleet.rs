@@ -8,24 +8,21 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zkcells::replication::Replicate;
-use zkcells::unstable::{Primary, ReplicationReport, dialer};
-use zkcells::{
-    Address, CellConfig, CellName, Cells, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, GlobalConn,
-    Moment,
-};
+use zkcells::unstable::{Primary, ReplicationReport, dialer, moved_to};
+use zkcells::{Address, CellConfig, CellName, Cells, ConnExt as _, ErrorKind, GlobalConn, Moment};
 
 use super::monitor::EnsembleMonitor;
-use super::sources::HttpSource;
+use super::sources::{HttpSource, IDLE_TIMEOUT};
 use crate::gateway::observe::metrics::EnsembleReport;
 
-/// The time between two reads of a cell's root, and between two searches for a forwarding address.
+/// The time between two reads of a cell's root. They also show where `zk split` has moved the cell.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a read that has failed, so that a recovery shows soon.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of the last read of a cell's root.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum RootState {
+pub(super) enum RootProbe {
     #[default]
     Unchecked,
     /// The cell has replied.
@@ -38,33 +35,38 @@ pub(super) enum RootState {
 /// What the tasks of a cell have found out.
 #[derive(Default)]
 struct Findings {
-    root: RootState,
+    root: RootProbe,
     /// The configuration with the address to which `zk split` has moved the cell.
     moved: Option<CellConfig>,
     /// The index of the ensemble that serves the cell.
     primary: usize,
-    /// When the next read and the next search are due, unless that is now.
+    /// When the next read is due, unless that is now.
     next_read: Option<Moment>,
-    next_search: Option<Moment>,
 }
 
 struct WatchedCell {
     config: CellConfig,
     findings: Arc<Mutex<Findings>>,
-    /// A connection to a replicated cell that only observes it.
-    global: Option<Arc<GlobalConn>>,
+    observer: Option<ReplicaObserver>,
     tasks: JoinSet<()>,
+}
+
+/// A connection to a replicated cell that copies nothing, with the task that follows its primary.
+struct ReplicaObserver {
+    conn: Arc<GlobalConn>,
+    looked: Moment,
+    _task: JoinSet<()>,
 }
 
 /// What is known about the health of a cell.
 pub(super) struct MonitoredCell {
-    /// It has the address at which the cell is now.
+    /// The configuration, with the cell's current address.
     pub(super) config: CellConfig,
     /// Each ensemble with its address.
     pub(super) ensembles: Vec<(Address, Arc<EnsembleMonitor>)>,
     /// The index of the ensemble that serves the cell.
     pub(super) primary: usize,
-    pub(super) root: RootState,
+    pub(super) root: RootProbe,
     /// It is empty unless the cell is replicated.
     pub(super) replication: ReplicationReport,
 }
@@ -95,9 +97,22 @@ impl Fleet {
     }
 
     /// Returns the doctor's latest reports about the ensembles of `cells`.
-    pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
+    ///
+    /// `source` is opened only to follow the cells that may move.
+    pub(super) fn reports(
+        &self,
+        cells: &Cells,
+        source: impl Fn() -> Option<Arc<HttpSource>>,
+    ) -> Vec<EnsembleReport> {
+        let follow = |cell: &mut WatchedCell| {
+            if cell.config.may_move_to.is_some()
+                && let Some(source) = source()
+            {
+                cell.read_root(&source, &self.changed);
+            }
+        };
         let mut reports = Vec::new();
-        for cell in self.survey(cells, |_| {}) {
+        for cell in self.survey(cells, follow) {
             for (number, (_, monitor)) in (1..).zip(&cell.ensembles) {
                 let report = monitor.health.lock().examination.report();
                 let cell = cell.config.name.clone();
@@ -105,6 +120,13 @@ impl Fleet {
             }
         }
         reports
+    }
+
+    /// Closes the connections to replicated cells if nobody has looked for a while.
+    pub(super) fn close_if_idle(&self) {
+        for cell in self.state.lock().cells.values_mut() {
+            cell.observer.take_if(|it| it.looked.elapsed() > IDLE_TIMEOUT);
+        }
     }
 
     /// Stops all polls.
@@ -121,7 +143,6 @@ impl Fleet {
             let cell = old.cells.remove(&config.name).filter(|cell| cell.config == config);
             let mut cell = cell.unwrap_or_else(|| WatchedCell::new(config));
             while cell.tasks.try_join_next().is_some() {}
-            cell.locate(&self.changed);
             refresh(&mut cell);
             let findings = cell.findings.lock();
             let config = findings.moved.as_ref().unwrap_or(&cell.config).clone();
@@ -143,7 +164,7 @@ impl Fleet {
                 ensembles: ensembles_of(&config).into_iter().map(monitored).collect(),
                 primary: findings.primary,
                 root: findings.root,
-                replication: cell.global.as_deref().map(GlobalConn::report).unwrap_or_default(),
+                replication: cell.observer.as_ref().map(|it| it.conn.report()).unwrap_or_default(),
                 config,
             });
             drop(findings);
@@ -156,46 +177,33 @@ impl Fleet {
 
 impl WatchedCell {
     fn new(config: CellConfig) -> WatchedCell {
-        WatchedCell { config, findings: Arc::default(), global: None, tasks: JoinSet::new() }
-    }
-
-    /// Looks for the forwarding address of a cell that `zk split` may move, if that is due.
-    fn locate(&mut self, changed: &watch::Sender<()>) {
-        if self.config.may_move_to.is_none() || !postpone(&mut self.findings.lock().next_search) {
-            return;
-        }
-        let config = self.config.clone();
-        let findings = self.findings.clone();
-        let changed = changed.clone();
-        self.tasks.spawn(async move {
-            if let Ok(located) = dialer::locate(config.clone(), DEFAULT_TIMEOUT).await
-                && located.address != config.address
-            {
-                findings.lock().moved = Some(located);
-                changed.send_replace(());
-            }
-        });
+        WatchedCell { config, findings: Arc::default(), observer: None, tasks: JoinSet::new() }
     }
 
     /// Reads the root of the cell, if that is due.
     fn read_root(&mut self, source: &Arc<HttpSource>, changed: &watch::Sender<()>) {
-        if !postpone(&mut self.findings.lock().next_read) {
+        let mut findings = self.findings.lock();
+        if findings.next_read.is_some_and(|at| !at.is_past()) {
             return;
         }
-        let path = Cells::path_of(&self.config.name);
+        findings.next_read = Some(Moment::after(PROBE_INTERVAL));
+        drop(findings);
+        let name = self.config.name.clone();
         let source = source.clone();
         let findings = self.findings.clone();
         let changed = changed.clone();
         self.tasks.spawn(async move {
-            let root = match source.uncached.exists(path).await {
-                Err(err) if err.kind() == ErrorKind::NoCellRoot => RootState::Missing,
+            let root = match source.uncached.exists(Cells::path_of(&name)).await {
+                Err(err) if err.kind() == ErrorKind::NoCellRoot => RootProbe::Missing,
                 Err(err) if err.is_unavailable() && err.kind() != ErrorKind::AuthFailed => {
-                    RootState::Unreachable
+                    RootProbe::Unreachable
                 }
-                _ => RootState::Answered,
+                _ => RootProbe::Answered,
             };
+            let moved = moved_to(&source.uncached, &name);
             let mut findings = findings.lock();
-            if root != RootState::Answered {
+            findings.moved = moved.or(findings.moved.take());
+            if root != RootProbe::Answered {
                 findings.next_read = Some(Moment::after(RETRY_INTERVAL));
             }
             if std::mem::replace(&mut findings.root, root) != root {
@@ -206,30 +214,28 @@ impl WatchedCell {
 
     /// Starts to follow the primary and the replicas of a replicated cell.
     fn observe_replicas(&mut self) {
-        if self.global.is_some() || !matches!(self.config.address, Address::Replicated(_)) {
+        if let Some(observer) = &mut self.observer {
+            observer.looked = Moment::now();
+            return;
+        }
+        if !matches!(self.config.address, Address::Replicated(_)) {
             return;
         }
         let dialled = dialer::replicated(&self.config, None, |it| it.replicate = Replicate::Never);
         let Ok((global, _)) = dialled else { return };
-        let global = self.global.insert(Arc::new(global)).clone();
+        let conn = Arc::new(global);
+        let global = conn.clone();
         let findings = self.findings.clone();
-        self.tasks.spawn(async move {
+        let mut task = JoinSet::new();
+        task.spawn(async move {
             loop {
                 let primary = Primary::of(&global).await;
                 findings.lock().primary = primary.index;
                 primary.replaced().await;
             }
         });
+        self.observer = Some(ReplicaObserver { conn, looked: Moment::now(), _task: task });
     }
-}
-
-/// Returns whether a probe that is `due` then must start now. If so, the next one is due an interval later.
-fn postpone(due: &mut Option<Moment>) -> bool {
-    let is_due = due.is_none_or(|at| at.is_past());
-    if is_due {
-        *due = Some(Moment::after(PROBE_INTERVAL));
-    }
-    is_due
 }
 
 /// Returns `cell` once for each of its ensembles, with the address of that ensemble.
@@ -244,7 +250,7 @@ fn ensembles_of(cell: &CellConfig) -> Vec<CellConfig> {
     replicas.ensembles.iter().enumerate().map(ensemble).collect()
 }
 
-/// Whether one monitor serves both.
+/// Whether two cells can share a monitor.
 fn is_same_ensemble(one: &CellConfig, other: &CellConfig) -> bool {
     match (&one.address, &other.address) {
         (Address::Zk(hosts), Address::Zk(others)) => {

@@ -2,7 +2,7 @@
 //!
 //! The servers of an ensemble take turns, so it gets less than one request a second, however many pages are open.
 //! If a reply is late, or shows a new role, the other servers are asked at once. These polls notice an outage quickly,
-//! and feed the charts. What is wrong with the members is the doctor's to say: see `examination`.
+//! and feed the charts. What is wrong with the members is reported by the doctor: see `examination`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -130,11 +130,11 @@ pub(super) enum CellState {
 }
 
 impl EnsembleHealth {
-    /// Returns the state, and what is wrong. `has_link` says whether the ensemble has answered a read.
-    pub(super) fn state(&self, has_link: bool) -> (CellState, Option<String>) {
+    /// Returns the state, and what is wrong. `has_answered` says whether the ensemble has answered a read.
+    pub(super) fn state(&self, has_answered: bool) -> (CellState, Option<String>) {
         let serves = |server: &&ServerHealth| match server.role() {
             None | Some(NO_QUORUM | "read-only") => false,
-            Some(role) => role != UNKNOWN_ROLE || has_link,
+            Some(role) => role != UNKNOWN_ROLE || has_answered,
         };
         let all = self.servers.len();
         let serving = self.servers.iter().filter(serves).count();

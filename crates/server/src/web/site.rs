@@ -94,6 +94,12 @@ impl Site {
         self.sources.replace_cells(&cells);
     }
 
+    /// Closes the connections that have not been used for a while.
+    pub(crate) fn close_if_idle(&self) {
+        self.sources.close_if_idle();
+        self.fleet.close_if_idle();
+    }
+
     /// Stops all polls of the cells.
     pub(crate) fn stop(&self) {
         self.fleet.stop();
@@ -105,17 +111,21 @@ impl Site {
         self.sources.get_or_open(auth, client, self.cells(), (cache, cached_bytes))
     }
 
+    fn anonymous(&self) -> Option<Arc<HttpSource>> {
+        // No limit applies to this connection, so the client does not matter.
+        self.source(None, HttpClient::Login(String::new()))
+    }
+
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
     pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
-        // The anonymous connection is never refused.
-        let source = self.source(None, HttpClient::Login(String::new()));
+        let source = self.anonymous();
         source.map(|source| self.fleet.look(&self.cells(), &source)).unwrap_or_default()
     }
 
     /// Returns the metrics of the host, and the health of the ensembles. The first call starts to check these.
     pub(super) fn metrics(&self) -> String {
         let mut page = self.host.metrics(self.sources.cached_bytes());
-        page.members(&self.fleet.reports(&self.cells()));
+        page.members(&self.fleet.reports(&self.cells(), || self.anonymous()));
         page.0
     }
 }

@@ -19,7 +19,7 @@ use zkcells::{
 };
 
 /// How long the connection stays open after the last request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The anonymous cache gets the gateway's cache budget divided by this number. All others together get the same.
 const BUDGET_SHARE: u64 = 4;

@@ -522,13 +522,9 @@ impl LinkCache {
         watches.into_iter().collect()
     }
 
-    /// Drops all nodes and all watches, and tells the clients that had some.
+    /// Drops all nodes and all watches, and makes all clients reconnect. They may have seen what the cell has lost.
     pub(crate) fn clear(&mut self) {
-        for (key, Subscriber { peer, route, .. }) in &self.subscribers {
-            if self.watch_usage(*key).paths > 0 {
-                peer.post(Mail::WatchesLost(*route));
-            }
-        }
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::HistoryLost(it.route)));
         self.watches = WatchTable::default();
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();

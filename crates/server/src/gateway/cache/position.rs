@@ -63,7 +63,7 @@ pub(crate) struct ClientPosition {
     zxid: i64,
 }
 
-/// Where a client stands in a cell.
+/// How a client's last zxid compares with a cell's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// The cell is not the client's main cell, or the client has seen nothing of its present history.

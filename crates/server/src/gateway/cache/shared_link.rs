@@ -10,24 +10,24 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::counts::CacheCounts;
-use crate::socket::next_xid;
 use bytes::{Bytes, BytesMut};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicU64;
 use tokio::sync::{Notify, oneshot};
 use zkcells::{CacheOptions, EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, List};
 use zkcells_wire::{ErrorCode, Request, WatchEvent, raw};
 
+use super::counts::CacheCounts;
 use super::entries::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
 use super::peer::{Mail, Peer};
 use super::position::{Tag, is_transaction};
+use crate::socket::next_xid;
 
 /// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;
@@ -74,7 +74,9 @@ pub(crate) struct SharedLinkStatus {
 pub(crate) enum Continuity {
     /// It has set the watches of the last one again. These events were missed, each with its zxid.
     Restored(Vec<(i64, WatchEvent)>),
-    /// It is the first link, or the cell may have another history now.
+    /// There was none, so nothing is cached or watched.
+    First,
+    /// The cell may have another history now.
     Broken,
 }
 
@@ -550,8 +552,9 @@ impl SharedLink {
     pub(crate) fn on_enforcing(&self, now: Moment) {
         let mut state = self.state.lock();
         if self.status().phase != Phase::Enforcing {
-            state.cache.clear();
-            self.status.lock().tag = None;
+            if self.status.lock().tag.take().is_some() {
+                state.cache.clear();
+            }
             self.set_status(Phase::Enforcing, now);
             state.cache.announce_recovery(None);
         }
@@ -575,6 +578,7 @@ impl SharedLink {
                     }
                 }
             }
+            Continuity::First => {}
             Continuity::Broken => {
                 state.last_transaction = 0;
                 state.refreshes.paths.clear();

@@ -211,7 +211,7 @@ impl Auditor {
         request.is_transaction() && std::mem::take(&mut self.has_new_sasl)
     }
 
-    /// Notes the reply to that question.
+    /// Takes the client's SASL identity from the reply to a `whoAmI`.
     pub(crate) fn on_who_am_i(&mut self, reply: &RawReply) {
         let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) else { return };
         let user = identities.into_iter().find(|identity| identity.scheme == "sasl");

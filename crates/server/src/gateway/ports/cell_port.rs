@@ -35,7 +35,7 @@ enum PortPurpose {
     Relay(i32, WatchChange),
     /// The client's request could not be decoded. A placeholder request keeps its place among the replies.
     Refuse(i32, ErrorCode),
-    /// It names the client's SASL identity, for which a request waits.
+    /// It is the reply to a `whoAmI`, for which a request waits.
     Identify,
 }
 

@@ -119,6 +119,23 @@ impl ServerLink {
     pub(crate) async fn call(&mut self, request: &Request) -> io::Result<RawReply> {
         raw::put_request(&mut self.socket.output, 1, request);
         self.socket.flush().await?;
+        self.next_reply().await
+    }
+
+    /// Like [`call`](Self::call), for several requests in one round trip.
+    pub(crate) async fn call_all(&mut self, requests: &[Request]) -> io::Result<Vec<RawReply>> {
+        for (xid, request) in (1..).zip(requests) {
+            raw::put_request(&mut self.socket.output, xid, request);
+        }
+        self.socket.flush().await?;
+        let mut replies = Vec::new();
+        while replies.len() < requests.len() {
+            replies.push(self.next_reply().await?);
+        }
+        Ok(replies)
+    }
+
+    async fn next_reply(&mut self) -> io::Result<RawReply> {
         loop {
             let frame = self.socket.frame(MAX_REPLY).await?;
             let reply = RawReply::split(frame).map_err(io::Error::other)?;

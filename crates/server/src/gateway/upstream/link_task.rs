@@ -1,7 +1,7 @@
 //! The task of a cell: it connects the shared link, moves its bytes, and replaces it when it breaks.
 //!
 //! A new link resumes the session of the last one and sets its watches again, as a client does. Watchers are disconnected
-//! only if the cell may have been wiped or restored meanwhile.
+//! at once if the cell may have been wiped or restored, and otherwise after half of their session timeout.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -39,6 +39,9 @@ const ROOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many children of an ensemble's root are tried as its [`Anchor`], and how many it may have to be listed at all.
 const MAX_ANCHOR_CANDIDATES: usize = 8;
 const MAX_LISTED_CHILDREN: i32 = 1000;
+
+/// How many requests that restore watches are sent without waiting for a reply. Each has up to 1,000 paths.
+const MAX_PIPELINED: usize = 32;
 
 /// The `czxid` and `ctime` of a node that identifies the tree of a cell. A wiped cell has another one.
 type Anchor = (i64, i64);
@@ -238,14 +241,17 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
 async fn prepare(
     upstream: &Upstream,
     mut link: ServerLink,
-    zxid: i64,
+    mut zxid: i64,
     last: Option<&Lineage>,
 ) -> Option<ReadyLink> {
     await_root(upstream, &mut link).await?;
     let session = link.session()?;
     let known = upstream.shared.last_transaction();
     let is_behind = zxid < known;
-    let is_resumed = last.is_some_and(|last| last.session.session_id == session.session_id);
+    // An in-memory server that has restarted gives out the same ids again.
+    let is_resumed = last.is_some_and(|last| {
+        last.session.session_id == session.session_id && last.session.passwd == session.passwd
+    });
     let (lineage, is_same_tree) = match last {
         Some(last) if is_resumed && !is_behind => (last.clone(), true),
         _ => {
@@ -260,21 +266,26 @@ async fn prepare(
             (Lineage { session, anchor, tag }, has_same_anchor && !is_behind)
         }
     };
-    let mut zxid = zxid;
     if is_same_tree {
-        for request in
-            upstream.shared.with_cache(|cache| cache.armed_watches()).into_requests(known)
-        {
-            call(&mut link, &request).await.filter(|reply| reply.code == ErrorCode::OK)?;
+        let watches = upstream.shared.with_cache(|cache| cache.armed_watches());
+        let mut requests = watches.into_requests(known);
+        // Nodes may change between the requests. All their events come before the reply to this one.
+        requests.push(Request::Sync { path: "/".into() });
+        for batch in requests.chunks(MAX_PIPELINED) {
+            for reply in timeout(DEFAULT_TIMEOUT, link.call_all(batch)).await.ok()?.ok()? {
+                zxid = zxid.max((reply.code == ErrorCode::OK).then_some(reply.zxid)?);
+            }
         }
-        // Nodes may have changed between the requests. All their events come before this reply.
-        zxid = zxid.max(call(&mut link, &Request::Sync { path: "/".into() }).await?.zxid);
     } else if last.is_some() {
-        upstream.warn("it may have been restored or wiped, so its watchers are disconnected");
+        upstream.warn("it may have been restored or wiped, so its readers are disconnected");
     }
     let missed = std::mem::take(&mut link.events);
     missed.iter().try_for_each(|(_, event)| upstream.check_event(&event.path)).ok()?;
-    let continuity = if is_same_tree { Continuity::Restored(missed) } else { Continuity::Broken };
+    let continuity = match last {
+        None => Continuity::First,
+        Some(_) if is_same_tree => Continuity::Restored(missed),
+        Some(_) => Continuity::Broken,
+    };
     Some(ReadyLink { link, zxid, lineage, continuity })
 }
 
@@ -283,13 +294,13 @@ async fn call(link: &mut ServerLink, request: &Request) -> Option<RawReply> {
     timeout(DEFAULT_TIMEOUT, link.call(request)).await.ok()?.ok()
 }
 
-/// Reads the anchor of the cell, if it has one: its root, or else the first child that clients have created there.
+/// Reads the anchor of the cell, if it has one: its root, or else its first persistent child by name.
 ///
 /// Returns `None` if the link fails.
 async fn read_anchor(upstream: &Upstream, link: &mut ServerLink) -> Option<Option<Anchor>> {
     let exists = |path| Request::Exists { path, watch: false };
     let stat_of = |reply: RawReply| reply.split_stat().ok().map(|(_, stat)| stat);
-    // The nodes that a server creates for itself have no time.
+    // A server's built-in nodes have the `ctime` 0.
     let anchor_of =
         |stat: Stat| (stat.ctime != 0 && !stat.is_ephemeral()).then_some((stat.czxid, stat.ctime));
     let path = upstream.as_root.to_server("/").into_owned();

@@ -13,7 +13,7 @@ use crate::gateway::password::Password;
 use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::Upstream;
 
-/// How a client stands to read-only mode.
+/// Whether a client allows read-only mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadOnly {
     /// Its handshake is of a version that has no such mode.
@@ -92,7 +92,7 @@ impl Client {
         }
     }
 
-    /// Whether the client should reconnect, because the port is writable again, or has been down for too long.
+    /// Whether the client should reconnect, because a cell has recovered, or all have been down for too long.
     pub(super) fn should_leave(&self, now: Moment) -> bool {
         let health = self.core.health(now);
         let has_given_up = |upstream: &Arc<Upstream>| self.give_up_at(upstream, now) <= now;
@@ -100,7 +100,7 @@ impl Client {
             && (health == Health::Serving || self.core.upstreams().iter().all(has_given_up))
     }
 
-    /// Rule 7: returns how long a cell may be unreachable before the client is told. A server may be silent for 2T/3.
+    /// Rule 7: returns how long a cell may be unreachable before the client is notified. A server may be silent for 2T/3.
     pub(super) fn patience(&self) -> Duration {
         self.timeout / 2
     }

@@ -208,10 +208,11 @@ impl Dispatcher {
         let Some(step) = self.queue.first() else { return Ok(Next::Wait) };
         cx.client.core.unsent.fetch_add(1, Ordering::Relaxed);
         if let Work::Watches(index, ..) | Work::Watch(index, ..) = step.work {
+            let waited = cx.clock.now.duration_since(step.arrived);
             self.queue.pop();
             cx.routes[index].harm = Harm::Deaf;
             // The client has just been told, and has most likely come from another gateway.
-            cx.clock.leave_within(cx.client.timeout * 2 / 3);
+            cx.clock.leave_within((cx.client.timeout * 2 / 3).saturating_sub(waited));
             return Ok(Next::Continue);
         }
         if let Target::Cell(index) = target(cx, step) {
@@ -512,7 +513,10 @@ impl Dispatcher {
     fn finish_read(&mut self, cx: &mut Context, found: ReadResult) {
         let Some(Step { xid, work: Work::Request(request), .. }) = self.queue.pop() else { return };
         let route = &cx.routes[self.current];
-        cx.client.position.advance(route.tag, found.zxid);
+        // A stale read must not claim the events of watches that could not be restored.
+        if route.harm != Harm::Deaf {
+            cx.client.position.advance(route.tag, found.zxid);
+        }
         let (body, stat) = match found.result {
             Ok(found) => found,
             Err(code) => return cx.reply(xid, &Err(code)),

@@ -272,7 +272,7 @@ impl Machine {
             }
             Mail::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
             Mail::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
-            Mail::WatchesLost(index) => {
+            Mail::HistoryLost(index) => {
                 cx.routes[index].harm = Harm::Deaf;
                 cx.clock.leave_within(Duration::ZERO);
             }
@@ -473,7 +473,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Pings the dedicated sessions, closes those that are no longer needed, and tells watchers of an outage.
+    /// Pings the dedicated sessions, closes those that are no longer needed, and disconnects watchers after a long outage.
     fn tend_routes(&mut self) {
         let is_unused = self.dispatcher.queue.is_empty();
         for index in self.cx.routes.indexes() {

@@ -6,7 +6,7 @@ use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Request, Response};
 
 use super::above::Above;
 use super::routes::Place;
-use super::writes::created_path;
+use super::writes::path_to_create;
 use super::{Context, Stop};
 use crate::gateway::upstream::link::MAX_REPLY;
 
@@ -21,9 +21,8 @@ pub(super) struct Spread {
 
 /// Returns the parts of `request`, each with its route.
 pub(super) fn parts(cx: &mut Context, request: &Request) -> Vec<(usize, Request)> {
-    if let Some(path) = created_path(request)
+    if let Some(path) = path_to_create(request)
         && let Place::Cell(index) = cx.routes.locate(&cx.client, path)
-        && cx.routes[index].upstream().is_up()
     {
         return vec![(index, exists(path))];
     }
@@ -67,9 +66,10 @@ impl Spread {
     /// Returns the error for `write`.
     pub(super) fn reject(&mut self, cx: &Context, write: &Request) -> ErrorCode {
         let found = std::mem::take(self).results.pop().map(|(_, result)| result);
-        let above = || Some(Above::read(&cx.client, &exists(created_path(write)?)));
+        let above = || Some(Above::read(&cx.client, &exists(path_to_create(write)?)));
         match found.or_else(above) {
             Some(Ok(_) | Err(ErrorCode::NO_AUTH)) => ErrorCode::NODE_EXISTS,
+            Some(Err(code @ (ErrorCode::CONNECTION_LOSS | ErrorCode::THROTTLED_OP))) => code,
             _ => ErrorCode::NOT_READ_ONLY,
         }
     }

@@ -27,7 +27,7 @@ pub(super) fn is_write(request: &Request) -> bool {
 ///
 /// If that node exists, the reply is `NodeExists`. Libraries create their directories at the start, and ignore only
 /// this error.
-pub(super) fn created_path(request: &Request) -> Option<&str> {
+pub(super) fn path_to_create(request: &Request) -> Option<&str> {
     match request {
         Request::Create { path, flags, .. }
         | Request::Create2 { path, flags, .. }
@@ -88,7 +88,7 @@ fn explain(client: &Client, write: &Request) -> String {
             None => format!("give {} a gateway_port in the configuration", upstream.name()),
         },
     };
-    let warning = match created_path(write) {
+    let warning = match path_to_create(write) {
         Some(_) => {
             "; if Curator's PathChildrenCache or NodeCache cannot create a parent, it misses the nodes there"
         }
