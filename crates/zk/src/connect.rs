@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use zkcells::unstable::{UNNAMED_CELL, dialer};
-use zkcells::{CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
+use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
+
+use crate::read_port::ReadPortAdvice;
 
 /// How long a read-only session may take to close. The request has been sent by then, and waiting for
 /// a distant cell would double the time of a short command.
@@ -18,11 +20,15 @@ pub(super) fn open(
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
     let dialers = dialer::defaults(give_up_after);
-    if is_single_ensemble {
-        ConnCache::with_dialers(cells, dialers).conn(&CellName::local())
-    } else {
-        Ok(Arc::new(MetaConn::with_dialers(cells, dialers)))
+    if !is_single_ensemble {
+        return Ok(Arc::new(MetaConn::with_dialers(cells, dialers)));
     }
+    let cell = cells.cell(&CellName::local())?;
+    let conn = ConnCache::with_dialers(cells, dialers).conn(&CellName::local())?;
+    Ok(match cell.address {
+        Address::Zk(hosts) => Arc::new(ReadPortAdvice::new(conn, hosts, cell.tls)),
+        _ => conn,
+    })
 }
 
 /// Configures the whole tree of the servers `addrs` as the local cell.

@@ -34,6 +34,7 @@ mod input;
 mod lifecycle;
 mod options;
 mod parser;
+mod read_port;
 mod sys;
 mod term;
 

@@ -28,7 +28,8 @@ Latency is measured from call to reply, so a larger --window increases it.
 
 Examples:
   zk load /zk/nyc/vt/vschema                                  reads of one node
-  zk --server gateway:2181 load --sets 10 '/zk/*/vt/*'        through a gateway, 10 % writes")]
+  zk --server gateway:2181 load '/zk/*/vt/*'                  through a gateway's read port
+  zk --server gateway:2182 load --sets 10 '/vt/*'             through a cell port, 10 % writes")]
 pub(crate) struct LoadArgs {
     /// The number of sessions
     #[arg(long, value_name = "N", default_value_t = 8)]

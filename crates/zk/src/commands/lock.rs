@@ -22,8 +22,7 @@ The command's environment:
   ZK_LOCK_PATH     the path of the lock
   ZK_TOKEN         the fencing token of this grant
   ZK_TOKEN_NUMBER  that token as a number of up to 63 bits. It increases with each
-                   grant, except after a restore from a backup, or through a
-                   gateway after the promotion of a replica
+                   grant, except after a restore from a backup
 
 If the lock is lost, zk terminates the command and all its child processes:
   no server responds          TERM 2s (at most 1/6 of the session timeout) before
