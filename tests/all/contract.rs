@@ -9,8 +9,8 @@ use futures::FutureExt as _;
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::replication::Replicate;
 use zkcells::{
-    Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Conn, ConnExt, Error, ErrorKind,
-    GlobalConn, GlobalOptions, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending,
+    Address, Auth, CacheOptions, CachedConn, CellConfig, CellName, Cells, Conn, ConnExt, Error,
+    ErrorKind, GlobalConn, GlobalOptions, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending,
     SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_server::{Gateway, Server};
@@ -128,7 +128,7 @@ impl Subject for Served {
     }
 }
 
-/// A real cell through a gateway.
+/// A real cell through a cell port of a gateway.
 #[derive(Default)]
 struct ThroughGateway(Arc<tokio::sync::OnceCell<Gateway>>);
 
@@ -139,14 +139,11 @@ impl Subject for ThroughGateway {
             let config = format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("sjc"));
             let cells = Cells::builder().config_json(config).local_cell("nyc").build()?;
             // The version of the real servers, because permissions differ.
-            let start = || Gateway::builder(cells).with_version([3, 8, 0]).bind("127.0.0.1:0");
+            let options = Gateway::builder(cells).with_version([3, 8, 0]);
+            let start = || options.with_root(CellName::local()).bind("127.0.0.1:0");
             let servers = gateway.get_or_try_init(start).await?.address().to_string();
-            Zk { servers, chroot: "/zk/nyc" }.connect(auth).await
+            Zk { servers, chroot: "" }.connect(auth).await
         })
-    }
-
-    fn shares_session_ids(&self) -> bool {
-        false
     }
 
     fn top(&self) -> ZkPath {

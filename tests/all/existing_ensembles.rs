@@ -153,8 +153,9 @@ async fn a_gateway_serves_a_cell_only_once_its_root_exists() {
         for (port, path) in ports {
             let conn = ZkConn::new(&port.to_string(), SessionOptions::default()).unwrap();
             until("the cell", || async { conn.exists(path).await.is_ok() }).await;
-            conn.create(path, "", Mode::Persistent).await.unwrap();
         }
+        let writer = ZkConn::new(&cell_port.to_string(), SessionOptions::default()).unwrap();
+        writer.create("/b", "", Mode::Persistent).await.unwrap();
     }
 }
 
@@ -196,10 +197,11 @@ async fn a_large_write_that_breaks_the_connection_names_the_limits() {
 #[tokio::test]
 async fn a_gateway_accepts_the_largest_request_of_its_cells() {
     let cells = cells(json!({ "prod": { "addrs": "memory:", "max_request": 4 << 20 } }));
-    let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
+    let gateway =
+        Gateway::builder(cells).with_root(CellName::local()).bind("127.0.0.1:0").await.unwrap();
     let options = SessionOptions::default().with_max_request(4 << 20);
     let conn = ZkConn::connect(&gateway.address().to_string(), options).await.unwrap();
-    conn.create("/zk/prod/a", vec![0; 2 << 20], Mode::Persistent).await.unwrap();
+    conn.create("/a", vec![0; 2 << 20], Mode::Persistent).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,24 +1,26 @@
 //! The gateway with this library as its client: one tree, shared sessions, outages, permissions and HTTP.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use regex::Regex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use zkcells::{
     Acl, Auth, CacheOptions, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
-    EventKind, MetaConn, Mode, Perms, SessionOptions, SessionState, TreeEvent, Version, ZkConn,
+    EventKind, MetaConn, Mode, Multi, Perms, SessionOptions, SessionState, TreeEvent, Version,
+    ZkConn,
 };
 use zkcells_server::{Gateway, GatewayBuilder};
 use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
 use zkcells_wire::ErrorCode;
 
-use crate::support::servers::{addrs, nyc};
+use crate::support::servers::{addrs, ask, nyc};
 use crate::support::{soon, until};
 
 /// The gateway to the cell `nyc` at `address`, with the whole tree of its servers, and to a cell in memory.
@@ -39,6 +41,15 @@ async fn client(gateway: &Gateway) -> ZkConn {
     client_with(gateway, SessionOptions::default()).await
 }
 
+/// Opens a cell port for `nyc`, and returns its address.
+async fn cell_port(gateway: &mut Gateway) -> String {
+    gateway.bind_cell(&CellName::local(), "127.0.0.1:0").await.unwrap().to_string()
+}
+
+async fn writer(gateway: &mut Gateway) -> ZkConn {
+    ZkConn::connect(&cell_port(gateway).await, SessionOptions::default()).await.unwrap()
+}
+
 /// A gateway with a proxy before the cell `nyc`, a direct client, and a new node there.
 async fn rig() -> (Gateway, FaultProxy, ZkConn, String) {
     rig_with(Duration::from_secs(600)).await
@@ -55,12 +66,11 @@ async fn rig_with(acl_bound: Duration) -> (Gateway, FaultProxy, ZkConn, String) 
 
 #[tokio::test]
 async fn clients_see_all_cells_as_one_tree() {
-    let (gateway, _proxy, direct, root) = rig().await;
+    let (gateway, _proxy, _direct, root) = rig().await;
     let conn = client(&gateway).await;
     assert_eq!(conn.children("/").await.unwrap().names, ["zk", "zookeeper"]);
     assert_eq!(conn.children("/zk").await.unwrap().names, ["nyc", "sjc"]);
-    conn.create(format!("/zk/local{root}/a"), "2", Mode::Persistent).await.unwrap();
-    assert_eq!(direct.get(format!("{root}/a")).await.unwrap().data, "2");
+    assert_eq!(conn.get(format!("/zk/local{root}")).await.unwrap().data, "1");
     // Libraries that create all parents expect this error.
     for path in ["/zk", "/zk/nyc"] {
         let err = conn.create(path, "", Mode::Persistent).await.unwrap_err();
@@ -71,15 +81,13 @@ async fn clients_see_all_cells_as_one_tree() {
         assert_eq!(conn.get(path).await.unwrap().data, "", "{path}");
     }
     let err = conn.delete("/zk", Version::Any).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::NoAuth, "{err}");
+    assert_eq!(err.kind(), ErrorKind::ReadOnly, "{err}");
 }
 
 #[tokio::test]
 async fn a_port_can_show_one_cell_only() {
     let (mut gateway, _proxy, direct, root) = rig().await;
-    let cell = CellName::new("nyc").unwrap();
-    let address = gateway.bind_cell(&cell, "127.0.0.1:0").await.unwrap();
-    let conn = ZkConn::connect(&address.to_string(), SessionOptions::default()).await.unwrap();
+    let conn = writer(&mut gateway).await;
     let (_, watch) = conn.children_watch(&root).await.unwrap();
     let (path, _) = conn.create(format!("{root}/a-"), "", Mode::EphemeralSequential).await.unwrap();
     assert_eq!(path.as_str(), format!("{root}/a-0000000000"));
@@ -131,18 +139,11 @@ async fn a_watcher_uses_other_cells_while_its_cell_is_down_and_then_gets_its_eve
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
 
-/// A client behind a proxy, whose requests for a cell that is down fail after two seconds.
+/// A client behind a proxy, whose requests for a cell that is down fail after three seconds.
 async fn impatient_client(gateway: &Gateway) -> (ZkConn, FaultProxy) {
     let front = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(6));
-    (connect_with_home(&front, options).await, front)
-}
-
-/// Connects a client that writes to `sjc`. `ZkConn` resumes with zxid 0, so only a record keeps its session.
-async fn connect_with_home(front: &FaultProxy, options: SessionOptions) -> ZkConn {
-    let conn = ZkConn::connect(&front.addr(), options).await.unwrap();
-    conn.create("/zk/sjc/", "", Mode::EphemeralSequential).await.unwrap();
-    conn
+    (ZkConn::connect(&front.addr(), options).await.unwrap(), front)
 }
 
 /// How many requests the gateway has failed.
@@ -181,18 +182,19 @@ async fn a_tree_watch_that_cannot_be_restored_ends() {
 }
 
 #[tokio::test]
-async fn calls_continue_when_the_cell_of_an_unresolved_write_is_back() {
-    let (gateway, proxy, _direct, root) = rig().await;
-    let (conn, front) = impatient_client(&gateway).await;
-    let path = format!("/zk/nyc{root}/a");
-    proxy.down();
-    let outage = async {
-        // The write, and the read that checks its outcome.
-        until("the failures", || async { failures(&front) >= 2 }).await;
-        proxy.accept();
-    };
-    let _ = tokio::join!(conn.create(&path, "", Mode::Persistent), outage);
-    until("a reply", || async { conn.exists(&path).await.is_ok() }).await;
+async fn calls_continue_after_the_reply_to_a_rejected_write_is_lost() {
+    let (gateway, _proxy, _direct, root) = rig().await;
+    let front = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
+    let conn = ZkConn::connect(&front.addr(), SessionOptions::default()).await.unwrap();
+    let path = format!("/zk/nyc{root}");
+    front.swallow_reply(OpKind::Write);
+    let lost = soon("the outcome", conn.set(&path, "2", Version::Any)).await.unwrap_err();
+    assert!(matches!(lost.kind(), ErrorKind::ReadOnly | ErrorKind::OutcomeUnknown), "{lost}");
+    assert_eq!(front.fault_counts().swallowed, 1);
+    assert_eq!(conn.get(&path).await.unwrap().data, "1");
+    let set = conn.set(&path, "2", Version::Any).await.unwrap_err();
+    let multi = conn.multi(Multi::new().delete(&path, Version::Any)).await.unwrap_err();
+    assert_eq!([set.kind(), multi.kind()], [ErrorKind::ReadOnly; 2]);
 }
 
 #[tokio::test]
@@ -200,7 +202,7 @@ async fn a_client_that_returns_gets_the_events_that_it_has_missed() {
     let (gateway, _proxy, direct, root) = rig().await;
     let proxy = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(Duration::from_secs(20));
-    let conn = connect_with_home(&proxy, options).await;
+    let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let path = format!("/zk/nyc{root}");
     direct.create(format!("{root}/a"), "", Mode::Persistent).await.unwrap();
     direct.create(format!("{root}/b"), "", Mode::Persistent).await.unwrap();
@@ -227,13 +229,14 @@ async fn a_client_that_returns_gets_the_events_that_it_has_missed() {
 
 #[tokio::test]
 async fn a_client_ends_with_its_ephemeral_nodes() {
-    let (gateway, proxy, direct, root) = rig().await;
-    let (conn, reader) = tokio::join!(client(&gateway), client(&gateway));
+    let (mut gateway, proxy, direct, root) = rig().await;
+    let conn = writer(&mut gateway).await;
+    let reader = client(&gateway).await;
     let path = format!("/zk/nyc{root}/a");
-    let (_, stat) = conn.create(&path, "", Mode::Ephemeral).await.unwrap();
+    let (_, stat) = conn.create(format!("{root}/a"), "", Mode::Ephemeral).await.unwrap();
     let session = conn.session("/").await.unwrap();
     assert!(session.owns(&stat), "clients compare the owner with their session");
-    assert!(session.owns(&conn.exists(&path).await.unwrap().unwrap()));
+    assert!(session.owns(&reader.exists(&path).await.unwrap().unwrap()));
     let (_, gone) = direct.exists_watch(format!("{root}/a")).await.unwrap();
     let others = reader.session("/").await.unwrap();
     reader.get(&path).await.unwrap();
@@ -248,9 +251,9 @@ async fn a_client_ends_with_its_ephemeral_nodes() {
 
 #[tokio::test]
 async fn ephemeral_nodes_are_gone_when_a_client_has_closed_its_session() {
-    let (gateway, _proxy, direct, root) = rig().await;
-    let conn = client(&gateway).await;
-    conn.create(format!("/zk/nyc{root}/a"), "", Mode::Ephemeral).await.unwrap();
+    let (mut gateway, _proxy, direct, root) = rig().await;
+    let conn = writer(&mut gateway).await;
+    conn.create(format!("{root}/a"), "", Mode::Ephemeral).await.unwrap();
     conn.close().await.unwrap();
     assert_eq!(direct.exists(format!("{root}/a")).await.unwrap(), None);
 }
@@ -271,27 +274,29 @@ async fn nodes_are_not_served_if_their_acls_may_have_changed_before_an_outage() 
     assert!(conn.get(&path).await.is_err());
 }
 
-/// What a client may do with a node: one letter for each operation that succeeds.
-async fn rights(conn: &ZkConn, path: &str) -> String {
+/// Returns whether the servers have permitted an operation.
+fn is_permitted<T>(result: zkcells::Result<T>) -> bool {
+    let err = result.err();
+    assert!(err.as_ref().is_none_or(|err| err.kind() == ErrorKind::NoAuth), "{err:?}");
+    err.is_none()
+}
+
+/// Returns which reads of a node a client may do.
+async fn reads(conn: &ZkConn, path: &str) -> [bool; 4] {
+    [
+        is_permitted(conn.get(path).await),
+        is_permitted(conn.children(path).await),
+        is_permitted(conn.exists(path).await),
+        is_permitted(conn.acl(path).await),
+    ]
+}
+
+/// Returns whether a client may set a node, create a child, and delete that child.
+async fn writes(conn: &ZkConn, path: &str) -> [bool; 3] {
     let child = format!("{path}/{}", fresh_root());
-    let denied = |kind| matches!(kind, ErrorKind::NoAuth);
-    let mut allowed = String::new();
-    let mut note = |letter, result: zkcells::Result<()>| match result {
-        Ok(()) => allowed.push(letter),
-        Err(err) => assert!(denied(err.kind()), "{err}"),
-    };
-    note('g', conn.get(path).await.map(drop));
-    note('l', conn.children(path).await.map(drop));
-    note('e', conn.exists(path).await.map(drop));
-    note('s', conn.set(path, "x", Version::Any).await.map(drop));
-    let made = conn.create(&child, "", Mode::Persistent).await.map(drop);
-    let is_made = made.is_ok();
-    note('c', made);
-    if is_made {
-        note('d', conn.delete(&child, Version::Any).await);
-    }
-    note('a', conn.acl(path).await.map(drop));
-    allowed
+    let may_set = is_permitted(conn.set(path, "x", Version::Any).await);
+    let may_create = is_permitted(conn.create(&child, "", Mode::Persistent).await);
+    [may_set, may_create, may_create && is_permitted(conn.delete(&child, Version::Any).await)]
 }
 
 #[tokio::test]
@@ -304,12 +309,13 @@ async fn clients_have_the_permissions_of_a_direct_connection() {
         vec![alice(Perms::READ), Acl::digest(Perms::ALL, "bob", "secret")],
         vec![Acl::world(Perms::WRITE), alice(Perms::READ | Perms::CREATE)],
     ];
-    join_all(shapes.map(compare_rights)).await;
+    join_all(shapes.map(compare_permissions)).await;
 }
 
 /// Gives a node the ACL `shape`, and compares what several users may do with and without a gateway.
-async fn compare_rights(shape: Vec<Acl>) {
-    let (gateway, proxy, direct, root) = rig_with(BOUND).await;
+async fn compare_permissions(shape: Vec<Acl>) {
+    let (mut gateway, proxy, direct, root) = rig_with(BOUND).await;
+    let cell_port = cell_port(&mut gateway).await;
     let users = [vec![], vec!["alice"], vec!["bob"], vec!["alice", "bob"]];
     let auth = |names: &[&str]| {
         let auth = names.iter().map(|name| Auth::digest(name, "secret"));
@@ -328,9 +334,13 @@ async fn compare_rights(shape: Vec<Acl>) {
         direct.set_acl(&node, acl.clone(), Version::Any).await.unwrap();
         tokio::time::sleep(BOUND * 2).await;
         for (names, through, direct) in &clients {
-            let expected = rights(direct, &node).await;
+            let writer = ZkConn::connect(&cell_port, auth(names)).await.unwrap();
+            let expected = reads(direct, &node).await;
+            assert_eq!(reads(&writer, &node).await, expected, "{names:?}, {acl:?}");
+            let found = writes(&writer, &node).await;
+            assert_eq!(found, writes(direct, &node).await, "{names:?}, {acl:?}");
             for round in ["cold", "warm"] {
-                let found = rights(through, &format!("/zk/nyc{node}")).await;
+                let found = reads(through, &format!("/zk/nyc{node}")).await;
                 assert_eq!(found, expected, "{names:?}, {acl:?}, {round}");
             }
         }
@@ -356,12 +366,11 @@ async fn compare_rights(shape: Vec<Acl>) {
 
 #[tokio::test]
 async fn requests_of_a_client_take_effect_in_their_order() {
-    let (gateway, _proxy, _direct, root) = rig().await;
-    let conn = Arc::new(client(&gateway).await);
-    let path = format!("/zk/nyc{root}");
-    // Sent without waiting. Writes go through another session than reads from the first ephemeral node on.
+    let (mut gateway, _proxy, _direct, root) = rig().await;
+    let conn = writer(&mut gateway).await;
+    // Sent without waiting.
     for round in 0..20 {
-        let node = format!("{path}/{round}");
+        let node = format!("{root}/{round}");
         let made = conn.create(&node, "1", Mode::Persistent);
         let below = conn.create(format!("{node}/e"), "", Mode::Ephemeral);
         let before = conn.get(&node);
@@ -445,9 +454,9 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
     let (_gateway, _proxy, _direct, root) = rig().await;
     // This read server has a tree of its own, so it never learns of the write.
     let other_tree = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let stale = Gateway::builder(other_tree).bind("127.0.0.1:0").await.unwrap();
+    let stale = Gateway::builder(other_tree.clone()).bind("127.0.0.1:0").await.unwrap();
     let path = format!("/zk/nyc{root}");
-    client(&stale).await.create(&path, "1", Mode::Persistent).await.unwrap();
+    MetaConn::new(other_tree).create(&path, "1", Mode::Persistent).await.unwrap();
 
     let conn = MetaConn::new(read_through(&stale).build().unwrap());
     assert_eq!(conn.get(&path).await.unwrap().data, "1");
@@ -462,26 +471,30 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
 
 #[tokio::test]
 async fn packets_sent_include_events() {
-    use crate::support::raw::{RawClient, create, set};
+    use crate::support::raw::{RawClient, sync};
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let direct = MetaConn::new(cells.clone());
+    direct.create("/zk/nyc/a", "", Mode::Persistent).await.unwrap();
     let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let address = gateway.address().to_string();
     let mut client = RawClient::connect(&address).await;
     let watch = zkcells_wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
-    client.call_all([create("/zk/nyc/a"), watch, set("/zk/nyc/a", "1")]).await;
-    let status = crate::support::servers::ask(&address, "stat").await;
-    assert!(status.contains("Received: 3\nSent: 4\n"), "{status}");
-    assert!(status.contains("recved=3,sent=4"), "{status}");
+    client.call(watch).await.unwrap();
+    direct.set("/zk/nyc/a", "1", Version::Any).await.unwrap();
+    client.call(sync("/zk/nyc")).await.unwrap();
+    let status = ask(&address, "stat").await;
+    assert!(status.contains("Received: 2\nSent: 3\n"), "{status}");
+    assert!(status.contains("recved=2,sent=3"), "{status}");
 }
 
 #[tokio::test]
 async fn a_start_reads_no_acls_below_the_roots() {
     let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
     let direct = server.ensemble().connect();
-    let own = CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", "127.0.0.1")]);
-    direct.create("/own", "", own).await.unwrap();
+    let own = vec![Acl::new(Perms::READ, "ip", "127.0.0.1")];
+    direct.create("/own", "", CreateOptions::default().with_acl(own.clone())).await.unwrap();
     // The last problem that the check finds.
-    direct.set_acl("/", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    direct.set_acl("/", own, Version::Any).await.unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
     command.args(["--server", &server.connect_string(), "gateway", "--port", "0"]);
     command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
@@ -490,7 +503,7 @@ async fn a_start_reads_no_acls_below_the_roots() {
     loop {
         let line = soon("the check", log.next_line()).await.unwrap().unwrap();
         assert!(!line.contains("/own"), "{line}");
-        if line.contains("session records") {
+        if line.contains("its ACL has") {
             break;
         }
     }
@@ -566,11 +579,35 @@ async fn nodes_can_be_read_by_http() {
     assert!(text.contains("\nnum_alive_connections 0\n"), "{text}");
 }
 
+/// Returns the type of each metric on `page`. Panics unless the page is in Prometheus's text format.
+fn metric_families(page: &str) -> BTreeMap<&str, &str> {
+    let label = r#"[a-z_]+="([^"\\]|\\.)*""#;
+    let sample = Regex::new(&format!(r"^([a-z_0-9]+)(\{{{label}(,{label})*\}})? (\S+)$")).unwrap();
+    let mut families = BTreeMap::new();
+    let mut series = BTreeSet::new();
+    let mut family = "";
+    for line in page.lines().filter(|line| !line.starts_with("# HELP ")) {
+        if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' ')) {
+            assert!(families.insert(name, kind).is_none(), "a second {line}");
+            family = name;
+            continue;
+        }
+        let name = &sample.captures(line).expect(line)[1];
+        let suffixes: &[&str] = match families[family] {
+            "histogram" => &["_bucket", "_sum", "_count"],
+            _ => &[""],
+        };
+        assert!(suffixes.iter().any(|end| name == format!("{family}{end}")), "misplaced: {line}");
+        let (key, value) = line.rsplit_once(' ').unwrap();
+        assert!(series.insert(key) && value.parse::<f64>().is_ok(), "{line}");
+    }
+    families
+}
+
 #[tokio::test]
 async fn the_binary_has_the_metrics_of_its_connections() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
         .args(["--server", &nyc(), "gateway", "--port", "0", "--http", "127.0.0.1:0"])
-        // Another test may have such a list at this moment.
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
@@ -583,7 +620,12 @@ async fn the_binary_has_the_metrics_of_its_connections() {
     let address = address.trim_start_matches("http on ");
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     http(address, &get("/v1/zk/server"), "}").await;
-    http(address, &get("/metrics"), "zkcells_sessions_opened_total").await;
+    let reply = ask(address, "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await;
+    let families = metric_families(reply.split_once("\r\n\r\n").unwrap().1);
+    assert_eq!(families["zkcells_sessions_opened_total"], "counter");
+    assert_eq!(families["zkcells_gateway_cell_up"], "gauge");
+    let histograms = families.iter().filter(|(_, kind)| **kind == "histogram");
+    assert_eq!(histograms.filter(|(name, _)| !name.contains("gateway")).count(), 1, "{families:?}");
 }
 
 #[tokio::test]
@@ -642,15 +684,32 @@ fn with_port(port: u16) -> Value {
 #[tokio::test]
 async fn a_reload_opens_new_cell_ports_and_disconnects_nobody() {
     let running = Reloadable::start(json!({ "nyc": with_port(1), "sjc": "memory:" })).await;
-    running.client_of("nyc").await.create("/a", "", Mode::Persistent).await.unwrap();
-    let conn = client(&running.gateway).await;
-    conn.create("/zk/sjc/b", "", Mode::Ephemeral).await.unwrap();
-    let session = conn.session("/zk/sjc").await.unwrap();
+    let writer = running.client_of("nyc").await;
+    writer.create("/a", "", Mode::Ephemeral).await.unwrap();
+    let reader = client(&running.gateway).await;
+    let (_, created) = reader.exists_watch("/zk/sjc/b").await.unwrap();
     assert_eq!(running.reload(json!({ "nyc": with_port(1), "sjc": with_port(2) })), "");
     assert_eq!(running.gateway.cell_ports().len(), 2);
-    assert_eq!(running.client_of("sjc").await.children("/").await.unwrap().names, ["b"]);
-    assert!(conn.exists("/zk/nyc/a").await.unwrap().is_some());
-    assert_eq!(session.interruptions(), 0);
+    running.client_of("sjc").await.create("/b", "", Mode::Persistent).await.unwrap();
+    assert_eq!(soon("the event", created).await.kind, EventKind::Created);
+    writer.get("/a").await.unwrap();
+    for conn in [reader, writer] {
+        assert_eq!(conn.session("/").await.unwrap().interruptions(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_replicated_cell_gets_no_cell_port() {
+    let replicated = json!({ "replicas": ["127.0.0.1:1", "127.0.0.1:2"] });
+    let mut running = Reloadable::start(json!({ "nyc": with_port(1), "g": replicated })).await;
+    let g = CellName::new("g").unwrap();
+    let bound = running.gateway.bind_cell(&g, "127.0.0.1:0").await.unwrap_err();
+    let cells = Cells::builder().config_json(json!({ "g": replicated }).to_string());
+    let rooted = Gateway::builder(cells.build().unwrap()).with_root(g).bind("127.0.0.1:0").await;
+    let reloaded = running.reload(json!({ "nyc": replicated }));
+    for refusal in [bound.to_string(), rooted.unwrap_err().to_string(), reloaded] {
+        assert!(refusal.contains("cannot have a cell port"), "{refusal}");
+    }
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use zkcells_server::{Gateway, GatewayBuilder, Server};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
-use crate::support::raw::{RawClient, Refusal, acl, create, get, set};
+use crate::support::raw::{RawClient, Refusal, acl, add_auth, create, get, set, sync};
 use crate::support::servers::ask;
 use crate::support::{LIMIT, soon, until};
 
@@ -32,11 +32,11 @@ async fn cell() -> (Server, FaultProxy, MemoryConn) {
     (server, proxy, direct)
 }
 
-/// Returns the options of a gateway to the one cell `nyc`, which its main port shows as `/`.
+/// Returns the options of a gateway to the one cell `nyc`.
 fn gateway_to(nyc: Value) -> GatewayBuilder {
     let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).build().unwrap();
     let cache = CacheOptions::default().with_acl_bound(LIMIT * 10).with_max_stale(LIMIT * 10);
-    Gateway::builder(cells).with_root(nyc_name()).with_cache(cache).with_tick(LIMIT / 10)
+    Gateway::builder(cells).with_cache(cache).with_tick(LIMIT / 10)
 }
 
 fn nyc_name() -> CellName {
@@ -50,7 +50,7 @@ fn whole(address: &str) -> Value {
 /// A gateway with its addresses.
 struct Running {
     gateway: Gateway,
-    main: String,
+    read_port: String,
     cell_port: String,
     http: String,
 }
@@ -61,13 +61,19 @@ impl Running {
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
         let cell_port = gateway.bind_cell(&nyc_name(), "127.0.0.1:0").await.unwrap().to_string();
         let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
-        let running = Running { main: gateway.address().to_string(), gateway, cell_port, http };
+        let running =
+            Running { read_port: gateway.address().to_string(), gateway, cell_port, http };
         running.until_isro("rw").await;
         running
     }
 
+    /// Returns both ZooKeeper ports, each with what it puts before the paths of the cell.
+    fn ports(&self) -> [(&str, &'static str); 2] {
+        [(&self.read_port, "/zk/nyc"), (&self.cell_port, "")]
+    }
+
     async fn until_isro(&self, state: &str) {
-        until(state, || async { ask(&self.main, "isro").await == state }).await;
+        until(state, || async { ask(&self.read_port, "isro").await == state }).await;
     }
 
     async fn metric(&self, name: &str) -> u64 {
@@ -105,21 +111,26 @@ fn sent(proxy: &FaultProxy, op: OpCode) -> usize {
 async fn a_gateway_without_its_cells_is_read_only_while_it_has_a_cache() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let mut client = RawClient::connect(&running.main).await;
-    client.call_all([get("/a"), get("/a")]).await;
+    let mut client = RawClient::connect(&running.read_port).await;
+    client.call_all([get("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     let mut fresh = client.session.clone();
     fresh.session_id = 0;
     assert_eq!(ask(&running.cell_port, "isro").await, "rw");
     proxy.down();
     running.until_isro("ro").await;
-    assert!(ask(&running.main, "srvr").await.contains("\nMode: read-only\n"));
-    assert!(ask(&running.main, "mntr").await.contains("zk_server_state\tread-only\n"));
+    assert!(ask(&running.read_port, "srvr").await.contains("\nMode: read-only\n"));
+    assert!(ask(&running.read_port, "mntr").await.contains("zk_server_state\tread-only\n"));
     let ready = fetch(&running.http, "/readyz").await;
     assert!(ready.contains(" 503 ") && ready.contains("read-only"), "{ready}");
     assert_eq!(ask(&running.cell_port, "isro").await, "null");
-    assert_eq!(RawClient::handshake(&running.main, &fresh).await.err(), Some(Refusal::Closed));
+    assert_eq!(RawClient::handshake(&running.read_port, &fresh).await.err(), Some(Refusal::Closed));
     fresh.read_only = Some(true);
-    RawClient::handshake(&running.main, &fresh).await.unwrap().call(get("/a")).await.unwrap();
+    RawClient::handshake(&running.read_port, &fresh)
+        .await
+        .unwrap()
+        .call(get("/zk/nyc/a"))
+        .await
+        .unwrap();
     proxy.accept();
     running.until_isro("rw").await;
 }
@@ -130,28 +141,28 @@ async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
     let (_server, proxy, _direct) = cell().await;
     let options = gateway_to(whole(&proxy.addr())).with_cache(CacheOptions::default());
     let running = Running::start(options).await;
-    let mut client = RawClient::connect(&running.main).await;
+    let mut client = RawClient::connect(&running.read_port).await;
     proxy.down();
     running.until_isro("null").await;
     for word in ["srvr", "stat", "mntr"] {
-        assert_eq!(ask(&running.main, word).await, NOT_SERVING);
+        assert_eq!(ask(&running.read_port, word).await, NOT_SERVING);
     }
-    assert_eq!(ask(&running.main, "ruok").await, "imok");
+    assert_eq!(ask(&running.read_port, "ruok").await, "imok");
     assert!(fetch(&running.http, "/readyz").await.contains(" 503 "));
     assert!(fetch(&running.http, "/healthz").await.contains(" 200 "));
     // Its clients go to another gateway.
     client.send(&[Request::Ping {}]).await;
     assert_eq!(client.reply().await, None);
-    let refusal = RawClient::handshake(&running.main, &client.session).await.err();
+    let refusal = RawClient::handshake(&running.read_port, &client.session).await.err();
     assert_eq!(refusal, Some(Refusal::Closed));
 }
 
 #[tokio::test]
 async fn mntr_leaves_out_what_a_gateway_does_not_measure() {
     let running = Running::start(gateway_to(json!("memory:"))).await;
-    let mut client = RawClient::connect(&running.main).await;
-    client.call(Request::Exists { path: "/a".into(), watch: true }).await.unwrap_err();
-    let text = ask(&running.main, "mntr").await;
+    let mut client = RawClient::connect(&running.read_port).await;
+    client.call(Request::Exists { path: "/zk/nyc/a".into(), watch: true }).await.unwrap_err();
+    let text = ask(&running.read_port, "mntr").await;
     for line in ["zk_num_alive_connections\t1\n", "zk_watch_count\t1\n", "zk_packets_received\t1\n"]
     {
         assert!(text.contains(line), "{text}");
@@ -164,18 +175,18 @@ async fn mntr_leaves_out_what_a_gateway_does_not_measure() {
 #[tokio::test]
 async fn srst_does_not_reset_prometheus_counters() {
     let running = Running::start(gateway_to(json!("memory:"))).await;
-    let mut client = RawClient::connect(&running.main).await;
-    client.call(create("/a")).await.unwrap();
+    let mut client = RawClient::connect(&running.read_port).await;
+    client.call(get("/zk")).await.unwrap();
     let before = running.metric("packets_received").await;
-    ask(&running.main, "srst").await;
-    assert!(ask(&running.main, "srvr").await.contains("\nReceived: 0\n"));
+    ask(&running.read_port, "srst").await;
+    assert!(ask(&running.read_port, "srvr").await.contains("\nReceived: 0\n"));
     assert_eq!(running.metric("packets_received").await, before);
 }
 
 #[tokio::test]
 async fn unsupported_commands_are_reported_as_not_in_the_whitelist() {
     let running = Running::start(gateway_to(json!("memory:"))).await;
-    for port in [&running.main, &running.cell_port] {
+    for port in [&running.read_port, &running.cell_port] {
         for word in ["dump", "wchc", "wchp", "dirs"] {
             let expected = format!("{word} is not executed because it is not in the whitelist.\n");
             assert_eq!(ask(port, word).await, expected);
@@ -192,21 +203,21 @@ async fn a_changed_cell_disconnects_only_its_own_clients() {
     write(whole(&proxy.addr())).unwrap();
     let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
     let running = Running::start(options).await;
-    let mut nyc = RawClient::connect(&running.main).await;
-    let mut sjc = RawClient::connect(&running.main).await;
-    nyc.call(ephemeral("/zk/nyc/e")).await.unwrap();
-    sjc.call(ephemeral("/zk/sjc/e")).await.unwrap();
+    let mut nyc = RawClient::connect(&running.read_port).await;
+    let mut sjc = RawClient::connect(&running.read_port).await;
+    nyc.call(get("/zk/nyc/a")).await.unwrap();
+    sjc.call(sync("/zk/sjc")).await.unwrap();
     // The same server at another address.
     let moved = FaultProxy::start(&proxy.addr()).await.unwrap();
     write(whole(&moved.addr())).unwrap();
     running.gateway.reload().unwrap();
     std::fs::remove_file(&file).unwrap();
     assert_eq!(nyc.reply().await, None);
-    sjc.call(get("/zk/sjc/e")).await.unwrap();
-    RawClient::resume(&running.main, &nyc.session)
+    sjc.call(sync("/zk/sjc")).await.unwrap();
+    RawClient::resume(&running.read_port, &nyc.session)
         .await
         .unwrap()
-        .call(get("/zk/nyc/e"))
+        .call(get("/zk/nyc/a"))
         .await
         .unwrap();
 }
@@ -251,8 +262,8 @@ async fn sigterm_leaves_sessions_open_for_the_next_gateway() {
 #[tokio::test]
 async fn a_path_that_servers_cannot_store_leaves_the_shared_link_alone() {
     let running = Running::start(gateway_to(whole(&crate::support::servers::nyc()))).await;
-    let mut client = RawClient::connect(&running.main).await;
-    assert_eq!(client.call(get("/\u{1f600}")).await, Err(ErrorCode::NO_NODE));
+    let mut client = RawClient::connect(&running.read_port).await;
+    assert_eq!(client.call(get("/zk/nyc/\u{1f600}")).await, Err(ErrorCode::NO_NODE));
 }
 
 #[tokio::test]
@@ -260,8 +271,8 @@ async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
     let (_server, proxy, direct) = cell().await;
     let cache = CacheOptions::default().with_acl_bound(Duration::from_secs(1));
     let running = Running::start(gateway_to(whole(&proxy.addr())).with_cache(cache)).await;
-    let mut client = RawClient::connect(&running.main).await;
-    client.call(Request::GetData { path: "/a".into(), watch: true }).await.unwrap();
+    let mut client = RawClient::connect(&running.read_port).await;
+    client.call(Request::GetData { path: "/zk/nyc/a".into(), watch: true }).await.unwrap();
     direct.create("/a/child", "", Mode::Persistent).await.unwrap();
     until("a second read", || async { sent(&proxy, OpCode::GetData) >= 2 }).await;
 }
@@ -269,20 +280,16 @@ async fn a_watched_node_is_cached_again_after_a_change_of_its_stat() {
 #[tokio::test]
 async fn the_watches_of_both_ports_are_counted() {
     let running = Running::start(gateway_to(json!("memory:"))).await;
-    let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
-    let mut clients =
-        [RawClient::connect(&running.main).await, RawClient::connect(&running.cell_port).await];
-    for client in &mut clients {
-        assert!(
-            client
-                .pipeline([watch("/a"), watch("/b"), watch("/b")])
-                .await
-                .iter()
-                .all(Result::is_err)
-        );
+    let mut clients = Vec::new();
+    for (port, root) in running.ports() {
+        let watch = |name| Request::Exists { path: format!("{root}/{name}"), watch: true };
+        let mut client = RawClient::connect(port).await;
+        let replies = client.pipeline(["a", "b", "b"].map(watch)).await;
+        assert_eq!(replies, [const { Err(ErrorCode::NO_NODE) }; 3]);
+        clients.push(client);
     }
     until("all watches", || async { running.metric("watch_count").await == 4 }).await;
-    clients[0].call(create("/a")).await.unwrap();
+    clients[1].call(create("/a")).await.unwrap();
     until("the events", || async { running.metric("watch_count").await == 2 }).await;
 }
 
@@ -290,11 +297,17 @@ async fn the_watches_of_both_ports_are_counted() {
 async fn pipelined_reads_of_one_node_are_not_all_misses() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    RawClient::connect(&running.main).await.call_all([(); 100].map(|()| get("/a"))).await;
+    RawClient::connect(&running.read_port)
+        .await
+        .call_all([(); 100].map(|()| get("/zk/nyc/a")))
+        .await;
     assert_eq!(running.metric("zkcells_gateway_cache_misses_total{cell=\"nyc\"}").await, 2);
 }
 
 mod real_time {
+    use zkcells_testkit::servers::Ensemble;
+    use zkcells_wire::ServerFrame;
+
     use super::*;
 
     /// tokio-zookeeper pings every 2T/3, according to its source.
@@ -303,75 +316,68 @@ mod real_time {
         let running =
             Running::start(gateway_to(json!("memory:")).with_tick(Duration::from_secs(1))).await;
         let mut client =
-            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
-        client.call(ephemeral("/e")).await.unwrap();
+            RawClient::connect_with_timeout(&running.read_port, Duration::from_secs(4)).await;
+        client.call(sync("/zk/nyc")).await.unwrap();
         for _ in 0..2 {
             tokio::time::sleep(client.timeout() * 2 / 3).await;
             client.send(&[Request::Ping {}]).await;
             assert!(client.receive().await.is_some());
         }
-        client.call(get("/e")).await.unwrap();
+        client.call(sync("/zk/nyc")).await.unwrap();
     }
 
-    /// The client may have sent it long ago, and have written through another gateway since.
-    #[tokio::test]
-    async fn a_first_write_that_ends_a_long_silence_is_not_sent() {
-        let (_server, proxy, direct) = cell().await;
-        let running =
-            Running::start(gateway_to(whole(&proxy.addr())).with_tick(Duration::from_secs(1)))
-                .await;
-        let mut client =
-            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
-        tokio::time::sleep(client.timeout() * 2 / 3).await;
-        client.send(&[set("/a", "late")]).await;
-        assert_eq!(client.reply().await, None);
-        assert_eq!(direct.get("/a").await.unwrap().data, "1");
+    /// Starts three servers, and a gateway to the followers. Also returns the follower with the shared link.
+    async fn behind_followers(tick: Duration) -> (Ensemble, Running, usize) {
+        let ensemble = Ensemble::start(3).await.unwrap();
+        let leader = ensemble.until_one_leads().await;
+        let followers: Vec<_> = (1..=3).filter(|n| *n != leader).collect();
+        let addresses = [ensemble.addr(followers[0]), ensemble.addr(followers[1])].join(",");
+        let running = Running::start(gateway_to(whole(&addresses)).with_tick(tick)).await;
+        let is_on_first = !ensemble.connected(followers[0]).await.is_empty();
+        (ensemble, running, followers[usize::from(!is_on_first)])
     }
 
     #[tokio::test]
     async fn the_shared_link_leaves_a_frozen_server_in_time_for_short_sessions() {
-        let ensemble = zkcells_testkit::servers::Ensemble::start(3).await.unwrap();
-        let followers: Vec<_> = {
-            let leader = ensemble.until_one_leads().await;
-            (1..=3).filter(|n| *n != leader).collect()
-        };
-        let addresses = [ensemble.addr(followers[0]), ensemble.addr(followers[1])].join(",");
-        let running = Running::start(gateway_to(whole(&addresses))).await;
-        let mut client = RawClient::connect(&running.main).await;
-        client.call(get("/")).await.unwrap();
-        let is_on_first = !ensemble.connected(followers[0]).await.is_empty();
-        ensemble.stop(followers[usize::from(!is_on_first)]);
+        let (ensemble, running, follower) = behind_followers(LIMIT / 10).await;
+        let mut client = RawClient::connect(&running.read_port).await;
+        client.call(get("/zk/nyc")).await.unwrap();
+        ensemble.stop(follower);
         let start = std::time::Instant::now();
-        client.call(crate::support::raw::sync("/")).await.unwrap();
+        client.call(sync("/zk/nyc")).await.unwrap();
         assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
     }
 
     #[tokio::test]
-    async fn a_gateway_that_alone_has_lost_a_cell_does_not_expire_a_client() {
-        let (nyc, _, _) = cell().await;
-        let (sjc, proxy, _) = cell().await;
-        let to = |sjc: &str| {
-            let config = json!({ "nyc": whole(&nyc.address().to_string()), "sjc": whole(sjc) });
-            let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-            Running::start(Gateway::builder(cells).with_tick(Duration::from_secs(1)))
-        };
-        let healthy = to(&sjc.address().to_string()).await;
-        let cut_off = to(&proxy.addr()).await;
-        proxy.down();
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        let mut client =
-            RawClient::connect_with_timeout(&healthy.main, Duration::from_secs(4)).await;
-        client.call_all([ephemeral("/zk/nyc/e"), ephemeral("/zk/sjc/e")]).await;
-        assert_eq!(
-            RawClient::handshake(&cut_off.main, &client.session).await.err(),
-            Some(Refusal::Closed)
-        );
-        RawClient::resume(&healthy.main, &client.session)
-            .await
-            .unwrap()
-            .call(get("/zk/nyc/e"))
-            .await
-            .unwrap();
+    async fn watchers_keep_their_connections_and_events_when_a_follower_pauses_and_dies() {
+        let (ensemble, running, follower) = behind_followers(Duration::from_secs(2)).await;
+        let mut writer = RawClient::connect(ensemble.addr(ensemble.until_one_leads().await)).await;
+        writer.call_all([create("/during"), create("/after")]).await;
+        let watch = |path: &str| Request::GetData { path: format!("/zk/nyc{path}"), watch: true };
+        let mut watchers = Vec::new();
+        for _ in 0..15 {
+            let timeout = Duration::from_secs(20);
+            let mut watcher = RawClient::connect_with_timeout(&running.read_port, timeout).await;
+            watcher.call_all([watch("/during"), watch("/after")]).await;
+            watchers.push(watcher);
+        }
+        ensemble.stop(follower);
+        writer.call(set("/during", "new")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        ensemble.kill(follower);
+        for path in ["/during", "/after"] {
+            for watcher in &mut watchers {
+                let frame = watcher.frame().await;
+                let Some(ServerFrame::Event { event, .. }) = frame else { panic!("{frame:?}") };
+                assert_eq!(event.path, format!("/zk/nyc{path}"));
+                let read = watcher.call(get(&event.path)).await;
+                assert!(
+                    matches!(read, Ok(Response::GetData { data: Some(it), .. }) if it == "new")
+                );
+                assert!(watcher.events.is_empty(), "{:?}", watcher.events);
+            }
+            writer.call(set("/after", "new")).await.unwrap();
+        }
     }
 
     #[tokio::test]
@@ -380,8 +386,8 @@ mod real_time {
         let options = gateway_to(whole(&proxy.addr())).with_tick(Duration::from_secs(1));
         let running = Running::start(options).await;
         let mut client =
-            RawClient::connect_with_timeout(&running.main, Duration::from_secs(4)).await;
-        client.call(Request::AddWatch { path: "/a".into(), mode: 0 }).await.unwrap();
+            RawClient::connect_with_timeout(&running.read_port, Duration::from_secs(4)).await;
+        client.call(Request::AddWatch { path: "/zk/nyc/a".into(), mode: 0 }).await.unwrap();
         proxy.black_hole(Direction::ToClient);
         assert_eq!(client.reply().await, None);
     }
@@ -390,15 +396,15 @@ mod real_time {
     #[tokio::test]
     async fn a_shutdown_answers_the_requests_in_flight() {
         let (server, proxy, _direct) = cell().await;
-        let Running { gateway, main, cell_port, http } =
+        let Running { gateway, read_port, cell_port, http } =
             Running::start(gateway_to(whole(&proxy.addr()))).await;
-        let mut idle = RawClient::connect(&main).await;
-        let mut busy = [RawClient::connect(&main).await, RawClient::connect(&cell_port).await];
-        busy[0].call(create("/b")).await.unwrap();
+        let mut idle = RawClient::connect(&read_port).await;
+        let mut busy = [RawClient::connect(&read_port).await, RawClient::connect(&cell_port).await];
+        busy[0].call_all([add_auth("ann:secret"), sync("/zk/nyc")]).await;
         server.delay(Duration::from_secs(1));
         proxy.clear_log();
-        for client in &mut busy {
-            client.send(&[get("/a")]).await;
+        for (client, path) in busy.iter_mut().zip(["/zk/nyc/a", "/a"]) {
+            client.send(&[get(path)]).await;
         }
         until("the requests", || async { sent(&proxy, OpCode::GetData) == 2 }).await;
         let shutdown = tokio::spawn(gateway.shutdown());

@@ -1,4 +1,4 @@
-//! Each of the rules 1 to 9 of the main port has a scenario on real sockets.
+//! Scenarios on real sockets for rules of the read port, and for the sessions of a cell port.
 //!
 //! `tests/long.d/simulation controls` breaks rules in a copy of the source, and shows that the tests notice.
 #![allow(unreachable_pub, reason = "tests")]
@@ -9,100 +9,43 @@ mod rig;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::fault::OpKind;
-use zkcells_testkit::proxy::{Direction, LogEntry};
-use zkcells_wire::{MultiRequest, Request};
+use zkcells_testkit::proxy::Direction;
+use zkcells_wire::{ErrorCode, MultiRequest, Request, Response};
 
-use self::rig::{
-    Cell, FOREVER, Rig, TICK, create_ephemeral, next_event, node, until_up, watch_data, watch_for,
-};
-use crate::support::raw::{RawClient, create, get, set, sync};
-use crate::support::soon;
+use self::rig::{Cell, FOREVER, Rig, create_ephemeral, next_event, node, watch_data, watch_for};
+use crate::support::raw::{ALICE, RawClient, acl, add_auth, create, delete, get, set, sync};
 
 /// Rule 1.
 #[tokio::test]
-async fn a_client_reads_its_own_writes() {
+async fn a_client_with_a_dedicated_session_does_not_read_the_cache() {
     let rig = Rig::new().await;
     let mut client = rig.client().await;
     client.call_all([get("/zk/nyc/a"), get("/zk/nyc/a")]).await;
     // The shared link lags: it does not learn of the write.
     rig.nyc.proxy.late_event(FOREVER);
-    let [written, read] = client.pipeline([set("/zk/nyc/a", "new"), get("/zk/nyc/a")]).await;
-    written.unwrap();
+    rig.nyc.call(set("/a", "new")).await.unwrap();
+    let watch = Request::AddWatch { path: "/zk/nyc/b".into(), mode: 0 };
+    let [watched, read] = client.pipeline([watch, get("/zk/nyc/a")]).await;
+    watched.unwrap();
     assert!(node(read).0 == "new", "stale read");
 }
 
 /// Rule 2.
 #[tokio::test]
-async fn writes_to_two_cells_keep_their_order() {
+async fn reads_of_two_cells_keep_their_order() {
     let rig = Rig::new().await;
     let mut client = rig.client().await;
-    for path in ["/zk/nyc/b", "/zk/sjc/b"] {
-        client.call(set(path, "new")).await.unwrap();
-    }
-    let mut watcher = rig.sjc.watcher("/a").await;
+    client.call_all([get("/zk/nyc/b"), get("/zk/sjc/b")]).await;
     rig.nyc.proxy.black_hole(Direction::ToServer);
-    client.send(&[set("/zk/nyc/a", "new"), set("/zk/sjc/a", "new")]).await;
-    let early = watch_for(next_event(&mut watcher)).await;
-    assert!(early.is_none(), "the second write came first");
+    client.send(&[get("/zk/nyc/a"), get("/zk/sjc/a")]).await;
+    assert!(watch_for(client.receive()).await.is_none(), "the second reply came first");
+    rig.sjc.call(set("/a", "new")).await.unwrap();
     rig.nyc.proxy.heal();
-    next_event(&mut watcher).await;
-    assert!(node(rig.nyc.call(get("/a")).await).0 == "new", "the first write is missing");
+    assert_eq!(node(client.reply().await.unwrap()).0, "old");
+    assert!(node(client.reply().await.unwrap()).0 == "new", "the second read came first");
 }
 
 /// Rule 3.
-#[tokio::test]
-async fn a_session_outlives_its_connection() {
-    let rig = Rig::new().await;
-    let mut client = rig.client().await;
-    client.call(create_ephemeral("/zk/nyc/lock")).await.unwrap();
-    let mut watcher = rig.nyc.watcher("/lock").await;
-    let session = client.session.clone();
-    drop(client);
-    let deleted = watch_for(next_event(&mut watcher)).await;
-    assert!(deleted.is_none(), "the ephemeral node is gone");
-    let mut client = RawClient::resume(&rig.addr(), &session).await.unwrap();
-    let (_, stat) = node(client.call(get("/zk/nyc/lock")).await);
-    assert!(stat.ephemeral_owner == session.session_id, "the node has another owner");
-}
-
-/// Rule 4.
-#[tokio::test]
-async fn a_client_hears_nothing_while_its_session_is_in_doubt() {
-    let rig = Rig::new().await;
-    let mut client = rig.impatient_client().await;
-    client.call(create_ephemeral("/zk/nyc/lock")).await.unwrap();
-    client.call(get("/zk/sjc/a")).await.unwrap();
-    rig.nyc.proxy.black_hole(Direction::ToServer);
-    // The last reply of the cell counts as proof for this long.
-    sleep(client.timeout() / 6).await;
-    client.send(&[Request::Ping {}, get("/zk/sjc/a")]).await;
-    assert!(watch_for(client.receive()).await.flatten().is_none(), "a frame came");
-}
-
-/// Rule 5.
-#[tokio::test]
-async fn no_timeout_is_longer_than_a_cell_grants() {
-    let nyc = Cell::start(TICK).await;
-    let sjc = Cell::start(Duration::from_secs(2)).await;
-    let rig = Rig::of(nyc, sjc).await;
-    assert!(rig.client().await.timeout() == Duration::from_secs(40), "the timeout is too long");
-}
-
-/// Rule 5.
-#[tokio::test]
-async fn a_client_with_too_long_a_timeout_cannot_write() {
-    let rig = Rig::new().await;
-    let mut client = rig.client().await;
-    rig.nyc.proxy.shorten_session_timeout(client.timeout() / 2);
-    until_up(&rig.addr()).await;
-    client.send(&[create_ephemeral("/zk/nyc/lock")]).await;
-    let reply = client.reply().await;
-    assert!(rig.nyc.call(get("/lock")).await.is_err(), "the write was applied");
-    assert!(reply.is_none(), "the client is still connected");
-}
-
-/// Rule 6.
 #[tokio::test]
 async fn a_cached_stat_follows_the_children() {
     let rig = Rig::new().await;
@@ -114,7 +57,7 @@ async fn a_cached_stat_follows_the_children() {
     assert!(node(parent).1.num_children == 1, "stale stat");
 }
 
-/// Rule 7.
+/// Rule 4.
 #[tokio::test]
 async fn a_read_behind_a_sync_is_fresh() {
     let rig = Rig::new().await;
@@ -127,7 +70,7 @@ async fn a_read_behind_a_sync_is_fresh() {
     assert!(node(read).0 == "new", "stale read");
 }
 
-/// Rule 8.
+/// Rule 5.
 #[tokio::test]
 async fn a_multi_is_never_seen_in_part() {
     let rig = Rig::new().await;
@@ -143,34 +86,48 @@ async fn a_multi_is_never_seen_in_part() {
     assert!(watch_for(next_event(&mut client)).await.is_none(), "half of the multi");
 }
 
-/// Rule 9.
+/// Rule 10.
 #[tokio::test]
-async fn the_first_write_of_a_client_that_has_left_is_dropped() {
+async fn no_write_reaches_a_cell() {
     let rig = Rig::new().await;
-    let mut client = rig.client().await;
-    let proxy = &rig.nyc.proxy;
-    rig.client().await.call(set("/zk/nyc/b", "creates the directory of records")).await.unwrap();
-    let mut watcher = rig.nyc.watcher("/a").await;
-    let creates_record = |entry: &LogEntry| {
-        let is_record = |path: &String| path.starts_with("/zkcells/sessions/");
-        entry.is_request(OpKind::Write) && entry.paths.iter().any(is_record)
-    };
-    proxy.clear_log();
-    proxy.black_hole(Direction::ToServer);
-    client.send(&[set("/zk/nyc/a", "late")]).await;
-    // Requests pass only while this thread blocks the gateway, so it cannot get ahead of the check.
-    let stepping = async {
-        while !proxy.log().iter().any(creates_record) {
-            sleep(Duration::from_millis(2)).await;
-            proxy.heal();
-            std::thread::sleep(Duration::from_millis(2));
-            proxy.black_hole(Direction::ToServer);
+    let multi = |op| Request::Multi { ops: MultiRequest(vec![op]) };
+    let open = || acl("world", "anyone");
+    let path = || String::from("/zk/nyc/new");
+    let existing = || String::from("/zk/nyc/a");
+    let rejected = [
+        create(&path()),
+        create_ephemeral(&path()),
+        Request::Create { path: existing(), data: None, acl: open(), flags: 2 },
+        Request::Create2 { path: path(), data: None, acl: open(), flags: 0 },
+        Request::CreateContainer { path: path(), data: None, acl: open(), flags: 4 },
+        Request::CreateTtl { path: path(), data: None, acl: open(), flags: 5, ttl: 1000 },
+        set(&existing(), "new"),
+        delete(&existing()),
+        Request::SetAcl { path: existing(), acl: open(), version: -1 },
+        multi(create(&existing())),
+        multi(Request::Check { path: existing(), version: -1 }),
+        Request::Reconfig { joining: None, leaving: Some("1".into()), members: None, config: -1 },
+        create("/zk/unknown/a"),
+        create("/outside"),
+        set("/zk", ""),
+    ];
+    let found = [create(&existing()), create("/zk/sjc"), create("/zk")];
+    let mut dedicated = rig.client().await;
+    dedicated.call_all([add_auth(ALICE), get(&existing())]).await;
+    for mut client in [rig.client().await, dedicated] {
+        for (request, reply) in rejected.iter().zip(client.pipeline(rejected.clone()).await) {
+            assert_eq!(reply, Err(ErrorCode::NOT_READ_ONLY), "{request:?}");
         }
-    };
-    soon("the record", stepping).await;
-    drop(client);
-    proxy.heal();
-    assert!(watch_for(next_event(&mut watcher)).await.is_none(), "a late write");
+        assert_eq!(
+            client.pipeline(found.clone()).await,
+            [const { Err(ErrorCode::NODE_EXISTS) }; 3]
+        );
+        let own = client.call(Request::GetEphemerals { prefix: "/".into() }).await;
+        assert_eq!(own, Ok(Response::GetEphemerals { paths: Vec::new() }));
+    }
+    let ops = rejected.map(|request| Some(request.op()));
+    let log = [rig.nyc.proxy.log(), rig.sjc.proxy.log()].concat();
+    assert!(log.iter().all(|entry| !ops.contains(&entry.op)), "{log:?}");
 }
 
 /// These need sessions that expire within seconds.
@@ -182,14 +139,12 @@ mod real_time {
 
     const TIMEOUT: Duration = Duration::from_secs(3);
 
-    /// Returns a client with the ephemeral node `/lock` in both cells. Its home is `sjc`.
+    /// Returns a client of the cell port with the ephemeral node `/lock`.
     async fn holder() -> (Rig, RawClient) {
         let tick = Duration::from_millis(500);
         let rig = Rig::of(Cell::start(tick).await, Cell::start(tick).await).await;
-        let mut client = RawClient::connect_with_timeout(&rig.addr(), TIMEOUT).await;
-        for path in ["/zk/sjc/lock", "/zk/nyc/lock"] {
-            client.call(create_ephemeral(path)).await.unwrap();
-        }
+        let mut client = RawClient::connect_with_timeout(&rig.cell_port(), TIMEOUT).await;
+        client.call(create_ephemeral("/lock")).await.unwrap();
         (rig, client)
     }
 
@@ -205,7 +160,6 @@ mod real_time {
         }
     }
 
-    /// Rule 4.
     #[tokio::test]
     async fn a_holder_is_warned_before_its_node_expires() {
         let (rig, mut client) = holder().await;
@@ -223,33 +177,17 @@ mod real_time {
     #[tokio::test]
     async fn the_session_of_a_silent_client_expires() {
         let (rig, client) = holder().await;
-        for mut watcher in [rig.nyc.watcher("/lock").await, rig.sjc.watcher("/lock").await] {
-            assert_eq!(next_event(&mut watcher).await.0, DELETED);
-        }
-        let resumed = RawClient::resume(&rig.addr(), &client.session).await;
+        assert_eq!(next_event(&mut rig.nyc.watcher("/lock").await).await.0, DELETED);
+        let resumed = RawClient::resume(&rig.cell_port(), &client.session).await;
         assert_eq!(resumed.err(), Some(Refusal::Expired));
     }
 
     #[tokio::test]
-    async fn pings_keep_the_sessions_in_all_cells_alive() {
+    async fn pings_keep_the_session_alive() {
         let (rig, mut client) = holder().await;
         let mut last_frame = Instant::now();
         let pinging = keep_pinging(&mut client, &mut last_frame);
         tokio::time::timeout(TIMEOUT * 2, pinging).await.unwrap_err();
-        for cell in [&rig.nyc, &rig.sjc] {
-            cell.call(get("/lock")).await.unwrap();
-        }
-    }
-
-    /// Each attempt renews the session at home, so undecided handshakes would keep its nodes forever.
-    #[tokio::test]
-    async fn a_session_expires_everywhere_if_one_of_its_cells_stays_down() {
-        let (rig, client) = holder().await;
-        let mut watcher = rig.sjc.watcher("/lock").await;
-        rig.nyc.proxy.down();
-        let addr = rig.addr();
-        let (resumed, event) =
-            tokio::join!(RawClient::resume(&addr, &client.session), next_event(&mut watcher));
-        assert_eq!((resumed.err(), event.0), (Some(Refusal::Expired), DELETED));
+        rig.nyc.call(get("/lock")).await.unwrap();
     }
 }

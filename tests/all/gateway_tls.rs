@@ -28,10 +28,10 @@ fn in_memory() -> GatewayBuilder {
     Gateway::builder(Cells::builder().cell("nyc", "memory:").build().unwrap())
 }
 
-/// Starts a gateway with `/` as the root of `nyc`. Returns it with its main port and its cell port.
+/// Starts a gateway. Returns it with its read port and the cell port of `nyc`.
 async fn start(options: GatewayBuilder, tls: Tls) -> (Gateway, [String; 2]) {
     let nyc = CellName::new("nyc").unwrap();
-    let options = options.with_root(nyc.clone()).with_tls(tls);
+    let options = options.with_tls(tls);
     let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
     let ports = [gateway.address(), gateway.bind_cell(&nyc, "127.0.0.1:0").await.unwrap()];
     (gateway, ports.map(|port| port.to_string()))
@@ -73,16 +73,16 @@ async fn all_ports_speak_tls_while_another_handshake_is_stalled() {
     let pki = Pki::new();
     let (mut gateway, ports) = start(in_memory(), open_to_all(&pki)).await;
     let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
-    let [main, cell] = ports.map(|port| port.parse().unwrap());
+    let [read, cell] = ports.map(|port| port.parse().unwrap());
     let get = "GET /v1/cells HTTP/1.0\r\nHost: localhost\r\n\r\n";
-    for (port, request, reply) in [(main, "ruok", "imok"), (cell, "isro", "rw"), (http, get, "nyc")]
+    for (port, request, reply) in [(read, "ruok", "imok"), (cell, "isro", "rw"), (http, get, "nyc")]
     {
         let mut stalled = TcpStream::connect(port).await.unwrap();
         stalled.write_all(&[22, 3]).await.unwrap();
         assert!(ask(&pki, port, request).await.unwrap().contains(reply));
         assert!(stalled.try_read(&mut [0]).is_err(), "the accept loop has waited for it");
     }
-    let err = ZkConn::connect(&main.to_string(), SessionOptions::default()).await.unwrap_err();
+    let err = ZkConn::connect(&read.to_string(), SessionOptions::default()).await.unwrap_err();
     assert!(err.to_string().contains("this port is for TLS"), "{err}");
     assert!(crate::support::servers::ask(&http.to_string(), get).await.ends_with("Use https://\n"));
 }
@@ -110,7 +110,7 @@ async fn the_proxy_protocol_header_comes_before_tls() {
 async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
     const REQUESTS: u8 = 50;
     let pki = Pki::new();
-    let (_gateway, [main, cell]) = start(in_memory(), open_to_all(&pki)).await;
+    let (_gateway, [read, cell]) = start(in_memory(), open_to_all(&pki)).await;
     let server = zkcells_server::Server::memory().with_tls(open_to_all(&pki), [0]);
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let test_server = server.members()[0].secure_address.unwrap();
@@ -121,7 +121,7 @@ async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
     for xid in 1..=REQUESTS {
         frames.extend([0, 0, 0, 14, 0, 0, 0, xid, 0, 0, 0, 3, 0, 0, 0, 1, b'/', 0]);
     }
-    for port in [main.parse().unwrap(), cell.parse().unwrap(), test_server] {
+    for port in [read.parse().unwrap(), cell.parse().unwrap(), test_server] {
         let mut stream = connect(&pki, port).await.unwrap();
         stream.write_all(&frames).await.unwrap();
         stream.flush().await.unwrap();
@@ -150,15 +150,27 @@ async fn a_stalled_handshake_is_closed() {
 async fn large_replies_arrive_completely() {
     let pki = Pki::new();
     let (_gateway, ports) = start(in_memory(), open_to_all(&pki)).await;
-    for (port, path) in ports.iter().zip(["/a", "/b"]) {
-        let options = SessionOptions::default().with_tls(pki.trusting("site"));
-        let conn = ZkConn::connect(port, options).await.unwrap();
-        let data: Vec<u8> = (0..900_000_u32).map(|n| (n % 251) as u8).collect();
-        conn.create(path, data.clone(), Mode::Ephemeral).await.unwrap();
+    let options = SessionOptions::default().with_tls(pki.trusting("site"));
+    let writer = ZkConn::connect(&ports[1], options.clone()).await.unwrap();
+    let data: Vec<u8> = (0..900_000_u32).map(|n| (n % 251) as u8).collect();
+    writer.create("/a", data.clone(), Mode::Ephemeral).await.unwrap();
+    let reader = ZkConn::connect(&ports[0], options).await.unwrap();
+    for (conn, path) in [(reader, "/zk/nyc/a"), (writer, "/a")] {
         for node in futures::future::join_all([(); 8].map(|()| conn.get(path))).await {
             assert!(node.unwrap().data == data);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zk_names_the_cell_port_of_a_gateway_with_tls() {
+    let pki = Pki::new();
+    let (_gateway, [read, cell]) = start(in_memory(), open_to_all(&pki)).await;
+    let mut command = Command::from(zk());
+    command.args(["--server", &read, "--tls-ca"]).arg(pki.file("site.pem"));
+    let output = command.args(["touch", "/zk/nyc/a"]).output().await.unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert!(errors.contains(&format!("use --server {cell}, where")), "{errors}");
 }
 
 #[tokio::test]
@@ -293,26 +305,30 @@ async fn java_3_8_kazoo_2_11_and_rust_connect_to_a_server_and_through_both_ports
     );
     std::fs::write(pki.file("client.properties"), properties).unwrap();
     let server = Secured::start_as(&pki.file("server"), &pki.file("site.pem"), "").await;
-    let (_gateway, [main, cell]) = start(gateway_to(&server, &pki), pki.tls("server")).await;
+    let (_gateway, [read, cell]) = start(gateway_to(&server, &pki), pki.tls("server")).await;
     let python = block_in_place(package);
-    for (number, port) in [server.address.to_string(), main, cell].iter().enumerate() {
+    for (port, command, dir) in [
+        (server.address.to_string(), "create", "/direct"),
+        (cell, "create", "/relayed"),
+        (read, "get", "/zk/nyc/relayed"),
+    ] {
         let tls = Tls::from_properties(pki.file("client.properties")).unwrap();
-        let conn = ZkConn::connect(port, SessionOptions::default().with_tls(tls)).await.unwrap();
-        conn.create(format!("/{number}"), "", Mode::Persistent).await.unwrap();
+        let conn = ZkConn::connect(&port, SessionOptions::default().with_tls(tls)).await.unwrap();
+        zkcells::tree::ensure_path(&conn, dir).await.unwrap();
         let others = format!(
             r#"jars=/usr/share/java
             timeout 60 java -XX:TieredStopAtLevel=1 \
                 -cp "${{ZKCELLS_CLASS_PATH:-$jars/zookeeper.jar:$jars/netty-codec.jar:$jars/netty-resolver.jar}}" \
                 org.apache.zookeeper.ZooKeeperMain -client-configuration client.properties \
-                -server {port} create /{number}/java
+                -server {port} {command} {dir}/java
             PYTHONPATH='{python}' timeout 60 python3 -c "if True:
                 from kazoo.client import KazooClient
                 zk = KazooClient('{port}', 30, use_ssl=True, ca='site.pem', certfile='v1.pem', keyfile='v1.key')
                 zk.start(50)
-                zk.create('/{number}/kazoo')
+                zk.{command}('{dir}/kazoo')
                 zk.stop()""#
         );
         block_in_place(|| pki.run(&others));
-        assert_eq!(conn.children(format!("/{number}")).await.unwrap().names, ["java", "kazoo"]);
+        assert_eq!(conn.children(dir).await.unwrap().names, ["java", "kazoo"]);
     }
 }

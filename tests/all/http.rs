@@ -9,6 +9,7 @@ use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryEnsemble, Mode, Perms, Version, tree,
 };
 use zkcells_server::{Gateway, GatewayBuilder, Server};
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::keeper::Keeper;
 use crate::support::{soon, until};
@@ -299,4 +300,20 @@ async fn a_proxy_is_trusted_by_the_address_of_its_connection() {
             expected
         );
     }
+}
+
+#[tokio::test]
+async fn the_web_ui_has_one_session_for_70_cells_on_one_ensemble() {
+    let names: Vec<_> = (0..70).map(|number| format!("cell{number}")).collect();
+    let nodes: Value = names.iter().map(|name| (format!("/zk/{name}/a"), "")).collect();
+    let server = Server::memory().with_tree(nodes.to_string()).unwrap();
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
+    let cells = names.iter().fold(Cells::builder(), |cells, name| cells.cell(name, proxy.addr()));
+    let ui = Gateway::builder(cells.build().unwrap()).bind_only_http("127.0.0.1:0").await.unwrap();
+    let reads = names.iter().map(|name| format!("GET /v1/zk/{name}/a"));
+    for request in ["GET /v1/cells".into()].into_iter().chain(reads) {
+        assert_eq!(status(ui.address(), &request, "Host: localhost").await, 200, "{request}");
+    }
+    assert_eq!(proxy.sessions().len(), 1, "{:?}", proxy.sessions());
 }

@@ -274,18 +274,18 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
                    --http-password-file passwords --auth digest:digest --dns 127.0.0.1:0 \
                    --dns-zone zk=/zk/nyc/names --audit-log audit --slow-request 0s";
     let mut gateway = Served::start(&site, "trace", options);
-    let main = gateway.address("listening").await;
+    let read_port = gateway.address("listening").await;
     let cell = gateway.address("nyc").await;
     let http = gateway.address("http").await;
 
-    let mut client = RawClient::connect(&main).await;
+    let mut client = RawClient::connect(&read_port).await;
     relay.passwords.lock().unwrap().push(client.session.passwd.0.clone().unwrap().into());
-    let path = "/zk/nyc/a";
-    client
-        .call_all([raw::add_auth(DIGEST), raw::create(path), raw::set(path, DATA), raw::get(path)])
-        .await;
+    let writes = [raw::add_auth(DIGEST), raw::create("/a"), raw::set("/a", DATA)];
+    RawClient::connect(&cell).await.call_all(writes).await;
+    client.call_all([raw::add_auth(DIGEST), raw::get("/zk/nyc/a")]).await;
+    client.call(raw::set("/zk/nyc/a", DATA)).await.unwrap_err();
     client.call(raw::create("/zk/nyc/a\nforged")).await.unwrap_err();
-    let _resumed = RawClient::resume(&main, &client.session).await.unwrap();
+    let _resumed = RawClient::resume(&read_port, &client.session).await.unwrap();
     let mut log =
         traced(&site, &format!("--server {cell} --auth sasl:sasl set /a {DATA}"), 0).await;
     log += &traced(&site, &format!("--server {cell} --auth sasl:wrong cat /a"), 1).await;
@@ -340,12 +340,14 @@ async fn neither_side_of_tls_logs_the_password_of_its_key_store() {
 }
 
 #[tokio::test]
-async fn a_gateway_logs_at_level_info_with_timestamps_by_default() {
+async fn by_default_a_gateway_logs_timestamps_and_the_cell_port_for_a_rejected_write() {
     let (_server, relay) = cell_with_sasl().await;
     let site = site(&relay);
     let mut gateway = Served::start(&site, "", "--metrics 127.0.0.1:0");
     let mut client = RawClient::connect(&gateway.address("listening").await).await;
-    client.call_all([raw::create("/zk/nyc/a")]).await;
+    client.call(raw::create("/zk/nyc/a")).await.unwrap_err();
+    let cell_port: SocketAddr = gateway.address("nyc").await.parse().unwrap();
+    gateway.until_logged(&format!("use port {}, where / is /zk/nyc", cell_port.port())).await;
     assert_eq!(status(&gateway.address("metrics").await, "GET /metrics", "none").await, 200);
     gateway.until_logged("Z  INFO ").await;
     for line in gateway.stop().await.lines() {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::tree::{Consistency, Source as _, Subtree};
-use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, Pending, Stat};
+use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_server::{Gateway, Server};
 
@@ -21,7 +21,7 @@ struct Site {
     dir: Workdir,
     server: Server,
     cells: Cells,
-    /// Starts at its first use, because it creates `/zkcells/sessions` in both cells.
+    /// Starts at its first use.
     gateway: OnceLock<Gateway>,
     runtime: Runtime,
 }
@@ -59,6 +59,14 @@ impl Site {
         (output + &errors).replace(&host, "HOST")
     }
 
+    /// Creates `/zk/sjc/kafka` in the gateway's memory, and returns the connection that did.
+    fn fill_sjc(&self) -> MetaConn {
+        let _runtime = self.runtime.enter();
+        let conn = MetaConn::new(self.cells.clone());
+        self.runtime.block_on(tree::ensure_path(&conn, "/zk/sjc/kafka")).unwrap();
+        conn
+    }
+
     /// Replaces the configuration of the command, but not of the gateway.
     fn configure(&self, config: Value) {
         let config = config.to_string().replace("HOST", &self.server.address().to_string());
@@ -83,7 +91,7 @@ fn header(backup: &str) -> Value {
 #[test]
 fn reserved_names_are_ordinary_nodes_below_a_chroot() {
     let site = Site::new();
-    for args in ["--server HOST/cfg /", "/zk/nyc"] {
+    for args in ["--server HOST/cfg /", "/zk/nyc", "--server GATEWAY/zk/nyc /"] {
         assert!(site.backup(args).contains("backup: 7 saved"), "{args}");
     }
     site.zk("--server HOST/cfg backup / -o cfg", 0);
@@ -91,8 +99,6 @@ fn reserved_names_are_ordinary_nodes_below_a_chroot() {
     assert!(site.zk("--server HOST/cfg diff cfg /", 3).contains("~ /zookeeper/config"));
     assert!(site.backup("--offline cfg /").contains("backup: 7 saved"));
     assert!(site.zk("--server HOST/empty restore cfg / --yes", 0).contains("6 created"));
-    // A gateway takes `/zkcells` for its records, and hides it.
-    assert!(site.backup("--server GATEWAY/zk/nyc /").contains("backup: 5 saved"));
     site.zk("--server HOST/cfg mv /zookeeper /moved --yes", 0);
 }
 
@@ -172,7 +178,7 @@ fn a_backup_without_acls_is_used_only_with_consent() {
 #[test]
 fn each_cell_behind_a_gateway_has_its_own_zxid() {
     let site = Site::new();
-    site.zk("--server GATEWAY create -p /zk/sjc/kafka", 0);
+    site.fill_sjc();
     for (server, top) in [("GATEWAY", "/zk"), ("GATEWAY/zk", "")] {
         let zxids = |cells: &str| {
             header(&site.backup(&format!("--server {server} {top}/{cells}/kafka")))["zxids"].take()
@@ -181,22 +187,6 @@ fn each_cell_behind_a_gateway_has_its_own_zxid() {
     }
     for args in ["--server GATEWAY /zk", "--server GATEWAY /"] {
         assert_eq!(header(&site.backup(args))["zxids"].as_array().unwrap().len(), 3);
-    }
-}
-
-#[test]
-fn a_move_between_cells_behind_a_gateway_is_not_one_transaction() {
-    let site = Site::new();
-    site.zk("--server GATEWAY mv /zk/nyc/kafka /zk/sjc/kafka", 0);
-    assert_eq!(site.zk("--server GATEWAY cat /zk/sjc/kafka/hosts", 0), "k");
-}
-
-#[test]
-fn cells_behind_a_gateway_may_overlap() {
-    let site = Site::new();
-    for target in ["/zk/all/cfg/kafka", "/zk/local/kafka"] {
-        let line = format!("--server GATEWAY sync /zk/nyc/kafka/hosts {target} --yes");
-        assert!(site.zk(&line, 1).contains("overlaps"));
     }
 }
 
@@ -279,9 +269,9 @@ fn a_target_with_the_nodes_of_servers_counts_as_an_ensemble_whatever_their_zxids
 #[test]
 fn a_cell_that_loses_its_root_behind_a_gateway_makes_backups_partial() {
     let site = Site::new();
-    site.zk("--server GATEWAY create -p /zk/sjc/kafka", 0);
+    let conn = site.fill_sjc();
     site.zk("--server GATEWAY backup /zk -o all", 0);
-    site.zk("--server GATEWAY rm -r --force-top /zk/sjc", 0);
+    site.runtime.block_on(async { tree::remove_all(&conn, "/zk/sjc").await.unwrap() });
     for path in ["/zk", "/", "/zk/*", "/zk/*/kafka"] {
         let said = site.zk(&format!("--server GATEWAY backup {path} -o all"), 3);
         assert!(said.contains("backup /zk/sjc") && said.contains("root is missing"), "{said}");

@@ -168,7 +168,7 @@ async fn a_full_server_takes_only_transactions_that_write_no_data() {
 }
 
 #[tokio::test]
-async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
+async fn the_read_port_refuses_too_many_watches() {
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
     let gateway = Gateway::builder(cells).with_max_watches(1).bind("127.0.0.1:0").await.unwrap();
     let (mut raw, _) = Raw::connect(&gateway.address().to_string(), 0, Hidden(None)).await;
@@ -177,20 +177,17 @@ async fn the_gateway_refuses_too_many_watches_and_trailing_slashes() {
     let exist = vec!["/zk/nyc/a".into()];
     let child = vec![];
     let restore = Request::SetWatches { relative_zxid: 0, data, exist, child };
-    let acl = Some(vec![Acl::world(Perms::ALL).into()]);
-    let create = Request::Create { path: "/zk/nyc/".into(), data: None, acl, flags: 0 };
     let mut codes = Vec::new();
     for (op, request) in [
         (OpCode::Exists, watch("/")),
         (OpCode::Exists, watch("/zk")),
-        (OpCode::Create, create),
         (OpCode::SetWatches, restore.clone()),
         (OpCode::SetWatches, restore),
     ] {
         raw.send(1, op.number(), &request.encode()).await;
         codes.push(i32::from_be_bytes(raw.payload().await.unwrap()[12..16].try_into().unwrap()));
     }
-    assert_eq!(codes, [0, -127, -8, 0, -127]);
+    assert_eq!(codes, [0, -127, 0, -127]);
     // Client libraries ignore the error of a `setWatches`.
     assert!(raw.payload().await.is_none());
 }

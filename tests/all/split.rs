@@ -15,7 +15,7 @@ use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Outcome, Workdir, outcome, zk};
-use crate::support::raw::{RawClient, create};
+use crate::support::raw::{RawClient, get};
 use crate::support::{LIMIT, soon, until};
 
 const STATE: &str = "/zkcells/splits/app/state";
@@ -356,9 +356,8 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     let port =
         gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap().to_string();
     let client = connect(&port);
-    let mut on_main_port =
-        RawClient::connect_with_timeout(&gateway.address().to_string(), LIMIT).await;
-    on_main_port.call_all([create("/zk/nyc/from-main-port")]).await;
+    let mut reader = RawClient::connect_with_timeout(&gateway.address().to_string(), LIMIT).await;
+    reader.call_all([get("/zk/nyc")]).await;
     let read_only = CreateOptions::default().with_acl(vec![Acl::world(Perms::READ)]);
     client.create("/lock", "", Mode::Ephemeral).await.unwrap();
     client.create("/null", null::data(), read_only).await.unwrap();
@@ -408,9 +407,10 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     })
     .await;
     assert_eq!(on_new.children("/apps").await.unwrap().names, ["nyc"]);
+    client.create("/after", "", Mode::Persistent).await.unwrap();
     let mut resumed =
-        RawClient::resume(&gateway.address().to_string(), &on_main_port.session).await.unwrap();
-    resumed.call_all([create("/zk/nyc/after")]).await;
+        RawClient::resume(&gateway.address().to_string(), &reader.session).await.unwrap();
+    resumed.call_all([get("/zk/nyc/after")]).await;
 
     let (code, stdout, stderr) = split.workdir.run(&["cat", "/zk/nyc/ttl"]);
     assert!(

@@ -379,15 +379,11 @@ async fn an_acl_entry_with_a_null_id_is_invalid() {
     let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
     let config = serde_json::json!({ "nyc": { "addrs": nyc(), "root": "/" } });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
-    let gateway = Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
-    for (addr, prefix) in [
-        (nyc(), ""),
-        (server.address().to_string(), ""),
-        (gateway.address().to_string(), "/zk/nyc"),
-    ] {
+    let gateway = Gateway::builder(cells.build().unwrap()).with_root(zkcells::CellName::local());
+    let gateway = gateway.bind("127.0.0.1:0").await.unwrap();
+    for addr in [nyc(), server.address().to_string(), gateway.address().to_string()] {
         let mut client = RawClient::connect(&addr).await;
-        let root = fresh_root();
-        let root = format!("{prefix}/{root}");
+        let root = format!("/{}", fresh_root());
         client.call(raw::create(&root)).await.unwrap();
         for (scheme, id) in [("NULL", "NULL"), ("NULL", "anyone"), ("auth", "NULL")] {
             let acl = raw::acl(scheme, id);

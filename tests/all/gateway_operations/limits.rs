@@ -4,7 +4,6 @@ use zkcells::ErrorKind;
 use zkcells_server::Limits;
 
 use super::*;
-use crate::support::raw::{add_auth, sync};
 
 const LARGE: usize = 256 << 10;
 
@@ -14,7 +13,7 @@ async fn the_caches_of_all_cells_share_one_budget() {
     let direct = zkcells::MetaConn::new(cells.clone());
     let cache = CacheOptions::default().with_max_bytes(4 * LARGE as u64).with_acl_bound(LIMIT * 10);
     let running = Running::start(Gateway::builder(cells).with_cache(cache)).await;
-    let mut client = RawClient::connect(&running.main).await;
+    let mut client = RawClient::connect(&running.read_port).await;
     for path in (0..8).flat_map(|n| [format!("/zk/nyc/{n}"), format!("/zk/sjc/{n}")]) {
         direct.create(&path, vec![0; LARGE], Mode::Persistent).await.unwrap();
         client.call_all([sync(&path), Request::GetData { path, watch: true }]).await;
@@ -35,7 +34,10 @@ async fn eviction_removes_the_watches_that_no_client_needs() {
     let (server, proxy, _direct) = cell().await;
     let cache = CacheOptions::default().with_max_bytes(0).with_acl_bound(LIMIT * 10);
     let running = Running::start(gateway_to(whole(&proxy.addr())).with_cache(cache)).await;
-    RawClient::connect(&running.main).await.call_all([get("/a"), get("/a")]).await;
+    RawClient::connect(&running.read_port)
+        .await
+        .call_all([get("/zk/nyc/a"), get("/zk/nyc/a")])
+        .await;
     let address = server.address().to_string();
     until("no watches", || async { ask(&address, "mntr").await.contains("zk_watch_count\t0\n") })
         .await;
@@ -45,37 +47,42 @@ async fn eviction_removes_the_watches_that_no_client_needs() {
 async fn requests_wait_while_a_client_does_not_read_its_replies() {
     let (_server, proxy, direct) = cell().await;
     direct.create("/large", vec![0; 4 * LARGE - 1000], Mode::Persistent).await.unwrap();
-    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let mut slow = RawClient::connect(&running.main).await;
-    let mut other = RawClient::connect(&running.main).await;
+    let config = json!({ "nyc": whole(&proxy.addr()), "sjc": whole(&proxy.addr()) });
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let running = Running::start(Gateway::builder(cells).with_tick(LIMIT / 10)).await;
+    let mut slow = RawClient::connect(&running.read_port).await;
+    let mut other = RawClient::connect(&running.read_port).await;
     // More than the kernel buffers.
-    let reads = std::iter::repeat_n(get("/large"), 100);
-    let requests: Vec<_> = [sync("/")].into_iter().chain(reads).chain([set("/a", "2")]).collect();
+    let reads = std::iter::repeat_n(get("/zk/nyc/large"), 100);
+    // A request for another cell starts when the gateway has taken all replies before it.
+    let last = Request::GetAllChildrenNumber { path: "/zk/sjc".into() };
+    let requests: Vec<_> = [sync("/zk/nyc")].into_iter().chain(reads).chain([last]).collect();
     slow.send(&requests).await;
     for _ in 0..50 {
-        other.call_all([sync("/"), get("/large")]).await;
+        other.call_all([sync("/zk/nyc"), get("/zk/nyc/large")]).await;
     }
-    assert_eq!(direct.get("/a").await.unwrap().data, "1");
+    assert_eq!(sent(&proxy, OpCode::GetAllChildrenNumber), 0);
     for _ in &requests {
         slow.reply().await.unwrap().unwrap();
     }
-    assert_eq!(direct.get("/a").await.unwrap().data, "2");
+    assert_eq!(sent(&proxy, OpCode::GetAllChildrenNumber), 1);
 }
 
 #[tokio::test]
 async fn only_so_many_requests_of_a_client_are_in_flight() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    for port in [&running.main, &running.cell_port] {
+    for (port, root) in running.ports() {
+        let read = get(&format!("{root}/a"));
         let mut client = RawClient::connect(port).await;
-        client.call(set("/a", "")).await.unwrap();
+        client.call_all([add_auth("ann:secret"), read.clone()]).await;
         proxy.clear_log();
-        client.send(&vec![set("/a", ""); 3000]).await;
+        client.send(&vec![read; 3000]).await;
         for _ in 0..3000 {
             client.reply().await.unwrap().unwrap();
         }
-        let sets = proxy.log().into_iter().filter(|entry| entry.op == Some(OpCode::SetData));
-        let in_flight = sets.scan(0, |count, entry| {
+        let reads = proxy.log().into_iter().filter(|entry| entry.op == Some(OpCode::GetData));
+        let in_flight = reads.scan(0, |count, entry| {
             *count += if entry.direction == Direction::ToServer { 1 } else { -1 };
             Some(*count)
         });
@@ -86,42 +93,47 @@ async fn only_so_many_requests_of_a_client_are_in_flight() {
 #[tokio::test]
 async fn the_limit_of_watches_also_holds_on_a_dedicated_session() {
     let running = Running::start(gateway_to(json!("memory:")).with_max_watches(2)).await;
-    let mut client = RawClient::connect(&running.main).await;
-    let watch = |path: &str| Request::Exists { path: path.into(), watch: true };
-    let replies = client.pipeline([watch("/a"), create("/c"), watch("/b"), watch("/d")]).await;
+    let mut client = RawClient::connect(&running.read_port).await;
+    let watch = |name| Request::Exists { path: format!("/zk/nyc/{name}"), watch: true };
+    let replies =
+        client.pipeline([watch("a"), add_auth("ann:secret"), watch("b"), watch("d")]).await;
     assert_eq!(replies[2..], [Err(ErrorCode::NO_NODE), Err(ErrorCode::THROTTLED_OP)]);
     // A watch that fires makes room.
-    assert_eq!(client.pipeline([create("/a"), watch("/d")]).await[1], Err(ErrorCode::NO_NODE));
+    RawClient::connect(&running.cell_port).await.call(create("/a")).await.unwrap();
+    assert_eq!(client.pipeline([sync("/zk/nyc"), watch("d")]).await[1], Err(ErrorCode::NO_NODE));
 }
 
 #[tokio::test]
 async fn many_credentials_cost_one_session_and_lock_nobody_out() {
     let (_server, proxy, _direct) = cell().await;
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let mut client = RawClient::connect(&running.main).await;
+    let mut client = RawClient::connect(&running.read_port).await;
     for number in 0..64 {
-        client.call_all([add_auth(&format!("user{number}:secret")), get("/a")]).await;
+        client.call_all([add_auth(&format!("user{number}:secret")), get("/zk/nyc/a")]).await;
     }
     assert_eq!(running.metric("zkcells_gateway_client_links").await, 1);
     assert_eq!(client.call(add_auth("one:more")).await, Err(ErrorCode::AUTH_FAILED));
-    RawClient::connect(&running.main).await.call_all([add_auth("one:more"), get("/a")]).await;
+    RawClient::connect(&running.read_port)
+        .await
+        .call_all([add_auth("one:more"), get("/zk/nyc/a")])
+        .await;
 }
 
 #[tokio::test]
 async fn an_address_has_only_so_many_connections() {
     let running = Running::start(gateway_to(json!("memory:")).with_max_per_address(3)).await;
-    let first = RawClient::connect(&running.main).await;
+    let first = RawClient::connect(&running.read_port).await;
     let mut fresh = first.session.clone();
     fresh.session_id = 0;
     let mut clients = vec![first];
     while clients.len() < 3 {
-        clients.push(RawClient::resume(&running.main, &fresh).await.unwrap());
+        clients.push(RawClient::resume(&running.read_port, &fresh).await.unwrap());
     }
-    for port in [&running.main, &running.cell_port] {
+    for port in [&running.read_port, &running.cell_port] {
         assert_eq!(RawClient::handshake(port, &fresh).await.err(), Some(Refusal::Closed));
     }
     clients.pop();
-    RawClient::resume(&running.main, &fresh).await.unwrap();
+    RawClient::resume(&running.read_port, &fresh).await.unwrap();
 }
 
 /// A server for `connections` clients. Like ZooKeeper at `maxClientCnxns`, it closes further ones at once.
@@ -132,46 +144,32 @@ async fn small_server(connections: usize) -> Server {
     server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap()
 }
 
-/// Connects clients that write, until the cell is full. Returns those that have a connection to it.
+/// Opens dedicated sessions until the cell is full. Returns their clients.
 async fn fill(running: &Running) -> Vec<RawClient> {
-    let mut writers = Vec::new();
-    while writers.len() < 3 {
-        let mut writer = RawClient::connect(&running.main).await;
+    let mut clients = Vec::new();
+    while clients.len() < 3 {
+        let mut client = RawClient::connect(&running.read_port).await;
         // A probe may take the last connection for a moment.
-        if writer.call(set("/", "")).await.is_ok() {
-            writers.push(writer);
+        if client.pipeline([add_auth("ann:secret"), get("/zk/nyc")]).await[1].is_ok() {
+            clients.push(client);
         }
     }
-    writers
+    clients
 }
 
 #[tokio::test]
-async fn a_full_server_fails_new_writers_and_is_named_by_the_check() {
+async fn a_full_server_fails_new_dedicated_sessions_and_is_named_by_the_check() {
     let server = small_server(4).await;
     let options = gateway_to(whole(&server.address().to_string()));
     let running = Running::start(options.clone()).await;
-    let _writers = soon("three writers", fill(&running)).await;
-    let [write, read] =
-        RawClient::connect(&running.main).await.pipeline([set("/", ""), get("/")]).await;
-    assert_eq!((write, read.is_ok()), (Err(ErrorCode::CONNECTION_LOSS), true));
+    let _clients = soon("three clients", fill(&running)).await;
+    let mut client = RawClient::connect_with_timeout(&running.read_port, LIMIT / 5).await;
+    let [shared, _, dedicated] =
+        client.pipeline([get("/zk/nyc"), add_auth("ann:secret"), get("/zk/nyc")]).await;
+    assert_eq!((shared.is_ok(), dedicated), (true, Err(ErrorCode::CONNECTION_LOSS)));
     let problems = options.check().await;
     assert!(problems[0].to_string().contains("maxClientCnxns"), "{problems:?}");
     assert_eq!(problems[0].kind(), ErrorKind::NotSent);
-}
-
-#[tokio::test]
-async fn a_herd_of_first_writes_cannot_keep_the_directory_of_records_from_being_created() {
-    let server = small_server(8).await;
-    let nyc = json!({ "addrs": server.address().to_string(), "root": "/app" });
-    let running = Running::start(gateway_to(nyc)).await;
-    let write = async |number| {
-        let mut client = RawClient::connect(&running.main).await;
-        client.send(&[create(&format!("/{number}"))]).await;
-        (client.reply().await, client)
-    };
-    let results = futures::future::join_all((0..20).map(write)).await;
-    assert!(results.iter().any(|(reply, _)| matches!(reply, Some(Ok(_)))));
-    assert_eq!(running.metric("zkcells_gateway_unmovable_sessions").await, 0);
 }
 
 #[tokio::test]
@@ -193,8 +191,8 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     let proxy = FaultProxy::start(&address).await.unwrap();
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
     let shared = *proxy.sessions().last().unwrap();
-    let _writers = soon("three writers", fill(&running)).await;
-    let mut fresh = RawClient::connect(&running.main).await.session;
+    let _clients = soon("three clients", fill(&running)).await;
+    let mut fresh = RawClient::connect(&running.read_port).await.session;
     fresh.session_id = 0;
     // Another process takes the place of the shared link.
     proxy.refuse();
@@ -209,22 +207,6 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
 mod real_time {
     use super::*;
 
-    /// The replies wait for a ping to the other cell, whose reply must be read although the output is full.
-    #[tokio::test]
-    async fn large_replies_reach_a_client_with_sessions_in_two_cells() {
-        let (server, proxy, _direct) = cell().await;
-        let config = json!({ "nyc": "memory:", "sjc": whole(&proxy.addr()) });
-        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let running = Running::start(Gateway::builder(cells)).await;
-        let mut client =
-            RawClient::connect_with_timeout(&running.main, Duration::from_secs(6)).await;
-        client.call_all([create("/zk/sjc/b"), create("/zk/nyc/b")]).await;
-        client.call(set("/zk/nyc/b", &"x".repeat(3 * LARGE))).await.unwrap();
-        server.delay(Duration::from_millis(300));
-        tokio::time::sleep(Duration::from_millis(1200)).await;
-        client.call_all([(); 8].map(|()| get("/zk/nyc/b"))).await;
-    }
-
     /// On a busy machine, the server needs so long for 80 MB that the gateway takes it for frozen.
     #[tokio::test]
     async fn a_reply_above_the_limit_fails_only_its_own_request() {
@@ -235,10 +217,10 @@ mod real_time {
         }
         let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
         let opened = proxy.sessions();
-        let list = Request::GetChildren { path: "/a".into(), watch: false };
+        let list = Request::GetChildren { path: "/zk/nyc/a".into(), watch: false };
         let many = Request::MultiRead { ops: zkcells_wire::MultiRequest(vec![list; 4]) };
         let [large, next] =
-            RawClient::connect(&running.main).await.pipeline([many, get("/a")]).await;
+            RawClient::connect(&running.read_port).await.pipeline([many, get("/zk/nyc/a")]).await;
         assert_eq!((large, next.is_ok()), (Err(ErrorCode::MARSHALLING), true));
         assert_eq!(proxy.sessions(), opened);
     }

@@ -33,15 +33,15 @@ fn behind_balancer() -> GatewayBuilder {
 
 /// Starts a gateway with a metrics port, and returns the address of that port.
 ///
-/// It does not wait for the cell, because that would need a connection to the main port.
+/// It does not wait for the cell, because that would need a connection to the read port.
 async fn start(options: GatewayBuilder) -> (Running, String) {
     let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
-    let main = gateway.address().to_string();
+    let read_port = gateway.address().to_string();
     let cell_port = gateway.bind_cell(&nyc_name(), "127.0.0.1:0").await.unwrap().to_string();
     let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
     let metrics = gateway.bind_metrics("127.0.0.1:0", String::new).await.unwrap().to_string();
     until("readiness", || async { fetch(&metrics, "/readyz").await.contains(" 200 ") }).await;
-    (Running { gateway, main, cell_port, http }, metrics)
+    (Running { gateway, read_port, cell_port, http }, metrics)
 }
 
 /// Returns the address of a load balancer that passes one connection to `port`, after `header`.
@@ -73,8 +73,8 @@ async fn the_audit_log_has_the_proxied_address_on_all_ports() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("audit");
     let (running, _) = start(behind_balancer().with_http_writes().with_audit_log(&file)).await;
-    let mut main = RawClient::connect(&balancer(&running.main, v1("192.0.2.1")).await).await;
-    main.call(create("/main")).await.unwrap();
+    let mut reader = RawClient::connect(&balancer(&running.read_port, v1("192.0.2.1")).await).await;
+    reader.call(create("/zk/nyc/rejected")).await.unwrap_err();
     let mut cell = RawClient::connect(&balancer(&running.cell_port, v2()).await).await;
     cell.call(create("/cell")).await.unwrap();
     let put = "PUT /v1/zk/nyc/http HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
@@ -97,15 +97,15 @@ async fn the_audit_log_has_the_proxied_address_on_all_ports() {
 #[tokio::test]
 async fn the_limit_per_address_applies_to_the_proxied_address() {
     let (running, _) = start(behind_balancer().with_max_per_address(1)).await;
-    let _first = RawClient::connect(&balancer(&running.main, v1("192.0.2.1")).await).await;
-    assert_eq!(exchange(&running.main, v1("192.0.2.1") + "ruok").await, "");
-    assert_eq!(exchange(&running.main, v1("192.0.2.2") + "ruok").await, "imok");
+    let _first = RawClient::connect(&balancer(&running.read_port, v1("192.0.2.1")).await).await;
+    assert_eq!(exchange(&running.read_port, v1("192.0.2.1") + "ruok").await, "");
+    assert_eq!(exchange(&running.read_port, v1("192.0.2.2") + "ruok").await, "imok");
 }
 
 #[tokio::test]
 async fn a_trusted_source_without_a_header_is_refused() {
     let (running, metrics) = start(behind_balancer()).await;
-    assert_eq!(exchange(&running.main, "ruok").await, "");
+    assert_eq!(exchange(&running.read_port, "ruok").await, "");
     assert_eq!(exchange(&running.cell_port, "ruok").await, "");
     assert_eq!(exchange(&running.http, "GET /healthz HTTP/1.0\r\n\r\n").await, "");
     until("three refusals", || async { metric_at(&metrics, REFUSED).await == 3 }).await;
@@ -115,8 +115,8 @@ async fn a_trusted_source_without_a_header_is_refused() {
 async fn the_header_of_another_source_is_not_interpreted() {
     let options = gateway_to(json!("memory:"));
     let (running, _) = start(options.with_proxy_protocol_from("10.0.0.0/8".parse().unwrap())).await;
-    assert_eq!(exchange(&running.main, "ruok").await, "imok");
-    assert_eq!(exchange(&running.main, v1("10.0.0.1") + "ruok").await, "");
+    assert_eq!(exchange(&running.read_port, "ruok").await, "imok");
+    assert_eq!(exchange(&running.read_port, v1("10.0.0.1") + "ruok").await, "");
     let reply = exchange(&running.http, v1("10.0.0.1") + "GET /healthz HTTP/1.0\r\n\r\n").await;
     assert!(!reply.contains(" 200 "), "{reply}");
 }
@@ -125,7 +125,9 @@ async fn the_header_of_another_source_is_not_interpreted() {
 async fn a_missing_header_does_not_hold_up_other_connections() {
     let (running, _) = start(behind_balancer()).await;
     let get = "GET /healthz HTTP/1.0\r\n\r\n";
-    for (port, request, reply) in [(&running.main, "ruok", "imok"), (&running.http, get, " 200 ")] {
+    for (port, request, reply) in
+        [(&running.read_port, "ruok", "imok"), (&running.http, get, " 200 ")]
+    {
         // One after the other, their deadlines would take longer than this test may wait.
         let mut stalled = Vec::new();
         for _ in 0..30 {
@@ -140,10 +142,10 @@ async fn a_connection_without_its_header_counts_against_the_total_limit() {
     let mut limits = Limits::default();
     limits.connections = 1;
     let (running, _) = start(behind_balancer().with_limits(limits)).await;
-    let ruok = async || exchange(&running.main, v1("192.0.2.1") + "ruok").await;
+    let ruok = async || exchange(&running.read_port, v1("192.0.2.1") + "ruok").await;
     // On a busy machine, the deadline of the silent connection can pass first.
     until("a refusal", || async {
-        let _silent = TcpStream::connect(&running.main).await.unwrap();
+        let _silent = TcpStream::connect(&running.read_port).await.unwrap();
         ruok().await.is_empty()
     })
     .await;

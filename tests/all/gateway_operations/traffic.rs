@@ -10,7 +10,7 @@ use zkcells::{Auth, Secret, SessionOptions, ZkConn};
 use zkcells_wire::{ConnectRequest, MultiRequest};
 
 use super::*;
-use crate::support::raw::{ALICE, add_auth, delete};
+use crate::support::raw::{ALICE, delete};
 
 /// A gateway to `address` with an audit log, and the directory of that log.
 async fn audited(address: &str) -> (Running, TempDir) {
@@ -36,48 +36,44 @@ fn summary(line: &Value) -> String {
 }
 
 #[tokio::test]
-async fn the_audit_log_has_each_write_with_both_session_ids_and_no_data() {
-    for is_cell_port in [false, true] {
-        let (_server, proxy, direct) = cell().await;
-        let (running, dir) = audited(&proxy.addr()).await;
-        let port = if is_cell_port { &running.cell_port } else { &running.main };
-        let mut client = RawClient::connect(port).await;
-        let acl = acl("world", "anyone");
-        let sequential = Request::Create { path: "/s-".into(), data: None, acl, flags: 3 };
-        let multi = |ops| Request::Multi { ops: MultiRequest(ops) };
-        let check = Request::Check { path: "/a".into(), version: -1 };
-        let replies = client.pipeline([
-            add_auth(ALICE),
-            add_auth("secret-without-a-user"),
-            sequential,
-            get("/a"),
-            set("/a", "canary"),
-            delete("/missing"),
-            multi(vec![check, create("/b"), set("/b", "canary")]),
-            multi(vec![create("/c"), create("/b")]),
-            add_auth("later:secret"),
-        ]);
-        let Ok(Response::Create { path }) = &replies.await[2] else { panic!("no node") };
-        let owner = direct.exists(path).await.unwrap().unwrap().ephemeral_owner;
-        let lines = audit_log(running, &dir).await;
-        assert_eq!(
-            lines.iter().map(summary).collect::<Vec<_>>(),
-            [
-                &format!("create /zk/nyc{path} Ok"),
-                "setData /zk/nyc/a Ok",
-                "delete /zk/nyc/missing NoNode",
-                "create /zk/nyc/b Ok",
-                "setData /zk/nyc/b Ok",
-                "create /zk/nyc/c NodeExists",
-                "create /zk/nyc/b NodeExists",
-            ]
-        );
-        for line in lines {
-            assert!(line["client"].as_str().unwrap().starts_with("127.0.0.1:"));
-            assert_eq!(line["identities"], json!(["digest:alice", "digest:***"]));
-            assert_eq!(line["session"], format!("{:#x}", client.session.session_id));
-            assert_eq!(line["cell_session"], format!("{owner:#x}"));
-        }
+async fn the_audit_log_has_each_write_with_its_session_and_no_data() {
+    let (_server, proxy, direct) = cell().await;
+    let (running, dir) = audited(&proxy.addr()).await;
+    let mut client = RawClient::connect(&running.cell_port).await;
+    let acl = acl("world", "anyone");
+    let sequential = Request::Create { path: "/s-".into(), data: None, acl, flags: 3 };
+    let multi = |ops| Request::Multi { ops: MultiRequest(ops) };
+    let check = Request::Check { path: "/a".into(), version: -1 };
+    let replies = client.pipeline([
+        add_auth(ALICE),
+        add_auth("secret-without-a-user"),
+        sequential,
+        get("/a"),
+        set("/a", "canary"),
+        delete("/missing"),
+        multi(vec![check, create("/b"), set("/b", "canary")]),
+        multi(vec![create("/c"), create("/b")]),
+        add_auth("later:secret"),
+    ]);
+    let Ok(Response::Create { path }) = &replies.await[2] else { panic!("no node") };
+    let owner = direct.exists(path).await.unwrap().unwrap().ephemeral_owner;
+    let lines = audit_log(running, &dir).await;
+    assert_eq!(
+        lines.iter().map(summary).collect::<Vec<_>>(),
+        [
+            &format!("create /zk/nyc{path} Ok"),
+            "setData /zk/nyc/a Ok",
+            "delete /zk/nyc/missing NoNode",
+            "create /zk/nyc/b Ok",
+            "setData /zk/nyc/b Ok",
+            "create /zk/nyc/c NodeExists",
+            "create /zk/nyc/b NodeExists",
+        ]
+    );
+    for line in lines {
+        assert!(line["client"].as_str().unwrap().starts_with("127.0.0.1:"));
+        assert_eq!(line["identities"], json!(["digest:alice", "digest:***"]));
+        assert_eq!(line["session"], format!("{owner:#x}"));
     }
 }
 
@@ -106,9 +102,13 @@ async fn the_audit_log_has_refused_writes_and_is_opened_again_by_a_reload() {
     let running = Running::start(Gateway::builder(cells).with_audit_log(&file)).await;
     std::fs::rename(&file, &rotated).unwrap();
     running.gateway.reload().unwrap();
-    let code = RawClient::connect(&running.main).await.call(create("/outside")).await.unwrap_err();
+    let writes = [create("/outside"), create("/zk"), set("/zk/nyc/a", "canary")];
+    drop(RawClient::connect(&running.read_port).await.pipeline(writes).await);
     let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();
-    assert_eq!(lines, [format!("create /outside {}", code.name().unwrap())]);
+    assert_eq!(
+        lines,
+        ["create /outside NotReadOnly", "create /zk NodeExists", "setData /zk/nyc/a NotReadOnly"]
+    );
     assert!(lines_of(&rotated).is_empty());
 }
 
@@ -118,7 +118,7 @@ async fn a_client_without_permissions_cannot_inflate_the_audit_log() {
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
     let running =
         Running::start(Gateway::builder(cells).with_audit_log(dir.path().join("audit"))).await;
-    let mut client = RawClient::connect(&running.main).await;
+    let mut client = RawClient::connect(&running.read_port).await;
     for number in 0..10 {
         client.call(add_auth(&format!("{}{number}:x", "n".repeat(200)))).await.unwrap();
     }
@@ -202,22 +202,21 @@ async fn metrics_count_what_clients_see() {
             assert_eq!(running.metric(&format!("zkcells_gateway_{name}")).await, *value, "{name}");
         }
     };
-    let mut reader = RawClient::connect(&running.main).await;
+    let mut reader = RawClient::connect(&running.read_port).await;
     for _ in 0..3 {
-        reader.call(get("/a")).await.unwrap();
+        reader.call(get("/zk/nyc/a")).await.unwrap();
     }
-    let misses = reader.pipeline([get("/x"), get("/y"), get("/z")]).await;
+    let misses = reader.pipeline([get("/zk/nyc/x"), get("/zk/nyc/y"), get("/zk/nyc/z")]).await;
     assert!(misses.iter().all(Result::is_err));
-    let mut writers = Vec::new();
-    for (port, path) in [(&running.main, "/m"), (&running.cell_port, "/c")] {
-        let mut writer = RawClient::connect(port).await;
-        writer.call(create(path)).await.unwrap();
-        writers.push(writer);
-    }
+    let mut dedicated = RawClient::connect(&running.read_port).await;
+    drop(dedicated.pipeline([add_auth(ALICE), create("/zk/nyc/b")]).await);
+    let mut writer = RawClient::connect(&running.cell_port).await;
+    writer.call(create("/b")).await.unwrap();
     expect(&[
         (r#"request_duration_seconds_count{kind="read"}"#, 6),
         (r#"request_duration_seconds_bucket{kind="write",le="+Inf"}"#, 2),
         (r#"errors_total{kind="read",code="NoNode"}"#, 3),
+        (r#"errors_total{kind="write",code="NotReadOnly"}"#, 1),
         (r#"cache_hits_total{cell="nyc"}"#, 1),
         (r#"cache_misses_total{cell="nyc"}"#, 5),
         (r#"stale_replies_total{cell="nyc"}"#, 0),
@@ -229,7 +228,12 @@ async fn metrics_count_what_clients_see() {
     proxy.down();
     running.until_isro("ro").await;
     let lenient = ConnectRequest { session_id: 0, read_only: Some(true), ..reader.session.clone() };
-    RawClient::resume(&running.main, &lenient).await.unwrap().call(get("/a")).await.unwrap();
+    RawClient::resume(&running.read_port, &lenient)
+        .await
+        .unwrap()
+        .call(get("/zk/nyc/a"))
+        .await
+        .unwrap();
     expect(&[(r#"stale_replies_total{cell="nyc"}"#, 1)]).await;
 }
 
@@ -265,8 +269,8 @@ async fn cache_bytes_counts_what_the_http_cache_holds() {
 #[tokio::test]
 async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
     let running = Running::start(gateway_to(json!("memory:"))).await;
-    let mut watcher = RawClient::connect(&running.main).await;
-    for path in ["/w1", "/w2"] {
+    let mut watcher = RawClient::connect(&running.read_port).await;
+    for path in ["/zk/nyc/w1", "/zk/nyc/w2"] {
         watcher.call(Request::Exists { path: path.into(), watch: true }).await.unwrap_err();
     }
     let mut flooder = RawClient::connect(&running.cell_port).await;
@@ -303,14 +307,15 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
 async fn the_rate_limit_delays_requests_and_keeps_their_order() {
     const RATE: u32 = 200;
     const COUNT: usize = 300;
-    for is_cell_port in [false, true] {
+    for index in 0..2 {
         let options = gateway_to(json!("memory:")).with_rate_limit(NonZeroU32::new(RATE).unwrap());
         let running = Running::start(options).await;
-        let port = if is_cell_port { &running.cell_port } else { &running.main };
+        let (port, root) = running.ports()[index];
         let start = Instant::now();
         let mut client = RawClient::connect(port).await;
-        let paths: [_; COUNT] = std::array::from_fn(|number| format!("/{number}"));
-        client.call_all(paths.map(|path| create(&path))).await;
+        let paths: [_; COUNT] = std::array::from_fn(|number| format!("{root}/{number}"));
+        let replies = client.pipeline(paths.each_ref().map(|path| sync(path))).await;
+        assert_eq!(replies, paths.map(|path| Ok(Response::Sync { path })));
         // The requests of the first second are free.
         assert!(start.elapsed().as_secs_f64() >= COUNT as f64 / f64::from(RATE) - 1.0);
     }

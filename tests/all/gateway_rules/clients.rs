@@ -120,14 +120,14 @@ async fn a_client_that_reconnects_during_an_outage_learns_what_changed() {
 async fn events_have_the_zxid_of_their_change() {
     let rig = Rig::new().await;
     let mut reader = rig.client().await;
-    let mut writer = rig.client().await;
-    writer.call(set("/zk/nyc/b", "new")).await.unwrap();
-    for client in [&mut reader, &mut writer] {
+    let mut dedicated = rig.client().await;
+    dedicated.call(add_auth(ALICE)).await.unwrap();
+    for client in [&mut reader, &mut dedicated] {
         client.call(watch_data("/zk/nyc/a")).await.unwrap();
     }
     rig.nyc.call(set("/a", "new")).await.unwrap();
     let (_, stat) = node(rig.nyc.call(get("/a")).await);
-    for client in [&mut reader, &mut writer] {
+    for client in [&mut reader, &mut dedicated] {
         let frame = client.frame().await;
         let Some(ServerFrame::Event { zxid, .. }) = frame else { panic!("{frame:?}") };
         assert_eq!(zxid, stat.mzxid);
@@ -148,42 +148,37 @@ async fn a_write_to_a_node_that_no_client_reads_sends_the_gateway_nothing() {
 // --- sessions
 
 #[tokio::test]
-async fn ephemeral_nodes_in_two_cells_survive_their_gateway() {
+async fn an_ephemeral_node_survives_its_gateway() {
     let mut rig = Rig::new().await;
-    let mut client = rig.client().await;
-    let paths = ["/zk/nyc/lock", "/zk/sjc/lock"];
-    client.call_all(paths.map(create_ephemeral)).await;
+    let mut client = rig.writer().await;
+    client.call(create_ephemeral("/lock")).await.unwrap();
     rig.replace_gateway().await;
-    let mut client = RawClient::resume(&rig.addr(), &client.session).await.unwrap();
-    for reply in client.pipeline(paths.map(get)).await {
-        assert_eq!(node(reply).1.ephemeral_owner, client.session.session_id);
-    }
+    let mut client = RawClient::resume(&rig.cell_port(), &client.session).await.unwrap();
+    assert_eq!(node(client.call(get("/lock")).await).1.ephemeral_owner, client.session.session_id);
     client.call(Request::CloseSession {}).await.unwrap();
-    for cell in [&rig.nyc, &rig.sjc] {
-        assert_eq!(cell.call(get("/lock")).await, Err(ErrorCode::NO_NODE));
-    }
+    assert_eq!(rig.nyc.call(get("/lock")).await, Err(ErrorCode::NO_NODE));
 }
 
 #[tokio::test]
 async fn a_client_can_release_its_lock_after_add_auth() {
     let rig = Rig::new().await;
-    let requests = [create_ephemeral("/zk/nyc/lock"), add_auth(ALICE), delete("/zk/nyc/lock")];
-    rig.client().await.call_all(requests).await;
+    let requests = [create_ephemeral("/lock"), add_auth(ALICE), delete("/lock")];
+    rig.writer().await.call_all(requests).await;
 }
 
 /// To learn the outcome, `ZkConn` sends a `multi` that checks `/`.
 #[tokio::test]
 async fn our_own_client_recovers_from_a_lost_reply() {
     let rig = Rig::new().await;
-    let front = FaultProxy::start(&rig.addr()).await.unwrap();
+    let front = FaultProxy::start(&rig.cell_port()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(LIMIT);
     let conn = ZkConn::connect(&front.addr(), options).await.unwrap();
-    conn.create("/zk/nyc/first", "", Mode::Ephemeral).await.unwrap();
+    conn.create("/first", "", Mode::Ephemeral).await.unwrap();
     front.swallow_reply(OpKind::Create);
     let options = CreateOptions::from(Mode::Ephemeral).with_id("second");
-    soon("the outcome", conn.create("/zk/nyc/second", "", options)).await.unwrap();
+    soon("the outcome", conn.create("/second", "", options)).await.unwrap();
     assert_eq!(front.fault_counts().swallowed, 1);
-    assert_eq!(conn.ephemerals("/zk/nyc").await.unwrap().len(), 2);
+    assert_eq!(conn.ephemerals("/").await.unwrap().len(), 2);
 }
 
 #[tokio::test]
@@ -209,7 +204,7 @@ async fn watches_on_a_cell_that_is_down_do_not_wait_one_after_the_other() {
 #[tokio::test]
 async fn null_data_stays_null() {
     let rig = Rig::new().await;
-    rig.client().await.call(create("/zk/nyc/null")).await.unwrap();
+    rig.writer().await.call(create("/null")).await.unwrap();
     let cached = rig.client().await.call(get("/zk/nyc/null")).await;
     for reply in [rig.nyc.call(get("/null")).await, cached] {
         assert!(matches!(reply, Ok(Response::GetData { data: None, .. })), "{reply:?}");
@@ -243,36 +238,19 @@ async fn the_config_node_exists_and_is_empty() {
 }
 
 #[tokio::test]
-async fn get_ephemerals_lists_the_nodes_of_all_cells_and_no_records() {
-    let rig = Rig::new().await;
-    let mut client = rig.client().await;
-    client.call_all(["/zk/local/lock", "/zk/sjc/lock"].map(create_ephemeral)).await;
-    for (prefix, expected) in [
-        ("/", &["/zk/nyc/lock", "/zk/sjc/lock"][..]),
-        ("/zk/local", &["/zk/local/lock"]),
-        ("/zk/sjc/lo", &["/zk/sjc/lock"]),
-    ] {
-        let reply = client.call(Request::GetEphemerals { prefix: prefix.into() }).await;
-        let Ok(Response::GetEphemerals { mut paths }) = reply else { panic!("{reply:?}") };
-        paths.sort();
-        assert_eq!(paths, expected, "{prefix}");
-    }
-}
-
-#[tokio::test]
 async fn a_sequential_name_may_start_with_a_dot() {
     let rig = Rig::new().await;
-    let path = "/zk/nyc/a/.".into();
+    let path = "/a/.".into();
     let acl = acl("world", "anyone");
-    let reply = rig.client().await.call(Request::Create { path, data: None, acl, flags: 2 }).await;
-    assert_eq!(reply, Ok(Response::Create { path: "/zk/nyc/a/.0000000000".into() }));
+    let reply = rig.writer().await.call(Request::Create { path, data: None, acl, flags: 2 }).await;
+    assert_eq!(reply, Ok(Response::Create { path: "/a/.0000000000".into() }));
 }
 
 #[tokio::test]
 async fn a_client_sees_its_own_ephemeral_node_go_when_it_closes() {
     let rig = Rig::new().await;
-    let mut client = rig.client().await;
-    let path = "/zk/nyc/lock";
+    let mut client = rig.writer().await;
+    let path = "/lock";
     client.call_all([create_ephemeral(path), watch_data(path), Request::CloseSession {}]).await;
     assert_eq!(next_event(&mut client).await, (DELETED, path.into()));
 }

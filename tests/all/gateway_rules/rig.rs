@@ -87,6 +87,15 @@ impl Rig {
         RawClient::connect(&self.addr()).await
     }
 
+    /// Returns the address of the cell port of `nyc`.
+    pub fn cell_port(&self) -> String {
+        self.gateway.cell_ports()[0].1.to_string()
+    }
+
+    pub async fn writer(&self) -> RawClient {
+        RawClient::connect(&self.cell_port()).await
+    }
+
     /// Opens a session for a test that waits for a part of the session timeout.
     pub async fn impatient_client(&self) -> RawClient {
         RawClient::connect_with_timeout(&self.addr(), Duration::from_secs(18)).await
@@ -100,7 +109,8 @@ pub async fn watch_for<T>(violation: impl Future<Output = T>) -> Option<T> {
 
 fn options(nyc: &Cell, sjc: &Cell) -> GatewayBuilder {
     let entry = |cell: &Cell| json!({ "addrs": cell.proxy.addr(), "root": "/" });
-    let config = json!({ "nyc": entry(nyc), "sjc": entry(sjc) });
+    let mut config = json!({ "nyc": entry(nyc), "sjc": entry(sjc) });
+    config["nyc"]["gateway_port"] = 2182.into();
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc").build().unwrap();
     // Entries that expire would hide missing events.
     let cache = CacheOptions::default().with_max_stale(FOREVER).with_acl_bound(FOREVER);
@@ -115,7 +125,7 @@ async fn start(options: GatewayBuilder) -> Gateway {
 }
 
 /// Waits until the gateway at `addr` reaches both cells.
-pub async fn until_up(addr: &str) {
+async fn until_up(addr: &str) {
     let is_up = || async {
         let mut client = RawClient::connect(addr).await;
         client.send(&[sync("/zk/nyc"), sync("/zk/sjc")]).await;

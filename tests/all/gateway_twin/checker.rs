@@ -9,8 +9,8 @@
 //!   the watch and before the data that shows the change, and none is lost or invented.
 //!
 //! At a reconnect, and when a client leaves the shared link, watches are set again. There each watch must
-//! fire once if its node differs, in any order. A client leaves the shared link for good when it writes. It may leave it
-//! for a while when it reads in bulk, or sends a `sync` after a reconnect.
+//! fire once if its node differs, in any order. A client leaves the shared link when it adds credentials or a
+//! persistent watch. It may leave it for a while when it reads in bulk.
 
 mod timeline;
 
@@ -98,7 +98,6 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
     let mut is_shared = history.starts_on_shared_link;
     let mut events = Vec::new();
     let mut has_credentials = false;
-    let mut has_resumed = false;
     let mut may_be_away = false;
     for (place, seen) in history.seen.iter().enumerate() {
         let call = match seen {
@@ -113,13 +112,11 @@ fn check_positions(history: &History, timeline: &Timeline) -> Result<(), String>
             Seen::Reply(call) => call,
         };
         let request = &call.request;
-        let needs_session = is_write(request) || matches!(request, Request::AddWatch { .. });
+        let needs_session = matches!(request, Request::AddWatch { .. });
         let moves = is_shared && (has_credentials || needs_session);
         is_shared &= !moves;
         let resumes = matches!(request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
-        has_resumed |= resumes;
         may_be_away &= !resumes;
-        may_be_away |= has_resumed && matches!(request, Request::Sync { .. });
         may_be_away |= !resumes && is_in_bulk(history, call);
         let start = session.positions[0];
         let watches = session.watches.clone();
@@ -229,7 +226,7 @@ impl Session<'_> {
     }
 
     fn take_reply(&mut self, mut positions: Vec<usize>, call: &Call) -> Result<(), String> {
-        // This reply shows no state. The main port makes it itself, and may put it between the events of a `multi`.
+        // This reply shows no state. The read port makes it itself, and may put it between the events of a `multi`.
         let resumes =
             matches!(call.request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
         if resumes && call.reply.is_ok() && !positions.is_empty() {

@@ -84,6 +84,10 @@ impl Client {
         seen
     }
 
+    pub fn has_credentials(&self) -> bool {
+        !self.credentials.is_empty()
+    }
+
     pub fn is_connected(&self) -> bool {
         self.raw.is_some()
     }

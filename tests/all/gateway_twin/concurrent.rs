@@ -17,13 +17,13 @@ use crate::support::random::random;
 use crate::support::raw::{ALICE, acl, add_auth, create, create_private, delete, get, set, sync};
 use crate::support::servers::nyc;
 
-/// The numbers of sessions that are open at once.
+/// The number of sessions that are open at the port at once.
 const AT_THE_PORT: usize = 6;
-const DIRECT: usize = 1;
 
 /// Random requests for the nodes that the checker knows.
 struct Workload {
     rng: Rng,
+    may_write: bool,
 }
 
 impl Workload {
@@ -76,7 +76,7 @@ impl Workload {
         match self.rng.u8(..100) {
             0..2 => add_auth(ALICE),
             2 => Request::AddWatch { path: TOP.into(), mode: 1 },
-            3..30 => self.write(),
+            3..30 if self.may_write => self.write(),
             _ => self.read(),
         }
     }
@@ -111,21 +111,20 @@ impl Workload {
 
 /// Opens one session after the other at the port, until no requests are left.
 async fn at_the_port(site: &Site, rng: Rng, left: &Cell<usize>) -> Vec<History> {
-    let mut workload = Workload { rng };
+    let mut workload = Workload { rng, may_write: site.port != Port::Read };
     let mut histories = Vec::new();
     while left.get() > 0 {
         let client = site.client(workload.rng.usize(..2)).await;
         let seen = workload.session(client, left).await;
-        histories.push(History { seen, starts_on_shared_link: site.port.has_cache() });
+        histories.push(History { seen, starts_on_shared_link: site.port == Port::Read });
     }
     histories
 }
 
-/// Writes past the gateway, until no requests are left.
-async fn past_the_port(site: &Site, rng: Rng, left: &Cell<usize>) -> Vec<History> {
-    let mut workload = Workload { rng };
+/// Writes past the port, until no requests are left.
+async fn past_the_port(mut client: Client, rng: Rng, left: &Cell<usize>) -> Vec<History> {
+    let mut workload = Workload { rng, may_write: true };
     let mut seen = Vec::new();
-    let mut client = site.direct_client("nyc").await;
     while left.get() > 0 {
         seen.extend(client.ask(&[workload.write(), workload.write()]).await);
     }
@@ -140,7 +139,11 @@ async fn record(port: Port, servers: &str, requests: usize, rng: &mut Rng) -> Ve
     site.client(0).await.ask(&[sync(DIR)]).await;
     let left = Cell::new(requests);
     let through = join_all((0..AT_THE_PORT).map(|_| at_the_port(&site, rng.fork(), &left)));
-    let direct = join_all((0..DIRECT).map(|_| past_the_port(&site, rng.fork(), &left)));
+    let mut writers = vec![site.direct_client("nyc").await];
+    if port == Port::Read {
+        writers.push(site.cell_port_client().await);
+    }
+    let direct = join_all(writers.into_iter().map(|it| past_the_port(it, rng.fork(), &left)));
     let (through, direct) = tokio::join!(through, direct);
     site.remove().await;
     through.into_iter().chain(direct).flatten().collect()
@@ -164,18 +167,13 @@ async fn run(test: &str, port: Port, servers: &str, requests: usize) {
 }
 
 #[tokio::test]
-async fn the_main_port_keeps_the_rules() {
-    run("histories", Port::Main, &nyc(), share(20)).await;
-}
-
-#[tokio::test]
-async fn a_rooted_main_port_keeps_the_rules() {
-    run("histories", Port::Rooted, &nyc(), share(15)).await;
+async fn the_read_port_keeps_the_rules() {
+    run("histories", Port::Read, &nyc(), share(25)).await;
 }
 
 #[tokio::test]
 async fn a_cell_port_keeps_the_rules() {
-    run("histories", Port::Cell, &nyc(), share(10)).await;
+    run("histories", Port::Cell, &nyc(), share(20)).await;
 }
 
 #[tokio::test]
@@ -228,7 +226,7 @@ mod real_time {
         let servers = servers.join(",");
         let runs = async {
             run("control with lag", Port::Direct, &servers, share(2)).await;
-            run("histories with lag", Port::Main, &servers, share(8)).await;
+            run("histories with lag", Port::Read, &servers, share(8)).await;
             run("histories with lag", Port::Cell, &servers, share(2)).await;
         };
         tokio::select! {

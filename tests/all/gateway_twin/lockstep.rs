@@ -3,6 +3,8 @@
 //! Before its turn, a client polls a marker node until it sees the marker's latest version. Like a follower,
 //! the gateway must then show all earlier changes. A `sync` would do that too, but would bypass the cache.
 //!
+//! With the read port, a direct client sends the writes of each turn after its other requests, on both sides.
+//!
 //! zxids and times are compared by their pattern only, and session ids by whether they are the client's own.
 
 mod batches;
@@ -18,7 +20,7 @@ use super::client::{Client, Seen};
 use super::site::{Cell, Port, Site};
 use super::{share, stages};
 use crate::support::random::random;
-use crate::support::raw::{Reply, create, get, set, sync};
+use crate::support::raw::{ALICE, Reply, add_auth, create, get, set, sync};
 use crate::support::servers::{addrs, ask};
 use crate::support::soon;
 
@@ -39,7 +41,7 @@ struct Side {
     clients: Vec<Client>,
     /// A reader that stays on the shared link.
     observer: Client,
-    /// For each cell, the path of its marker and a direct client that sets it.
+    /// For each cell, the path of its marker and a direct client, which sets it and writes for the read port.
     markers: Vec<(String, Client)>,
     marker_version: i32,
     /// Numbers for the zxids of each cell, in the order in which they were seen.
@@ -54,6 +56,7 @@ impl Side {
             let mut direct = site.direct_client(cell).await;
             let nodes = ["marker", "public", "private"].map(|it| create(&format!("/{cell}/{it}")));
             direct.ask(&nodes).await;
+            direct.ask(&[add_auth(ALICE)]).await;
             markers.push((format!("/{cell}/marker"), direct));
         }
         let mut clients = Vec::new();
@@ -70,6 +73,14 @@ impl Side {
         for (path, direct) in &mut self.markers {
             direct.ask(&[set(path, "")]).await;
             poll(&mut self.observer, path, self.marker_version).await;
+        }
+    }
+
+    /// Sends each of `writes` directly to its cell.
+    async fn write(&mut self, writes: &[Request]) {
+        for (marker, direct) in &mut self.markers {
+            let is_own = |it: &&Request| it.path().map(cell_of) == Some(cell_of(marker));
+            direct.ask(&writes.iter().filter(is_own).cloned().collect::<Vec<_>>()).await;
         }
     }
 
@@ -90,6 +101,8 @@ impl Side {
             // The generator cannot know a zxid of this port.
             if let Request::SetWatches { relative_zxid: zxid @ i64::MAX, .. } = request {
                 *zxid = session.last_zxid_seen;
+                // The read port compares it with the shared link, which it lets catch up only after a reconnect.
+                self.observer.ask(&[sync(&self.markers[0].0)]).await;
             }
         }
         let seen = self.clients[client].ask(&requests).await;
@@ -218,8 +231,13 @@ impl Twins<'_> {
             self.ask(client, &syncs.collect::<Vec<_>>()).await;
         }
         let role = self.roles[client];
-        let requests = self.batches.next(role);
-        self.ask(client, &requests).await;
+        let is_read_port = self.ours.site.port == Port::Read;
+        let is_shared = is_read_port && !self.ours.clients[client].has_credentials();
+        let requests = self.batches.next(role, is_shared);
+        let (writes, own): (Vec<_>, Vec<_>) =
+            requests.iter().cloned().partition(|it| is_read_port && it.is_transaction());
+        self.ask(client, &own).await;
+        tokio::join!(self.real.write(&writes), self.ours.write(&writes));
         if matches!(requests.last(), Some(Request::SetAcl { .. })) {
             self.unsynced = [true; CLIENTS];
         }
@@ -368,23 +386,18 @@ async fn stage(port: Port, cells: &[Cell], requests: usize, rng: &mut Rng, count
 }
 
 #[tokio::test]
-async fn the_main_port_answers_as_a_server() {
-    run(Port::Main, &["nyc"], share(15)).await;
+async fn the_read_port_answers_as_a_server() {
+    run(Port::Read, &["nyc"], share(20)).await;
 }
 
 #[tokio::test]
-async fn the_main_port_answers_for_two_cells_as_one_server() {
-    run(Port::Main, &["nyc", "sjc"], share(15)).await;
-}
-
-#[tokio::test]
-async fn a_rooted_main_port_answers_as_a_server() {
-    run(Port::Rooted, &["sjc"], share(15)).await;
+async fn the_read_port_answers_for_two_cells_as_one_server() {
+    run(Port::Read, &["nyc", "sjc"], share(15)).await;
 }
 
 #[tokio::test]
 async fn a_cell_port_answers_as_a_server() {
-    run(Port::Cell, &["sjc"], share(10)).await;
+    run(Port::Cell, &["sjc"], share(20)).await;
 }
 
 #[tokio::test]

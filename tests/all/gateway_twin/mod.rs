@@ -2,7 +2,7 @@
 //!
 //! Raw clients send random pipelined requests. In [`lockstep`] they take turns, and each gets the same frames
 //! as its twin, which is connected directly. In [`concurrent`] they run at once, and [`checker`] judges what
-//! they saw by ZooKeeper's rules.
+//! they saw by ZooKeeper's rules. Clients of the read port only read, while other sessions write.
 //!
 //! `ZKCELLS_REQUESTS` sets how many requests these tests send through gateways in all; 100,000 by default.
 

@@ -17,19 +17,10 @@ use crate::support::raw::create;
 pub enum Port {
     /// Without a gateway. All cells are subtrees on the servers of the first.
     Direct,
-    /// The main port. Every second client calls the first cell `/zk/local`.
-    Main,
-    /// A main port whose `/` is the root of the first cell.
-    Rooted,
+    /// The read port. Every second client calls the first cell `/zk/local`.
+    Read,
     /// The port of the first cell.
     Cell,
-}
-
-impl Port {
-    /// Whether clients start on the shared link.
-    pub fn has_cache(self) -> bool {
-        matches!(self, Port::Main | Port::Rooted)
-    }
 }
 
 /// The name of a cell, and its servers as a connect string.
@@ -38,6 +29,8 @@ pub type Cell = (&'static str, String);
 pub struct Site {
     pub port: Port,
     addr: String,
+    /// The port of the first cell, if there is a gateway.
+    cell_port: Option<String>,
     cells: Vec<Cell>,
     /// The parent of this site's nodes on each server.
     root: String,
@@ -53,7 +46,7 @@ impl Site {
             cells.iter_mut().for_each(|cell| cell.1.clone_from(&servers));
         }
         let root = format!("/{}", fresh_root());
-        let mut site = Site { port, addr: servers, cells, root, _gateway: None };
+        let mut site = Site { port, addr: servers, cell_port: None, cells, root, _gateway: None };
         for (cell, _) in &site.cells {
             let nodes = [create(&site.root), create(&format!("/{cell}"))];
             site.direct_client(cell).await.ask(&nodes).await;
@@ -69,16 +62,11 @@ impl Site {
             |(cell, addrs): &Cell| (cell.to_string(), json!({ "addrs": addrs, "root": self.root }));
         let config = serde_json::Value::Object(self.cells.iter().map(entry).collect());
         let cells = Cells::builder().config_json(config.to_string()).local_cell(self.cells[0].0);
-        let mut options =
-            Gateway::builder(cells.build().unwrap()).with_tick(Duration::from_secs(3));
-        if self.port == Port::Rooted {
-            options = options.with_root(first.clone());
-        }
+        let options = Gateway::builder(cells.build().unwrap()).with_tick(Duration::from_secs(3));
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
-        self.addr = match self.port {
-            Port::Cell => gateway.bind_cell(&first, "127.0.0.1:0").await.unwrap().to_string(),
-            _ => gateway.address().to_string(),
-        };
+        let cell_port = gateway.bind_cell(&first, "127.0.0.1:0").await.unwrap();
+        self.addr = if self.port == Port::Cell { cell_port } else { gateway.address() }.to_string();
+        self.cell_port = Some(cell_port.to_string());
         self._gateway = Some(gateway);
     }
 
@@ -86,9 +74,9 @@ impl Site {
     pub async fn client(&self, number: usize) -> Client {
         let prefix = |place: usize, cell: &str| match self.port {
             Port::Direct => self.root.clone(),
-            Port::Main if place == 0 && number % 2 == 1 => "/zk/local".into(),
-            Port::Main => format!("/zk/{cell}"),
-            Port::Rooted | Port::Cell => String::new(),
+            Port::Read if place == 0 && number % 2 == 1 => "/zk/local".into(),
+            Port::Read => format!("/zk/{cell}"),
+            Port::Cell => String::new(),
         };
         let pair = |(place, (cell, _)): (usize, &Cell)| {
             (format!("/{cell}"), format!("{}/{cell}", prefix(place, cell)))
@@ -96,6 +84,12 @@ impl Site {
         let spelling = Spelling(self.cells.iter().enumerate().map(pair).collect());
         let addr = self.addr.split(',').cycle().nth(number).unwrap();
         Client::connect(addr, spelling).await
+    }
+
+    /// Opens a session at the port of the first cell.
+    pub async fn cell_port_client(&self) -> Client {
+        let top = format!("/{}", self.cells[0].0);
+        Client::connect(self.cell_port.as_ref().unwrap(), Spelling(vec![(top.clone(), top)])).await
     }
 
     /// Opens a session at a server of `cell`.

@@ -14,6 +14,7 @@ use zkcells::{
 use zkcells_server::Server;
 
 use super::{gateway, serve};
+use crate::support::LIMIT;
 
 /// Returns the address of a load balancer that gives connections in turn to `server` and to a silent server.
 ///
@@ -54,9 +55,11 @@ async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
 #[tokio::test]
 async fn a_gateway_gets_past_a_silent_server_behind_a_load_balancer() {
     let (server, _) = serve(Server::memory()).await;
-    let (_gateway, conn) = gateway(&[("nyc", half_silent(&server).await)]).await;
-    conn.until_ready("/zk/nyc", crate::support::LIMIT).await.unwrap();
-    conn.create("/zk/nyc/a", "", Mode::Persistent).await.unwrap();
+    let (gateway, cell_port) = gateway(half_silent(&server).await).await;
+    let connect =
+        |port: &str| WithTimeout::new(ZkConn::new(port, SessionOptions::default()).unwrap(), LIMIT);
+    connect(&cell_port).create("/a", "", Mode::Persistent).await.unwrap();
+    connect(&gateway.address().to_string()).get("/zk/nyc/a").await.unwrap();
 }
 
 async fn seconds<T>(call: impl Future<Output = T>) -> u64 {

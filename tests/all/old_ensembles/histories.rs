@@ -2,12 +2,9 @@
 
 use zkcells::fault::OpKind;
 use zkcells::{Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
-use zkcells_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
-use zkcells_wire::OpCode;
 
-use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};
 use crate::support::{LIMIT, broken};
 
@@ -24,18 +21,6 @@ async fn raise_zxid(conn: &dyn Conn) {
     for _ in 0..50 {
         conn.set("/a", "lost", Version::Any).await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn zxids_of_another_cell_behind_a_gateway_do_not_repeat_a_write() {
-    let (nyc, _) =
-        serve(Server::memory().with_age(2).with_tree(r#"{"/zk/nyc/a": ""}"#).unwrap()).await;
-    let (sjc, _) = serve(Server::memory().with_tree(r#"{"/zk/sjc/a": ""}"#).unwrap()).await;
-    let (_gateway, conn) =
-        gateway(&[("nyc", nyc.connect_string()), ("sjc", sjc.connect_string())]).await;
-    conn.get("/zk/nyc/a").await.unwrap();
-    sjc.lose_reply(Some(OpCode::SetData), "/zk/sjc/a").unwrap();
-    assert_set_once(&conn, "/zk/sjc/a").await;
 }
 
 #[tokio::test]

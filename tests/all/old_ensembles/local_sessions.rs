@@ -80,10 +80,9 @@ async fn a_write_is_not_repeated_if_its_session_may_be_upgraded() {
         set_after_loss(member, Mode::EphemeralSequential).await,
         Err(ErrorKind::OutcomeUnknown)
     );
-    // A gateway stores an ephemeral node for each client that writes.
-    let (gateway, _) = gateway(&[("nyc", server.connect_string())]).await;
+    let (_gateway, cell_port) = gateway(server.connect_string()).await;
     assert_eq!(
-        set_after_loss(gateway.address().to_string(), Mode::PersistentSequential).await,
+        set_after_loss(cell_port, Mode::EphemeralSequential).await,
         Err(ErrorKind::OutcomeUnknown)
     );
 }

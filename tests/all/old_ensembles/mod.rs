@@ -9,6 +9,7 @@ mod versions;
 
 use std::sync::Arc;
 
+use serde_json::json;
 use zkcells::{Cells, ZkConn};
 use zkcells_server::{Gateway, Server, ServerBuilder};
 
@@ -21,13 +22,11 @@ async fn serve(options: ServerBuilder) -> (Server, Arc<ZkConn>) {
     (server, conn)
 }
 
-/// Starts a gateway for `cells`, which are names and addresses, and connects to it.
-async fn gateway(cells: &[(&str, String)]) -> (Gateway, Arc<ZkConn>) {
-    let mut builder = Cells::builder().local_cell(cells[0].0);
-    for (name, address) in cells {
-        builder = builder.cell(*name, address.clone());
-    }
-    let gateway = Gateway::builder(builder.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
-    let conn = connect(&gateway.address().to_string(), PATIENT).await;
-    (gateway, conn)
+/// Starts a gateway to all nodes at `address`, as the cell `nyc`. Returns it with the address of its cell port.
+async fn gateway(address: String) -> (Gateway, String) {
+    let config = json!({ "nyc": { "addrs": address, "root": "/", "gateway_port": 2182 } });
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
+    let cell_port = gateway.cell_ports()[0].1.to_string();
+    (gateway, cell_port)
 }

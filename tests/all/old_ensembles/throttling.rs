@@ -61,14 +61,19 @@ async fn a_server_that_throttles_everything_is_not_flooded() {
 #[tokio::test]
 async fn recipes_and_tree_operations_finish_directly_and_through_a_gateway() {
     let (server, direct) = serve(Server::memory()).await;
-    let (_gateway, relayed) = gateway(&[("nyc", server.connect_string())]).await;
+    let (gateway, cell_port) = gateway(server.connect_string()).await;
+    let relayed = connect(&cell_port, PATIENT).await;
+    let reader = WithTimeout::new(connect(&gateway.address().to_string(), PATIENT).await, LIMIT);
     server.throttle(20);
     for conn in [relayed, direct] {
         let conn = WithTimeout::new(conn, LIMIT);
-        let nodes = (0..2000).map(|number| (format!("/zk/nyc/app/tree/{number}"), ""));
+        let nodes = (0..2000).map(|number| (format!("/app/tree/{number}"), ""));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-        let lock = Lock::new(conn.clone(), "/zk/nyc/app/lock");
-        let queue = Queue::new(conn.clone(), "/zk/nyc/app/queue");
+        reader.sync("/zk/nyc").await.unwrap();
+        let reads = (0..2000).map(|number| reader.get(format!("/zk/nyc/app/tree/{number}")));
+        futures::future::try_join_all(reads).await.unwrap();
+        let lock = Lock::new(conn.clone(), "/app/lock");
+        let queue = Queue::new(conn.clone(), "/app/queue");
         for _ in 0..10 {
             let (guard, put) = tokio::join!(lock.acquire(), queue.put("item"));
             put.unwrap();
@@ -76,7 +81,7 @@ async fn recipes_and_tree_operations_finish_directly_and_through_a_gateway() {
             assert_eq!(guard.unwrap().release().await, Released::Released);
         }
         assert!(queue.list().await.unwrap().is_empty());
-        assert_eq!(tree::remove_all(&conn, "/zk/nyc/app/tree").await.unwrap(), 2001);
+        assert_eq!(tree::remove_all(&conn, "/app/tree").await.unwrap(), 2001);
     }
 }
 

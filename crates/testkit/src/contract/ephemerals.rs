@@ -48,8 +48,7 @@ pub async fn others_may_set_and_delete_an_ephemeral(b: Bench) {
     let (_, stat) = b.ok(other.create(b.at("/e"), "", Mode::Ephemeral).await);
     let set = b.set("/e", "x").await;
     assert!(set.is_ephemeral(), "{b}");
-    let is_same_id = set.ephemeral_owner == stat.ephemeral_owner;
-    assert_eq!(is_same_id, b.subject.shares_session_ids(), "{b}");
+    assert_eq!(set.ephemeral_owner, stat.ephemeral_owner, "{b}");
     b.delete("/e").await;
     b.ok(other.sync(b.at("")).await);
     assert!(b.ok(other.ephemerals(b.at("")).await).is_empty(), "{b}");

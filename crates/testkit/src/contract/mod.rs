@@ -103,11 +103,6 @@ pub trait Subject: Send + Sync + 'static {
     fn advance(&self, by: Duration) {
         let _ = by;
     }
-
-    /// Whether a session's id is also its id for other sessions. Behind a gateway's main port it is not.
-    fn shares_session_ids(&self) -> bool {
-        true
-    }
 }
 
 /// One test of the contract.

@@ -47,8 +47,8 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Returns the requests of one turn.
-    pub fn next(&mut self, role: Role) -> Vec<Request> {
+    /// Returns the requests of one turn. `is_shared` says whether the client may be on a shared link.
+    pub fn next(&mut self, role: Role, mut is_shared: bool) -> Vec<Request> {
         let area = if self.rng.u8(..5) == 0 { Area::Private } else { Area::Public };
         let reads = match role {
             Role::Reader(0) => self.rng.usize(..BATCH / 2),
@@ -59,18 +59,15 @@ impl Batches<'_> {
         // It comes first, because servers apply credentials to earlier requests that are still queued.
         if reads < BATCH && self.rng.u8(..5) == 0 {
             batch.push(Requests { rng: self.rng, root: "", is_persistent: false }.auth());
+            is_shared = false;
         }
         if area == Area::Private {
             batch.extend(self.cells.iter().map(|cell| sync(&format!("/{cell}"))));
         }
         batch.extend((0..reads).map(|_| self.read(area)));
-        // With several cells, a writer may still be on the shared link of one.
-        let may_watch = area == Area::Public || self.cells.len() == 1;
-        let mut has_moved = matches!(role, Role::Writer(_));
         while batch.len() < BATCH {
             let mut request = self.any(area);
-            has_moved |= is_write(&request);
-            if area == Area::Public || (has_moved && may_watch) || remove_watch(&mut request) {
+            if area == Area::Public || !is_shared || remove_watch(&mut request) {
                 batch.push(request);
             }
         }
@@ -98,7 +95,7 @@ impl Batches<'_> {
                 Request::AddWatch { .. } => false,
                 // After it, the client bypasses the cache.
                 Request::Sync { .. } => self.rng.u8(..20) == 0,
-                _ => !is_write(&request),
+                _ => !request.is_transaction(),
             };
             if is_wanted && (area == Area::Public || remove_watch(&mut request)) {
                 return request;
@@ -153,19 +150,6 @@ impl Batches<'_> {
             _ => {}
         }
     }
-}
-
-fn is_write(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Create { .. }
-            | Request::Create2 { .. }
-            | Request::CreateContainer { .. }
-            | Request::CreateTtl { .. }
-            | Request::Delete { .. }
-            | Request::SetData { .. }
-            | Request::Multi { .. }
-    )
 }
 
 fn is_single_without_watch(request: &Request) -> bool {

@@ -1,4 +1,4 @@
-//! Three gateways are killed, frozen and restarted at random under [clients](super::clients) that list all three.
+//! Three gateways are killed, frozen and restarted at random under [clients](super::clients) that list their cell ports.
 //!
 //! Phases of kills and of freezes alternate. A phase ends when every client has seen a new write, so each lost session
 //! belongs to one phase. A watched node is not written again until its client has read it, so a later event cannot
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 use zkcells::recipes::{Lock, LockNames};
-use zkcells::{Acl, CreateOptions, Error, Perms, Version, tree};
+use zkcells::{Error, Version, tree};
 
 use super::clients::{Aspect, BACKOFF, Client, Prize, SESSION_TIMEOUT, command_of};
 use super::*;
@@ -359,16 +359,14 @@ mod real_time {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn gateways_that_cannot_store_their_sessions_are_caught() {
+    async fn lost_sessions_are_caught() {
         let ensemble = Ensemble::start(1).await.unwrap();
-        let mut rng = random("no records");
-        let read_only = CreateOptions::default().with_acl(vec![Acl::world(Perms::READ)]);
-        let admin = connect(&ensemble.addrs(), PATIENT).await;
-        admin.create("/zkcells", "", read_only).await.unwrap();
-        let mut front = Front::gateways(&ensemble.addrs());
-        let mut drill =
-            Drill::start(&ensemble.addrs(), &front.addrs(), EVENT_TIMEOUT, &mut rng).await;
-        drill.kills(&mut front, 6, &mut rng).await;
-        assert!(!drill.findings.lost_to_kills.is_empty(), "{:?}", drill.findings);
+        let mut rng = random("lost sessions");
+        let (mut gateway, front) = Program::with_options(&ensemble.addrs(), &[]);
+        let mut drill = Drill::start(&ensemble.addrs(), &front, EVENT_TIMEOUT, &mut rng).await;
+        gateway.kill();
+        sleep(SESSION_TIMEOUT * 2).await;
+        block_in_place(|| gateway.restart());
+        assert!(!drill.end_phase().await.is_empty());
     }
 }
