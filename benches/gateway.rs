@@ -1,7 +1,7 @@
 //! Speed and memory of the gateway, compared with a direct connection and an older build.
 //!
-//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- rates tls`. The parts are
-//! `rates`, `writes`, `misses`, `far`, `resume`, `readers`, `takeover`, `tls`, `top` and `flood`.
+//! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- cached readers`. The parts are
+//! `cached`, `rates`, `writes`, `misses`, `far`, `resume`, `readers`, `failover`, `tls`, `top` and `flood`.
 //!
 //! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
 //! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
@@ -27,16 +27,20 @@ use std::time::{Duration, Instant};
 
 use crowd::{Crowd, create};
 use load::{
-    CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate_after, rate_with,
-    request, success, text,
+    CLIENTS, Failure, ROUND, ROUNDS, WINDOW, connect, median, memory, rate, rate_with, request,
+    success, text,
 };
 use reader::{Reader, Session};
 use zkcells::Cells;
 use zkcells_testkit::proxy::FaultProxy;
 
-const PARTS: [&str; 10] =
-    ["rates", "writes", "misses", "far", "resume", "readers", "takeover", "tls", "top", "flood"];
+const PARTS: [&str; 11] = [
+    "cached", "rates", "writes", "misses", "far", "resume", "readers", "failover", "tls", "top",
+    "flood",
+];
 
+/// The number of clients for `cached`.
+const CACHED_CLIENTS: usize = 4;
 const READERS: usize = 10_000;
 /// The number of clients with an ephemeral node.
 const OWNERS: usize = 1000;
@@ -66,38 +70,42 @@ fn main() {
 struct Build {
     name: &'static str,
     binary: String,
-    /// The options with which a client that has written gets no reads from the cache.
-    relay_options: &'static [&'static str],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Port {
-    Main,
+    Read,
     Cell,
 }
 
-/// `zk gateway` for one ensemble. Dropping it is `kill -9`.
-struct Gateway {
+/// A server process of `zk`. Dropping it is `kill -9`.
+struct Server {
     child: Child,
-    /// The address of each [`Port`], and then the HTTP address.
+    /// The addresses that it has printed. A gateway has one for each [`Port`], and then its HTTP address.
     addresses: Vec<String>,
 }
 
-impl Gateway {
-    fn start(build: &Build, server: &str, options: &[&str]) -> Result<Gateway, Failure> {
-        let mut child = Command::new(&build.binary)
-            .args(["--server", server, "gateway", "--port", "0", "--port", "server=0"])
-            .args(options)
-            .env("RUST_LOG", "error")
-            .stdout(Stdio::piped())
-            .spawn()?;
+impl Server {
+    /// Starts `command`, and waits until it has printed `count` addresses.
+    fn start(command: &mut Command, count: usize) -> Result<Server, Failure> {
+        let mut child = command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(child.stdout.take().ok_or("no output")?).lines();
-        let mut gateway = Gateway { child, addresses: Vec::new() };
-        for _ in 0..2 + usize::from(options.contains(&"--http")) {
-            let line = lines.next().ok_or("the gateway has exited")??;
-            gateway.addresses.push(line.split_whitespace().last().ok_or("no address")?.into());
+        let mut server = Server { child, addresses: Vec::new() };
+        for _ in 0..count {
+            let line = lines.next().ok_or("zk has exited")??;
+            server.addresses.push(line.split_whitespace().last().ok_or("no address")?.into());
         }
-        Ok(gateway)
+        Ok(server)
+    }
+
+    /// Starts a gateway for `ensemble`. A path below `/zk/nyc` names the same node on both ports and on the ensemble.
+    fn gateway(build: &Build, ensemble: &str, options: &[&str]) -> Result<Server, Failure> {
+        let config = format!("{}/bench-gateway.json", env!("CARGO_TARGET_TMPDIR"));
+        let cells = serde_json::json!({"nyc": ensemble, "whole": {"addrs": ensemble, "root": "/"}});
+        std::fs::write(&config, cells.to_string())?;
+        let mut command = Command::new(&build.binary);
+        command.args(["--config", &config, "gateway", "--port", "0", "--port", "whole=0"]);
+        Server::start(command.args(options), 2 + usize::from(options.contains(&"--http")))
     }
 
     fn address(&self, port: Port) -> &str {
@@ -117,12 +125,19 @@ impl Gateway {
     }
 }
 
-impl Drop for Gateway {
+impl Drop for Server {
     fn drop(&mut self) {
         // Both fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Creates the node `path` with its ancestors on `server`, unless it exists.
+fn touch(server: &str, path: &str) -> Result<(), Failure> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+    command.args(["--server", server, "touch", "-p", path]).env("ZK_JOURNAL", "off");
+    if command.status()?.success() { Ok(()) } else { Err(format!("cannot create {path}").into()) }
 }
 
 fn get(path: &str, watch: bool) -> Vec<u8> {
@@ -172,6 +187,13 @@ struct Resume {
     events: f64,
 }
 
+/// One measurement of a change that all watchers read.
+struct Delivery {
+    milliseconds: f64,
+    /// The requests that the server received, without the write.
+    requests: f64,
+}
+
 /// Returns the median of one figure of `rounds`.
 fn median_of<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> f64 {
     median(rounds.iter().map(figure).collect())
@@ -212,55 +234,70 @@ impl Bench {
         Ok(())
     }
 
+    fn cached(&self) -> Result<(), Failure> {
+        println!(
+            "cached gets of {CACHED_CLIENTS} clients with {WINDOW} in flight; direct is the test server \
+             (goal: 1 × direct)"
+        );
+        let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+        let test_server = Server::start(command.args(["test-server", "--port", "0"]), 1)?;
+        let address = &test_server.addresses[0];
+        touch(address, &self.root)?;
+        self.compare(address, Port::Read, CACHED_CLIENTS, &[get(&self.root, false)])
+    }
+
     fn rates(&self) -> Result<(), Failure> {
-        let cached = [get(&self.root, false)];
-        self.compare("cached gets (goal: 1 × older)", &[], &cached)?;
-        self.compare("cached multi-reads of 64 nodes", &[], &[multi_read(&self.nodes[..64])])?;
         let batches = |each: fn(&str) -> Vec<u8>| -> Vec<Vec<u8>> {
             let batch = |paths: &[String]| paths.iter().flat_map(|path| each(path)).collect();
             self.nodes.chunks(WINDOW).map(batch).collect()
         };
-        let write = set(&self.root);
-        let goal = "goal: 0.9 × direct, CPU 0.25 × older";
-        self.compare(&format!("relayed gets ({goal})"), &write, &batches(|path| get(path, false)))?;
-        self.compare(&format!("relayed sets ({goal})"), &write, &batches(set))
+        for (title, port, batches) in [
+            ("cached gets", Port::Read, vec![get(&self.root, false)]),
+            ("cached multi-reads of 64 nodes", Port::Read, vec![multi_read(&self.nodes[..64])]),
+            ("relayed gets (goal: 0.9 × direct)", Port::Cell, batches(|path| get(path, false))),
+            ("relayed sets (goal: 0.9 × direct)", Port::Cell, batches(set)),
+        ] {
+            println!("{title}");
+            self.compare(&self.server, port, CLIENTS, &batches)?;
+        }
+        Ok(())
     }
 
-    /// Prints rates and CPU times for clients that send `write` once, and then repeat `batches`.
-    ///
-    /// Without `write`, the main port answers from its cache. With it, both ports relay.
-    fn compare(&self, title: &str, write: &[u8], batches: &[Vec<u8>]) -> Result<(), Failure> {
-        println!("{title}");
-        let is_relayed = !write.is_empty();
-        for port in if is_relayed { &[Port::Main, Port::Cell][..] } else { &[Port::Main] } {
-            let mut rounds = vec![Vec::new(); self.builds.len()];
-            let mut direct = Vec::new();
-            for _ in 0..ROUNDS {
-                let base = rate_after(&self.server, write, batches)?;
-                direct.push(base);
-                for (build, rounds) in self.builds.iter().zip(&mut rounds) {
-                    // An idle gateway may get events for the writes of others, so only one runs at a time.
-                    let options = if is_relayed { build.relay_options } else { &[] };
-                    let gateway = Gateway::start(build, &self.server, options)?;
-                    let before = gateway.cpu()?;
-                    let rate = rate_after(gateway.address(*port), write, batches)?;
-                    let cpu = (gateway.cpu()? - before) / (rate * ROUND.as_secs_f64());
-                    rounds.push([rate, rate / base, cpu]);
-                }
+    /// Prints rates and CPU times for `clients` that repeat `batches`, at `server` and at a gateway to it.
+    fn compare(
+        &self,
+        server: &str,
+        port: Port,
+        clients: usize,
+        batches: &[Vec<u8>],
+    ) -> Result<(), Failure> {
+        let rate_at = |address: &str| rate_with(clients, || connect(address), batches);
+        let mut rounds = vec![Vec::new(); self.builds.len()];
+        let mut direct = Vec::new();
+        for _ in 0..ROUNDS {
+            let base = rate_at(server)?;
+            direct.push(base);
+            for (build, rounds) in self.builds.iter().zip(&mut rounds) {
+                // An idle gateway may get events for the writes of others, so only one runs at a time.
+                let gateway = Server::gateway(build, server, &[])?;
+                let before = gateway.cpu()?;
+                let rate = rate_at(gateway.address(port))?;
+                let cpu = (gateway.cpu()? - before) / (rate * ROUND.as_secs_f64());
+                rounds.push([rate, rate / base, cpu]);
             }
-            println!("  direct: {:.0} a second", median(direct));
-            let mut older: Option<(f64, f64)> = None;
-            for (build, rounds) in self.builds.iter().zip(rounds) {
-                let [rate, ratio, cpu] =
-                    [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[at]).collect()));
-                println!(
-                    "  {}, {port:?} port: {rate:.0} a second ({ratio:.2} × direct){}, {cpu:.2} µs of CPU each{}",
-                    build.name,
-                    versus_older(rate, older.map(|older| older.0)),
-                    versus_older(cpu, older.map(|older| older.1)),
-                );
-                older = Some((rate, cpu));
-            }
+        }
+        println!("  direct: {:.0} a second", median(direct));
+        let mut older: Option<(f64, f64)> = None;
+        for (build, rounds) in self.builds.iter().zip(rounds) {
+            let [rate, ratio, cpu] =
+                [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[at]).collect()));
+            println!(
+                "  {}: {rate:.0} a second ({ratio:.2} × direct){}, {cpu:.2} µs of CPU each{}",
+                build.name,
+                versus_older(rate, older.map(|older| older.0)),
+                versus_older(cpu, older.map(|older| older.1)),
+            );
+            older = Some((rate, cpu));
         }
         Ok(())
     }
@@ -277,9 +314,9 @@ impl Bench {
         println!("frames to the gateway for a write to a node that no client reads (goal: 0)");
         let direct = self.frames_per_write()?;
         for build in &self.builds {
-            let gateway = Gateway::start(build, &self.server, &[])?;
+            let gateway = Server::gateway(build, &self.server, &[])?;
             let read = |_| get(&self.nodes[1], true);
-            let readers = Crowd::connect(gateway.address(Port::Main), 100, read)?;
+            let readers = Crowd::connect(gateway.address(Port::Read), 100, read)?;
             println!("  {}: {:.2}", build.name, (self.frames_per_write()? - direct).max(0.0));
             readers.close()?;
         }
@@ -357,8 +394,8 @@ impl Bench {
         for _ in 0..ROUNDS {
             direct.push(measure(server)?);
             for (build, rounds) in self.builds.iter().zip(&mut rounds) {
-                let gateway = Gateway::start(build, server, &[])?;
-                rounds.push(measure(gateway.address(Port::Main))?);
+                let gateway = Server::gateway(build, server, &[])?;
+                rounds.push(measure(gateway.address(Port::Read))?);
             }
         }
         let print = |name: &str, rounds: &[Reads]| {
@@ -381,9 +418,9 @@ impl Bench {
         let gets: Vec<_> = paths.iter().map(|path| get(path, false)).collect();
         self.compare_reads(&self.server, |address| self.measure_reads(address, &gets))?;
         for build in &self.builds {
-            let gateway = Gateway::start(build, &self.server, &[])?;
+            let gateway = Server::gateway(build, &self.server, &[])?;
             let (received, ()) = self.count_requests(|| {
-                self.measure_reads(gateway.address(Port::Main), &gets)?;
+                self.measure_reads(gateway.address(Port::Read), &gets)?;
                 std::thread::sleep(DEFERRED_WORK);
                 Ok(())
             })?;
@@ -451,12 +488,12 @@ impl Bench {
             std::thread::sleep(Duration::from_secs(1));
             direct.push(self.measure_resume(&self.server, &session, paths)?);
             for (build, rounds) in self.builds.iter().zip(&mut rounds) {
-                let first = Gateway::start(build, &self.server, &[])?;
-                let second = Gateway::start(build, &self.server, &[])?;
-                let session = self.watch_all(first.address(Port::Main), paths)?;
+                let first = Server::gateway(build, &self.server, &[])?;
+                let second = Server::gateway(build, &self.server, &[])?;
+                let session = self.watch_all(first.address(Port::Read), paths)?;
                 drop(first);
                 std::thread::sleep(Duration::from_secs(1));
-                rounds.push(self.measure_resume(second.address(Port::Main), &session, paths)?);
+                rounds.push(self.measure_resume(second.address(Port::Read), &session, paths)?);
             }
         }
         let print = |name: &str, rounds: &[Resume]| {
@@ -475,47 +512,61 @@ impl Bench {
         Ok(())
     }
 
-    /// Returns the median time from a write until all `readers` have their events, in milliseconds.
-    fn until_all(&self, readers: &mut Crowd) -> Result<f64, Failure> {
-        let mut writer = connect(&self.server)?;
-        let mut times = Vec::new();
+    /// Measures, in each round, a write and how all `readers` get their events and read the node again.
+    fn deliver(&self, readers: &mut Crowd) -> Result<Vec<Delivery>, Failure> {
+        let read = get(&self.root, true);
+        readers.ask(&read)?;
+        let mut writer = Reader::connect(&self.server)?;
+        let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
-            readers.ask(&get(&self.root, true))?;
-            let begin = Instant::now();
-            writer.write_all(&set(&self.root))?;
-            readers.receive()?;
-            times.push(begin.elapsed().as_secs_f64() * 1000.0);
-            success(&mut writer)?;
+            let (received, time) = self.count_requests(|| {
+                let begin = Instant::now();
+                writer.pipeline([&set(&self.root)])?;
+                readers.ask_after_event(&read)?;
+                Ok(begin.elapsed())
+            })?;
+            let milliseconds = time.as_secs_f64() * 1000.0;
+            rounds.push(Delivery { milliseconds, requests: received - 1.0 });
         }
-        Ok(median(times))
+        writer.close()?;
+        Ok(rounds)
     }
 
     fn readers(&self) -> Result<(), Failure> {
         println!(
-            "{READERS} readers (goal: 8 KiB each, 2 sessions, a change reaches all in 250 ms)"
+            "one change for {READERS} watchers that read it again \
+             (goal: 1 % of the requests, 8 KiB each, 2 sessions)"
         );
         let read = |_| get(&self.root, false);
-        let mut one = Crowd::connect(&self.server, 1, read)?;
-        println!("  direct: a change reaches one client in {:.1} ms", self.until_all(&mut one)?);
-        one.close()?;
+        let mut readers = Crowd::connect(&self.server, READERS, read)?;
+        let direct = self.deliver(&mut readers)?;
+        readers.close()?;
+        let direct_time = median_of(&direct, |round| round.milliseconds);
+        let direct_requests = median_of(&direct, |round| round.requests);
+        println!("  direct: {direct_time:.0} ms, {direct_requests:.0} requests at the server");
         let mut older: Option<(f64, f64)> = None;
         for build in &self.builds {
-            // The server needs a moment to notice that the previous gateway is gone.
+            // The server needs a moment to notice that the previous clients are gone.
             std::thread::sleep(Duration::from_secs(1));
             let connections = self.figure("Connections")?;
-            let gateway = Gateway::start(build, &self.server, &[])?;
-            let address = gateway.address(Port::Main);
+            let gateway = Server::gateway(build, &self.server, &[])?;
+            let address = gateway.address(Port::Read);
             Crowd::connect(address, 1, read)?.close()?;
             let before = gateway.memory()?;
             let mut readers = Crowd::connect(address, READERS, read)?;
-            let time = self.until_all(&mut readers)?;
+            let rounds = self.deliver(&mut readers)?;
+            let time = median_of(&rounds, |round| round.milliseconds);
+            let requests = median_of(&rounds, |round| round.requests);
             let size = (gateway.memory()? - before) / READERS as f64;
             println!(
-                "  {}: {size:.1} KiB each{}, {} sessions, a change reaches all in {time:.0} ms{}",
+                "  {}: {time:.0} ms ({:.2} × direct){}, {requests:.0} requests at the server \
+                 ({:.2} % of direct), {size:.1} KiB each{}, {} sessions",
                 build.name,
+                time / direct_time,
+                versus_older(time, older.map(|older| older.1)),
+                100.0 * requests / direct_requests,
                 versus_older(size, older.map(|older| older.0)),
                 self.figure("Connections")? - connections,
-                versus_older(time, older.map(|older| older.1)),
             );
             older = Some((size, time));
             readers.close()?;
@@ -527,16 +578,15 @@ impl Bench {
         println!("cached gets over TLS (goal: 10 × the TLS port of a server)");
         let site = tls::TlsSite::start()?;
         let plain = site.ensemble.addrs();
-        let mut stream = connect(&plain)?;
-        stream.write_all(&create("/node", false))?;
-        success(&mut stream)?;
+        touch(&plain, &self.root)?;
         let build = self.builds.last().ok_or("no build")?;
-        let gateway = Gateway::start(build, &plain, &["--listen-cert", &site.key_store])?;
-        let rate = |address: &str| rate_with(site.client(address), &[], &[get("/node", false)]);
+        let gateway = Server::gateway(build, &plain, &["--listen-cert", &site.key_store])?;
+        let gets = [get(&self.root, false)];
+        let rate = |address: &str| rate_with(CLIENTS, site.client(address), &gets);
         let mut rounds = Vec::new();
         for _ in 0..WARM_UP_ROUNDS + ROUNDS {
             let direct = rate(&site.address)?;
-            let cached = rate(gateway.address(Port::Main))?;
+            let cached = rate(gateway.address(Port::Read))?;
             rounds.push([direct, cached, cached / direct]);
         }
         let [direct, cached, ratio] =
@@ -544,7 +594,7 @@ impl Bench {
         println!("  direct: {direct:.0} a second");
         println!("  gateway: {cached:.0} a second ({ratio:.2} × direct)");
         let before = gateway.memory()?;
-        let client = site.client(gateway.address(Port::Main));
+        let client = site.client(gateway.address(Port::Read));
         let idle: Result<Vec<_>, _> = (0..OWNERS).map(|_| client()).collect();
         let size = (gateway.memory()? - before) / idle?.len() as f64;
         println!("  {OWNERS} idle clients: {size:.1} KiB each");
@@ -562,15 +612,15 @@ impl Bench {
             .map(|client| (0..1000).flat_map(|n| sync(&format!("/{client}/{n}"))).collect())
             .collect();
         for (title, port, batches) in [
-            ("cached gets of one node", Port::Main, &[get(&self.root, false)][..]),
-            ("cached gets of 512 nodes", Port::Main, &spread),
+            ("cached gets of one node", Port::Read, &[get(&self.root, false)][..]),
+            ("cached gets of 512 nodes", Port::Read, &spread),
             ("relayed gets of 512 nodes", Port::Cell, &spread),
             ("relayed syncs of 8,000 paths", Port::Cell, &missing),
         ] {
             let cpu = |options: &[&str]| {
-                let gateway = Gateway::start(build, &self.server, options)?;
+                let gateway = Server::gateway(build, &self.server, options)?;
                 let before = gateway.cpu()?;
-                let rate = rate_after(gateway.address(port), &[], batches)?;
+                let rate = rate(gateway.address(port), batches)?;
                 Ok::<_, Failure>((gateway.cpu()? - before) / (rate * ROUND.as_secs_f64()))
             };
             let mut rounds = Vec::new();
@@ -586,21 +636,21 @@ impl Bench {
     }
 
     fn flood(&self) -> Result<(), Failure> {
-        println!("one client floods the gateway with writes (goal: named in 2 s, p99 2 × quiet)");
+        println!("one client floods a cell port with writes (goal: named in 2 s, p99 2 × quiet)");
         let build = self.builds.last().ok_or("no build")?;
         let path = &self.nodes[0];
         let others = [get(&self.root, false), set(&self.nodes[1])];
         for limit in [&[][..], &["--rate-limit", "1000"]] {
             let options = [&["--http", "127.0.0.1:0"], limit].concat();
-            let gateway = Gateway::start(build, &self.server, &options)?;
-            let address = gateway.address(Port::Main);
+            let gateway = Server::gateway(build, &self.server, &options)?;
+            let addresses = [gateway.address(Port::Read), gateway.address(Port::Cell)];
             let url = &gateway.addresses[2];
             let mut rounds = Vec::new();
             for _ in 0..ROUNDS {
-                let quiet = flood::p99(address, &others)?;
-                let flood = flood::Flood::start(address, set(path))?;
+                let quiet = flood::p99(addresses, &others)?;
+                let flood = flood::Flood::start(gateway.address(Port::Cell), set(path))?;
                 let (flooded, named) = std::thread::scope(|scope| {
-                    let others = scope.spawn(|| flood::p99(address, &others));
+                    let others = scope.spawn(|| flood::p99(addresses, &others));
                     let named = flood::until_named(&build.binary, url, path);
                     (others.join().map_err(|_| "a client failed"), named)
                 });
@@ -622,9 +672,9 @@ impl Bench {
         Ok(())
     }
 
-    fn takeover(&self) -> Result<(), Failure> {
+    fn failover(&self) -> Result<(), Failure> {
         println!(
-            "{OWNERS} clients with ephemeral nodes (goal: 32 KiB each, served 2 s after kill -9)"
+            "{OWNERS} owners of ephemeral nodes on a cell port (goal: 32 KiB each, served 2 s after kill -9)"
         );
         let path = |number: usize| format!("{}/owner-{number}", self.root);
         let own = |number| create(&path(number), true);
@@ -634,43 +684,37 @@ impl Bench {
         let direct = begin.elapsed().as_secs_f64();
         println!("  direct: served {direct:.2} s after a reconnect");
         owners.close()?;
-        for port in [Port::Main, Port::Cell] {
-            let mut older: Option<(f64, f64)> = None;
-            for build in &self.builds {
-                let start = || Gateway::start(build, &self.server, &[]);
-                let first = start()?;
-                let second = start()?;
-                Crowd::connect(first.address(port), 1, |_| set(&self.root))?.close()?;
-                let before = first.memory()?;
-                let mut owners = Crowd::connect(first.address(port), OWNERS, own)?;
-                let size = (first.memory()? - before) / OWNERS as f64;
-                let begin = Instant::now();
-                drop(first);
-                let lost = owners.move_to(second.address(port), path)?;
-                let time = begin.elapsed().as_secs_f64();
-                println!(
-                    "  {}, {port:?} port: {size:.1} KiB each{}, served after {time:.2} s ({:.2} × direct){}, \
-                     {lost} sessions lost",
-                    build.name,
-                    versus_older(size, older.map(|older| older.0)),
-                    time / direct,
-                    versus_older(time, older.map(|older| older.1)),
-                );
-                older = Some((size, time));
-                owners.close()?;
-            }
+        let mut older: Option<(f64, f64)> = None;
+        for build in &self.builds {
+            let first = Server::gateway(build, &self.server, &[])?;
+            let second = Server::gateway(build, &self.server, &[])?;
+            Crowd::connect(first.address(Port::Cell), 1, |_| set(&self.root))?.close()?;
+            let before = first.memory()?;
+            let mut owners = Crowd::connect(first.address(Port::Cell), OWNERS, own)?;
+            let size = (first.memory()? - before) / OWNERS as f64;
+            let begin = Instant::now();
+            drop(first);
+            owners.move_to(second.address(Port::Cell), path)?;
+            let time = begin.elapsed().as_secs_f64();
+            println!(
+                "  {}: {size:.1} KiB each{}, served after {time:.2} s ({:.2} × direct){}",
+                build.name,
+                versus_older(size, older.map(|older| older.0)),
+                time / direct,
+                versus_older(time, older.map(|older| older.1)),
+            );
+            older = Some((size, time));
+            owners.close()?;
         }
         Ok(())
     }
 }
 
 fn builds() -> Vec<Build> {
-    // The first design answered all reads from its cache.
-    let relay_options = &["--acl-bound", "0s"];
     let older = std::env::var("ZKCELLS_OLDER_GATEWAY").ok();
-    let older = older.map(|binary| Build { name: "older", binary, relay_options });
+    let older = older.map(|binary| Build { name: "older", binary });
     let binary = std::env::var("ZKCELLS_GATEWAY").unwrap_or(env!("CARGO_BIN_EXE_zk").into());
-    older.into_iter().chain([Build { name: "gateway", binary, relay_options: &[] }]).collect()
+    older.into_iter().chain([Build { name: "gateway", binary }]).collect()
 }
 
 fn run() -> Result<(), Failure> {
@@ -685,7 +729,8 @@ fn run() -> Result<(), Failure> {
         return Err("taskset failed".into());
     }
 
-    let root = format!("/bench-gateway-{}", std::process::id());
+    touch(&server, "/zk/nyc")?;
+    let root = format!("/zk/nyc/bench-gateway-{}", std::process::id());
     let nodes = (0..CLIENTS * WINDOW).map(|number| format!("{root}/{number}")).collect();
     let bench = Bench { server, root, nodes, builds: builds() };
     let all = || [&bench.root].into_iter().chain(&bench.nodes);
@@ -696,13 +741,14 @@ fn run() -> Result<(), Failure> {
     }
     for part in parts {
         match &*part {
+            "cached" => bench.cached()?,
             "rates" => bench.rates()?,
             "writes" => bench.writes()?,
             "misses" => bench.with_many_nodes(Bench::misses)?,
             "far" => bench.with_many_nodes(Bench::far)?,
             "resume" => bench.with_many_nodes(Bench::resume)?,
             "readers" => bench.readers()?,
-            "takeover" => bench.takeover()?,
+            "failover" => bench.failover()?,
             "tls" => bench.tls()?,
             "top" => bench.top()?,
             "flood" => bench.flood()?,

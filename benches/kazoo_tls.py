@@ -3,7 +3,7 @@
 
     benches/kazoo_tls.py CA CERT KEY NAME=HOST:PORT…
 
-List a ZooKeeper server, the ports of a gateway and a test server, to compare them. It needs the package kazoo.
+List a ZooKeeper server, a cell port of a gateway and a test server, to compare them. It needs the package kazoo.
 """
 
 import statistics

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::load::{Failure, code, field, framed, handshake, payload, request, success, text};
+use crate::load::{Failure, field, framed, handshake, payload, request, success, text};
 
 /// How often clients ping. A gateway disconnects a client that it has sent nothing for half its timeout.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(4);
@@ -14,8 +14,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time limit for the move of all clients.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
-
-const NODE_EXISTS: i32 = -110;
 
 /// Returns a request that creates an open node.
 pub(crate) fn create(path: &str, is_ephemeral: bool) -> Vec<u8> {
@@ -94,8 +92,17 @@ impl Crowd {
         Ok(())
     }
 
-    /// Waits for one reply or event for each client.
-    pub(crate) fn receive(&mut self) -> Result<(), Failure> {
+    /// Waits for each client's event, answers it with `request`, and waits for all replies.
+    pub(crate) fn ask_after_event(&mut self, request: &[u8]) -> Result<(), Failure> {
+        for client in &mut self.clients {
+            client.receive()?;
+            client.stream.write_all(request)?;
+        }
+        self.receive()
+    }
+
+    /// Waits for one reply for each client.
+    fn receive(&mut self) -> Result<(), Failure> {
         self.clients.iter_mut().try_for_each(|client| client.receive().map(drop))
     }
 
@@ -104,55 +111,29 @@ impl Crowd {
         self.ask(&request(-11, &[]))
     }
 
-    /// Moves all clients to `address`, and waits until client `n` owns the ephemeral node `path(n)` there.
-    ///
-    /// A client whose session has expired opens a new one, and creates its node again when the old one is
-    /// gone. Returns the number of such clients.
+    /// Moves all clients to `address`, and checks that client `n` still owns the ephemeral node `path(n)`.
     pub(crate) fn move_to(
         &mut self,
         address: &str,
         path: impl Fn(usize) -> String,
-    ) -> Result<usize, Failure> {
-        let deadline = Instant::now() + MOVE_TIMEOUT;
-        let expired = self.resume(address, deadline)?;
-        let is_resumed = |(number, _): &(usize, &mut Client)| !expired.contains(number);
-        for (number, client) in self.clients.iter_mut().enumerate().filter(is_resumed) {
+    ) -> Result<(), Failure> {
+        self.resume(address)?;
+        for (number, client) in self.clients.iter_mut().enumerate() {
             client.stream.write_all(&request(3, &[text(&path(number)), vec![0]]))?;
         }
-        for (number, client) in self.clients.iter_mut().enumerate().filter(is_resumed) {
+        for (number, client) in self.clients.iter_mut().enumerate() {
             // After the header, and the 44 bytes of the stat that precede `ephemeralOwner`.
             if i64::from_be_bytes(field(&client.receive()?, 16 + 44)?) != client.session {
                 return Err(format!("{} has another owner", path(number)).into());
             }
         }
-        for number in &expired {
-            self.clients[*number] = Client::connect(address)?;
-        }
-        let mut waiting = expired.clone();
-        while !waiting.is_empty() {
-            if Instant::now() > deadline {
-                return Err("the nodes of expired sessions stay".into());
-            }
-            // The others must ping meanwhile.
-            self.ask(&ping())?;
-            for number in &waiting {
-                self.clients[*number].stream.write_all(&create(&path(*number), true))?;
-            }
-            for number in std::mem::take(&mut waiting) {
-                match code(&payload(&mut self.clients[number].stream)?)? {
-                    0 => {}
-                    NODE_EXISTS => waiting.push(number),
-                    code => return Err(format!("a create failed with the code {code}").into()),
-                }
-            }
-        }
-        Ok(expired.len())
+        Ok(())
     }
 
-    /// Resumes all sessions at `address`, without a backoff. Returns the clients that are told "expired".
-    fn resume(&mut self, address: &str, deadline: Instant) -> Result<Vec<usize>, Failure> {
+    /// Resumes all sessions at `address`, without a backoff.
+    fn resume(&mut self, address: &str) -> Result<(), Failure> {
+        let deadline = Instant::now() + MOVE_TIMEOUT;
         let mut waiting = Vec::from_iter(0..self.clients.len());
-        let mut expired = Vec::new();
         while !waiting.is_empty() {
             if Instant::now() > deadline {
                 return Err("handshakes are not answered".into());
@@ -163,12 +144,14 @@ impl Crowd {
             }
             for number in std::mem::take(&mut waiting) {
                 match payload(&mut self.clients[number].stream) {
-                    Ok(reply) if field(&reply, 4)? == [0; 4] => expired.push(number),
+                    Ok(reply) if field(&reply, 4)? == [0; 4] => {
+                        return Err("a session has expired".into());
+                    }
                     Ok(_) => {}
                     Err(_) => waiting.push(number),
                 }
             }
         }
-        Ok(expired)
+        Ok(())
     }
 }

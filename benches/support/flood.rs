@@ -54,9 +54,9 @@ impl Flood {
     }
 }
 
-/// Returns the 99th percentile of the latency of each request, in milliseconds. Each has its own session.
-pub(crate) fn p99(address: &str, requests: &[Vec<u8>; 2]) -> Result<[f64; 2], Failure> {
-    let mut clients = [(connect(address)?, Vec::new()), (connect(address)?, Vec::new())];
+/// Returns the 99th percentile of the latency of each request at its address, in milliseconds.
+pub(crate) fn p99(addresses: [&str; 2], requests: &[Vec<u8>; 2]) -> Result<[f64; 2], Failure> {
+    let mut clients = [(connect(addresses[0])?, Vec::new()), (connect(addresses[1])?, Vec::new())];
     for _ in 0..PROBES.0 {
         for ((stream, times), request) in clients.iter_mut().zip(requests) {
             let start = Instant::now();

@@ -91,34 +91,21 @@ pub(crate) fn request(op: i32, body: &[Vec<u8>]) -> Vec<u8> {
 
 /// Requests per second of all clients together. Each client repeats one of `batches`.
 pub(crate) fn rate(address: &str, batches: &[Vec<u8>]) -> Result<f64, Failure> {
-    rate_after(address, &[], batches)
+    rate_with(CLIENTS, || connect(address), batches)
 }
 
-/// Like [`rate`], for clients that begin with the requests `first`.
-pub(crate) fn rate_after(address: &str, first: &[u8], batches: &[Vec<u8>]) -> Result<f64, Failure> {
-    let address = address.to_string();
-    rate_with(move || connect(&address), first, batches)
-}
-
-/// Like [`rate_after`], for clients that get their session from `connect`.
-pub(crate) fn rate_with<S: Read + Write>(
-    connect: impl Fn() -> Result<S, Failure> + Clone + Send + 'static,
-    first: &[u8],
+/// Like [`rate`], for this many `clients`, which get their sessions from `connect`.
+pub(crate) fn rate_with<S: Read + Write + Send + 'static>(
+    clients: usize,
+    connect: impl Fn() -> Result<S, Failure>,
     batches: &[Vec<u8>],
 ) -> Result<f64, Failure> {
-    let client = |batch: Vec<u8>| {
-        let connect = connect.clone();
-        let first = first.to_vec();
+    let client = |(mut stream, batch): (S, Vec<u8>)| {
         move || -> Result<usize, Failure> {
             let requests = count(&batch);
             // A single request stands for a window of identical requests.
             let (batch, requests) =
                 if requests == 1 { (batch.repeat(WINDOW), WINDOW) } else { (batch, requests) };
-            let mut stream = connect()?;
-            stream.write_all(&first)?;
-            for _ in 0..count(&first) {
-                success(&mut stream)?;
-            }
             stream.write_all(&batch)?;
             let mut length = 0;
             for _ in 0..requests {
@@ -135,10 +122,9 @@ pub(crate) fn rate_with<S: Read + Write>(
             Ok(done)
         }
     };
-    let clients: Vec<_> = (0..CLIENTS)
-        .map(|n| client(batches[n % batches.len()].clone()))
-        .map(std::thread::spawn)
-        .collect();
+    let streams: Vec<S> = (0..clients).map(|_| connect()).collect::<Result<_, _>>()?;
+    let work = streams.into_iter().zip(batches.iter().cycle().cloned());
+    let clients: Vec<_> = work.map(client).map(std::thread::spawn).collect();
     let mut done = 0;
     for client in clients {
         done += client.join().map_err(|_| "a client failed")??;

@@ -55,10 +55,7 @@ impl TlsSite {
     }
 
     /// Returns a function that opens a session at `address`.
-    pub(crate) fn client(
-        &self,
-        address: &str,
-    ) -> impl Fn() -> Result<TlsStream, Failure> + Clone + Send + use<> {
+    pub(crate) fn client(&self, address: &str) -> impl Fn() -> Result<TlsStream, Failure> + use<> {
         let config = self.config.clone();
         let address = address.to_string();
         move || {

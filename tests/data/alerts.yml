@@ -15,7 +15,6 @@ tests:
       - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0x30 }
-      - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_certificate_expiry_seconds{instance="a"}', values: 0x30 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 25m, exp_samples: [] }
@@ -34,7 +33,6 @@ tests:
       - { series: 'zkcells_gateway_refused_connections_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0+60x30 }
-      - { series: 'zkcells_gateway_unmovable_sessions{instance="a"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_certificate_expiry_seconds{instance="a"}', values: 86400x30 }
     alert_rule_test:
       - alertname: ZkcellsCertificateExpires
@@ -92,11 +90,6 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
             exp_annotations: { summary: "The audit log of a is incomplete." }
-      - alertname: ZkcellsUnmovableSessions
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: { instance: a, severity: warning }
-            exp_annotations: { summary: "A restart of a would expire sessions; run zk doctor --gateway." }
 
   # No write gets a reply, while the cache serves a thousand times as many reads.
   - interval: 1m

@@ -27,9 +27,9 @@ def client(address, timeout=TIMEOUT, **options):
 
 class Gateway:
     def __init__(self, config, binary="zk"):
-        self.main, self.port, self.http = free_port(), free_port(), free_port()
-        self.log = WORK / f"gateway-{self.main}.log"
-        words = [binary, "--config", config, "gateway", "--port", str(self.main), "--port", f"nyc={self.port}", "--tick", "3s"]
+        self.read_port, self.port, self.http = free_port(), free_port(), free_port()
+        self.log = WORK / f"gateway-{self.read_port}.log"
+        words = [binary, "--config", config, "gateway", "--port", str(self.read_port), "--port", f"nyc={self.port}", "--tick", "3s"]
         with open(self.log, "w") as log:
             self.process = subprocess.Popen([*words, "--http", f"127.0.0.1:{self.http}", "--write"], stdout=log, stderr=log)
         cleanups.append(lambda: (self.process.kill(), self.process.wait()))
@@ -74,7 +74,7 @@ class Move:
     def start_gateways(self, count=2):
         self.gateways = [Gateway(self.config) for _ in range(count)]
         self.cell_ports = ",".join(f"127.0.0.1:{it.port}" for it in self.gateways)
-        self.main_ports = ",".join(f"127.0.0.1:{it.main}" for it in self.gateways)
+        self.read_ports = ",".join(f"127.0.0.1:{it.read_port}" for it in self.gateways)
 
     def words(self, *more, before_start="true"):
         server = f"{self.home}/{{n}}"

@@ -72,6 +72,23 @@ class Writer:
         direct.stop()
 
 
+class Watcher:
+    """Watches a node with Kazoo, through the read ports of `move`."""
+
+    def __init__(self, move, **options):
+        self.kazoo = client(move.read_ports, **options)
+        self.states = []
+        self.kazoo.add_listener(self.states.append)
+        self.values = []
+        self.kazoo.DataWatch("/zk/nyc/late", lambda data, _: self.values.append(data))
+
+    def check(self, address):
+        """Checks that a write to the servers `address` arrives, and that the session has survived."""
+        client(address, auth_data=self.kazoo.auth_data).create(f"{ROOT}/late", b"written")
+        until("the watcher sees the write", lambda: self.values == [None, b"written"])
+        assert "LOST" not in self.states, self.states
+
+
 class CuratorNamedLock(Lock):
     """Curator orders only the nodes that have `lock-` in their names."""
 
@@ -184,7 +201,8 @@ def clients_see_one_reconnect_and_neighbours_none():
     for old, new in (3, 3), (1, 3), (3, 1):
         move = started(old=old, new=new)
         neighbour = Writer(move.old.address, "/apps/other")
-        writers = [Writer(move.cell_ports), Writer(move.cell_ports), Writer(move.main_ports, "/zk/nyc")]
+        writers = [Writer(move.cell_ports), Writer(move.cell_ports)]
+        watcher = Watcher(move)
         contenders = Contenders(move)
         contenders.until_all_take_turns()
         contenders.check_turns()
@@ -192,6 +210,7 @@ def clients_see_one_reconnect_and_neighbours_none():
         # Beside busy clients on two cores, three servers can need more than the default limit to start.
         print(" ", move.split("--max-pause", "15s").splitlines()[-3], flush=True)
         contenders.check()
+        watcher.check(move.new.address)
         for writer in writers:
             writer.check(move.new.address)
             assert writer.states == ["SUSPENDED", "CONNECTED"], writer.states
@@ -393,7 +412,8 @@ def a_cell_that_demands_authentication_moves_where_its_configuration_allows():
     move.write_config()
     move.start_gateways()
     options = {"auth_data": [("digest", "app:secret")], "default_acl": [make_digest_acl("app", "secret", all=True)]}
-    writers = [Writer(move.cell_ports, **options), Writer(move.main_ports, "/zk/nyc", **options)]
+    writer = Writer(move.cell_ports, **options)
+    watcher = Watcher(move, **options)
     assert "may_move_to" in move.split(code=1)
     move.cell["may_move_to"] = move.new.address
     move.write_config()
@@ -403,14 +423,13 @@ def a_cell_that_demands_authentication_moves_where_its_configuration_allows():
     move.split()
     move.cell["addrs"] = move.new.address
     move.write_config()
-    for writer in writers:
-        writer.until_it_writes()
+    writer.until_it_writes()
     for gateway in move.gateways:
         gateway.process.send_signal(signal.SIGHUP)
     move.zk("split", "nyc", "--delete-old", "--yes", "--from", move.old.address)
-    for writer in writers:
-        writer.check(move.new.address)
-        assert writer.states == ["SUSPENDED", "CONNECTED"], writer.states
+    writer.check(move.new.address)
+    assert writer.states == ["SUSPENDED", "CONNECTED"], writer.states
+    watcher.check(move.new.address)
 
 
 main(tests)

@@ -2,9 +2,9 @@
 //
 //     CuratorCaches SERVERS SESSION_MS
 //
-// It runs until its input ends. Each input line is a command: `own PATH` creates an ephemeral node, and `CACHE PATH`
-// starts a cache, such as `NodeCache /a`. It prints `state STATE` at each change of the connection state, and
-// `cache CACHE NUMBER` when a cache shows another change. Change N sets the node's data to N, and creates child N.
+// It runs until its input ends. Each input line starts a cache or a write on a path, such as `NodeCache /a` or
+// `create /a`. It prints `state STATE` at each change of the connection state, `error NAME CLASS` if a command fails,
+// and `cache NAME NUMBER` when a cache shows another change. Change N sets the node's data to N, and creates child N.
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -19,6 +19,8 @@ import org.apache.curator.framework.recipes.cache.CuratorCache;
 import org.apache.curator.framework.recipes.cache.NodeCache;
 import org.apache.curator.framework.recipes.cache.PathChildrenCache;
 import org.apache.curator.framework.recipes.cache.TreeCache;
+import org.apache.curator.framework.recipes.locks.InterProcessMutex;
+import org.apache.curator.framework.recipes.nodes.PersistentNode;
 import org.apache.curator.retry.ExponentialBackoffRetry;
 import org.apache.zookeeper.CreateMode;
 
@@ -42,12 +44,14 @@ public final class CuratorCaches {
 
     private static void run(String command, String path) {
         try {
-            if (command.equals("own")) {
-                client.create().withMode(CreateMode.EPHEMERAL).forPath(path);
-            } else {
-                report(command, startCache(command, path));
+            switch (command) {
+                case "create" -> client.create().forPath(path);
+                case "InterProcessMutex" -> new InterProcessMutex(client, path).acquire();
+                case "PersistentNode" -> new PersistentNode(client, CreateMode.EPHEMERAL, false, path, new byte[0]).start();
+                default -> report(command, startCache(command, path));
             }
         } catch (Exception why) {
+            System.out.println("error " + command + " " + why.getClass().getSimpleName());
             why.printStackTrace();
         }
     }

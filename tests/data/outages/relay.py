@@ -6,6 +6,9 @@ import time
 
 CHUNK_BYTES = 16 * 1024
 
+# The opcodes of the four creates, delete, setData and multi.
+WRITES = {1, 15, 19, 21, 2, 5, 14}
+
 LOOP = asyncio.new_event_loop()
 threading.Thread(target=LOOP.run_forever, daemon=True).start()
 
@@ -20,11 +23,12 @@ def in_relay_thread(method):
 
 
 class FrameCounter:
-    """Counts the ZooKeeper frames in one direction of a connection."""
+    """Counts the ZooKeeper frames from one client, and the writes among them."""
 
     def __init__(self):
         self.unparsed = bytearray()
         self.frames = 0
+        self.writes = 0
 
     def feed(self, data):
         self.unparsed += data
@@ -32,6 +36,8 @@ class FrameCounter:
             length = 4 + int.from_bytes(self.unparsed[:4], "big")
             if len(self.unparsed) < length:
                 return
+            if self.frames > 0 and int.from_bytes(self.unparsed[8:12], "big") in WRITES:
+                self.writes += 1
             del self.unparsed[:length]
             self.frames += 1
 
@@ -54,6 +60,10 @@ class Relay:
     def requests(self):
         """The number of frames from clients so far, without their handshakes."""
         return sum(max(counter.frames - 1, 0) for counter in list(self._counters))
+
+    @property
+    def writes(self):
+        return sum(counter.writes for counter in list(self._counters))
 
     @in_relay_thread
     async def cut(self):

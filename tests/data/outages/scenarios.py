@@ -19,7 +19,7 @@ from functools import partial
 from kazoo.exceptions import KazooException
 
 import sites
-from clients import SESSION_TIMEOUT, Curator, Kazoo
+from clients import SESSION_TIMEOUT, Curator, Kazoo, ZkCli
 from sites import Failure, SetupError, Site, prepare, wait_until
 
 # The time limit for a cache after an outage. The backoff of Kazoo's DataWatch grows as long as the outage lasts.
@@ -30,6 +30,9 @@ BULK_NODE_BYTES = 500_000
 BULK_BYTES_PER_SECOND = 1_500_000
 # How long a bulk reader may delay other clients.
 BULK_MAX_DELAY = 2
+
+# The caches that create a missing path before they watch it. The read port rejects that.
+NEED_THEIR_PATH = {Curator: {"NodeCache", "PathChildrenCache"}, Kazoo: {"TreeCache"}}
 
 CELLS = 300
 FROZEN_CELLS = 10
@@ -45,15 +48,17 @@ class WatchedNodes:
     Caches must not share a node: up to ZooKeeper 3.8, a one-shot watch replaces a session's recursive watch there.
     """
 
-    def __init__(self, site, caches):
+    def __init__(self, site, caches, exist=True):
         self.admin = site.admin("sjc").zk
-        self.paths = {cache: self.admin.create(f"{site.path('sjc')}/{cache}") for cache in caches}
+        self.paths = {cache: f"{site.path('sjc')}/{cache}/node" for cache in caches}
         self.changes = 0
-        self.change()
+        if exist:
+            self.change()
 
     def change(self):
         self.changes += 1
         for path in self.paths.values():
+            self.admin.ensure_path(path)
             self.admin.set(path, str(self.changes).encode())
             self.admin.create(f"{path}/{self.changes}")
 
@@ -113,16 +118,10 @@ def watcher_is_told(site, library, cache):
 
 
 def caches_recover(site, library, started):
-    """Caches that were `started` before or during a long outage catch up, and the session in another cell survives."""
+    """Caches that were `started` before or during a long outage catch up, and a gateway keeps the session."""
     nodes = WatchedNodes(site, library.CACHES)
-    nyc = site.admin("nyc").zk
-    owned_path = f"{site.path('nyc')}/owned"
     route = site.route("sjc")
     client = site.client(library, route)
-    # A direct client has no session in another cell.
-    if not site.is_direct:
-        client.own(owned_path)
-        prepare("the ephemeral node exists", lambda: nyc.exists(owned_path))
     if started == "before":
         nodes.start_caches(client)
         prepare("the caches are filled", partial(nodes.are_current_in, client))
@@ -149,12 +148,96 @@ def caches_recover(site, library, started):
             nodes.expect_current_in(client)
     except Failure as failure:
         raise Failure(f"{failure}; {figures}") from None
-    if not site.is_direct:
-        if client.has_lost_session():
-            raise Failure(f"the client reported LOST; {figures}")
-        if not nyc.exists(owned_path):
-            raise Failure(f"the ephemeral node in nyc is gone; {figures}")
+    if client.has_lost_session() and not site.is_direct:
+        raise Failure(f"the client reported LOST; {figures}")
     return f"three changes seen after {seconds_since(start):.1f} s; {figures}"
+
+
+def caches_outlive_a_gateway(site, library):
+    """Caches see a change that is made between the kill of their gateway and their resume at another, and later ones."""
+    nodes = WatchedNodes(site, library.CACHES)
+    first = site.route("sjc")
+    second = site.route("sjc")
+    client = site.client(library, first, second)
+    nodes.start_caches(client)
+    prepare("the caches are filled", partial(nodes.are_current_in, client))
+    nodes.change()
+    nodes.expect_current_in(client)
+
+    second.front.refuse()
+    start = time.monotonic()
+    first.gateway.kill()
+    prepare("the client is disconnected", lambda: client.states_since(start))
+    nodes.change()
+    second.front.heal()
+    nodes.expect_current_in(client)
+    resumed = seconds_since(start)
+    nodes.change()
+    nodes.expect_current_in(client)
+    if client.has_lost_session():
+        raise Failure("the client reported LOST")
+    return f"{', '.join(library.CACHES)}: current {resumed:.1f} s after the kill"
+
+
+def caches_on_a_missing_path(site, library):
+    """Caches see a node that appears with its parent. On the read port, those that must create a path miss it."""
+    # Kazoo's ChildrenWatch stops at a missing node, also on ZooKeeper.
+    caches = [cache for cache in library.CACHES if cache != "ChildrenWatch"]
+    expected = set() if site.is_direct else NEED_THEIR_PATH[library]
+    nodes = WatchedNodes(site, caches, exist=False)
+    route = site.route("sjc")
+    client = site.client(library, route)
+    for cache, path in nodes.paths.items():
+        requests = route.front.requests
+        writes = route.front.writes
+        client.start_cache(cache, path)
+        prepare(f"{cache} sends a request", lambda: route.front.requests > requests)
+        if cache in NEED_THEIR_PATH[library]:
+            prepare(f"{cache} tries to create its path", lambda: route.front.writes > writes)
+        # The reply to a repeated write is delayed.
+        time.sleep(1)
+
+    nodes.change()
+    wait_until(lambda: set(client.caches_behind(1)) <= expected, CATCH_UP_TIMEOUT)
+    time.sleep(2)
+    missing = set(client.caches_behind(1))
+    figures = f"miss the node: {', '.join(sorted(missing)) or 'none'}; errors at the start: {client.errors or 'none'}"
+    if missing != expected:
+        raise Failure(figures)
+    return figures
+
+
+def writes_fail_at_once(site, library, error):
+    """On the read port, each kind of write fails with `error` after one attempt, and the client stays connected."""
+    admin = site.admin("sjc").zk
+    route = site.route("sjc")
+    client = site.client(library, route)
+    for count, write in enumerate(library.WRITES, start=1):
+        client.start(write, f"{site.path('sjc')}/{write}")
+        wait_until(lambda: write in client.errors, CATCH_UP_TIMEOUT)
+        if client.errors.get(write) != error or route.front.writes != count:
+            raise Failure(f"{write} ended with {client.errors.get(write)}; {route.front.writes} writes so far")
+    if admin.get_children(site.path("sjc")) or len(client.states) > 1:
+        raise Failure(f"a node was created, or the client was disconnected: {client.states}")
+    return f"{', '.join(library.WRITES)}: {error}"
+
+
+def retries_are_slowed(site):
+    """Curator's PersistentNode repeats a rejected create without a pause, so the read port must delay its replies."""
+    site.admin("sjc")
+    route = site.route("sjc")
+    client = site.client(Curator, route)
+    start = time.monotonic()
+    client.start("PersistentNode", f"{site.path('sjc')}/node")
+    prepare("the create is repeated", lambda: route.front.writes > 1)
+    time.sleep(SESSION_TIMEOUT)
+    writes = route.front.writes
+    seconds = seconds_since(start)
+    figures = f"{writes} writes in {seconds:.1f} s"
+    # The delay reaches half a second at the eighth write.
+    if writes > 8 + 2 * seconds or len(client.states) > 1:
+        raise Failure(f"{figures}; {client.states}")
+    return figures
 
 
 def take_lock(client, path):
@@ -206,9 +289,8 @@ def bulk_reader_delays_nobody(site):
     watcher = site.client(Kazoo, route)
     event_times = []
     watcher.zk.get(watched_path, lambda _event: event_times.append(time.monotonic()))
-    holder_front = site.relay(route.front.target)
-    holder = site.connect(Kazoo, [holder_front.address])
-    take_lock(holder, f"{directory}/lock")
+    holder = site.writer(route)
+    take_lock(holder, f"/{site.name}/lock")
 
     route.links[site.own_cell].throttle(BULK_BYTES_PER_SECOND)
     bulk_start = time.monotonic()
@@ -216,7 +298,7 @@ def bulk_reader_delays_nobody(site):
     time.sleep(1)
     start = time.monotonic()
     admin.set(watched_path, b"changed")
-    holder_front.cut()
+    route.writer_front.cut()
     timeout = 3 * BULK_NODES * BULK_NODE_BYTES / BULK_BYTES_PER_SECOND
     if not wait_until(lambda: "CONNECTED" in holder.states_since(start), timeout):
         raise Failure(f"no reconnect within {timeout:.0f} s")
@@ -239,47 +321,25 @@ def bulk_reader_delays_nobody(site):
     return figures
 
 
-def one_holder_across_local_cells(site, second_local_cell):
-    """A holder of a lock in /zk/local resumes only at a gateway with the same local cell."""
-    path = f"{site.path('local')}/lock"
-    first = site.route("nyc", local_cell="nyc")
-    second = site.route("nyc", local_cell=second_local_cell)
-    holder = site.client(Kazoo, first, second)
-    take_lock(holder, path)
-    contender = site.client(Kazoo, second)
-
-    start = time.monotonic()
-    first.gateway.kill()
-    prepare("the holder is disconnected", lambda: holder.states_since(start))
-    contender_is_holder = contend(site, contender, path)
-    expect_one_holder(holder, contender, contender_is_holder, 1.5 * SESSION_TIMEOUT)
-    if second_local_cell == "nyc":
-        if not holder.is_connected_with_first_session():
-            raise Failure(f"the holder has not resumed, and is {describe_holder(holder)}")
-    elif not contender_is_holder.is_set():
-        raise Failure("the second client has not acquired the free lock")
-    return f"one holder; the first is {describe_holder(holder)}"
-
-
 def one_holder_after_restore(site):
     """A holder does not resume on a server that was restored from files older than its lock."""
-    directory = site.path(site.own_cell)
+    directory = f"/{site.name}"
     admin = site.admin(site.own_cell)
     route = site.route(site.own_cell)
-    holder = site.client(Kazoo, route)
+    holder = site.writer(route)
     # The copy must contain the holder's session.
     holder.own(f"{directory}/owned")
     sites.copy_server_files(site.own_cell)
     # A server refuses a client only until its own zxid has caught up.
     for _ in range(1000):
-        admin.zk.set(directory, b"")
+        admin.zk.set(site.path(site.own_cell), b"")
     admin.close()
     take_lock(holder, f"{directory}/lock")
 
     sites.restart_server_from_copy(site.own_cell)
     # This waits until the server is up.
     site.admin(site.own_cell)
-    contender = site.client(Kazoo, route)
+    contender = site.writer(route)
     contender_is_holder = contend(site, contender, f"{directory}/lock")
     if not contender_is_holder.wait(3 * SESSION_TIMEOUT):
         raise Failure("the second client has not acquired the free lock")
@@ -289,31 +349,21 @@ def one_holder_after_restore(site):
 
 def locked_out_holder_loses_lock(site):
     """The lock of a client that cannot resume at any of three gateways is freed within three session timeouts."""
-    path = f"{site.path('nyc')}/lock"
     contender = site.admin("nyc")
-    site.admin("sjc")
     routes = [site.route("nyc") for _ in range(3)]
-    holder = site.client(Kazoo, *routes)
-    take_lock(holder, path)
-    if not site.is_direct:
-        holder.own(f"{site.path('sjc')}/owned")
-    contender_is_holder = contend(site, contender, path)
+    holder = site.writer(*routes)
+    take_lock(holder, f"/{site.name}/lock")
+    contender_is_holder = contend(site, contender, f"{site.path('nyc')}/lock")
 
-    # Only the holder's own cell can lock out a direct client.
-    hanging_cell = "nyc" if site.is_direct else "sjc"
     for route in routes:
-        route.links[hanging_cell].hang_new_connections()
+        route.links["nyc"].hang_new_connections()
     start = time.monotonic()
-    routes[0].front.cut()
-    if contender_is_holder.wait(3 * SESSION_TIMEOUT):
-        freed = seconds_since(start)
-        expect_one_holder(holder, contender, contender_is_holder, SESSION_TIMEOUT / 2)
-        return f"freed after {freed:.1f} s; the first holder is {describe_holder(holder)}"
-    # A gateway may also resume the session on an old connection to sjc. Then the holder is not locked out.
-    is_stable = not holder.states_since(time.monotonic() - 2 * SESSION_TIMEOUT)
-    if is_stable and holder.is_connected_with_first_session():
-        return "the holder has resumed, and keeps its lock"
-    raise Failure(f"still held after {3 * SESSION_TIMEOUT} s; the holder is {describe_holder(holder)}")
+    routes[0].writer_front.cut()
+    if not contender_is_holder.wait(3 * SESSION_TIMEOUT):
+        raise Failure(f"still held after {3 * SESSION_TIMEOUT} s; the holder is {describe_holder(holder)}")
+    freed = seconds_since(start)
+    expect_one_holder(holder, contender, contender_is_holder, SESSION_TIMEOUT / 2)
+    return f"freed after {freed:.1f} s; the first holder is {describe_holder(holder)}"
 
 
 def wildcard_lists_healthy_cells(site):
@@ -334,7 +384,7 @@ def wildcard_lists_healthy_cells(site):
     if site.is_direct:
         options = ["--config", site.write_config(cells), "--local-cell", "c000"]
     else:
-        _, address = site.start_gateway(cells, "c000")
+        _, address, _ = site.start_gateway(cells, "c000")
         options = ["--server", address]
 
     def listed_cells(name):
@@ -371,15 +421,22 @@ CACHE_SETS = {
     "Curator-before": (Curator, "before"),
     "Curator-during": (Curator, "during"),
 }
-LOCAL_CELLS = {"same": ("nyc",), "different": ("sjc",)}
+WRITE_ERRORS = {
+    "Kazoo": (Kazoo, "NotReadOnlyCallError"),
+    "Curator": (Curator, "NotReadOnlyException"),
+    "zkCli": (ZkCli, "Not a read-only call"),
+}
 
 # Each scenario has its sides, and the name and the arguments of each variant.
 SCENARIOS = {
     watcher_moves: (BOTH_SIDES, WATCHERS),
     watcher_is_told: (BOTH_SIDES, WATCHERS),
     caches_recover: (BOTH_SIDES, CACHE_SETS),
+    caches_outlive_a_gateway: (("gateway",), {"Kazoo": (Kazoo,), "Curator": (Curator,), "zkCli": (ZkCli,)}),
+    caches_on_a_missing_path: (BOTH_SIDES, {"Kazoo": (Kazoo,), "Curator": (Curator,)}),
+    writes_fail_at_once: (("gateway",), WRITE_ERRORS),
+    retries_are_slowed: (("gateway",), {"PersistentNode": ()}),
     bulk_reader_delays_nobody: (BOTH_SIDES, {"Kazoo": ()}),
-    one_holder_across_local_cells: (("gateway",), LOCAL_CELLS),
     one_holder_after_restore: (BOTH_SIDES, {"Kazoo": ()}),
     locked_out_holder_loses_lock: (BOTH_SIDES, {"Kazoo": ()}),
     wildcard_lists_healthy_cells: (BOTH_SIDES, {"zk": ()}),

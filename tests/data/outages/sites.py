@@ -3,7 +3,8 @@
     through a gateway:  client -> front relay -> gateway -> one link relay for each cell -> server
     direct:             client -> front relay ------------> link relay of one cell -------> server
 
-Paths are the same in both cases, because a server stores the whole path, such as /zk/sjc/a.
+Readers use the read port. Their paths are the same in both cases, because a server stores the whole path, such as
+/zk/sjc/a. Writers use a cell port, or directly a chroot, so they call that node /a.
 """
 
 import contextlib
@@ -56,8 +57,10 @@ def prepare(what, condition):
 class Route:
     """One entry of a connect string: a gateway, or a direct connection to one cell."""
 
-    def __init__(self, front, links, gateway=None):
+    def __init__(self, cell, front, writer_front, links, gateway=None):
+        self.cell = cell
         self.front = front
+        self.writer_front = writer_front
         self.links = links
         self.gateway = gateway
 
@@ -88,35 +91,41 @@ class Site(contextlib.ExitStack):
         path.write_text(json.dumps(cells))
         return path
 
-    def start_gateway(self, cells, local_cell):
-        """Returns the process of a new gateway, and the address of its main port."""
-        config = self.write_config(cells)
-        command = [ZK, "--config", config, "--local-cell", local_cell, "gateway", "--port", "0", "--exit-with-parent"]
+    def start_gateway(self, cells, cell):
+        """Returns the process of a new gateway, the address of its read port, and the address of the port for `cell`."""
+        ports = ["--port", "0", "--port", f"{cell}=0"]
+        command = [ZK, "--config", self.write_config(cells), "--local-cell", cell, "gateway", *ports, "--exit-with-parent"]
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self.log, text=True, env=ZK_ENVIRONMENT)
         self.callback(process.wait)
         self.callback(process.kill)
-        words = process.stdout.readline().split()
-        if not words:
+        lines = [process.stdout.readline() for _ in range(2)]
+        if not all(lines):
             raise SetupError("the gateway has exited")
-        return process, words[-1]
+        read_port, cell_port = (line.split()[-1] for line in lines)
+        return process, read_port, cell_port
 
-    def route(self, cell, local_cell="nyc"):
-        """Returns a new route with its own relays. A direct route leads only to `cell`."""
+    def route(self, cell):
+        """Returns a new route with its own relays. Only the readers of a gateway reach other cells than `cell`."""
         links = {name: self.relay(server) for name, server in SERVERS.items()}
         if self.is_direct:
-            return Route(self.relay(links[cell].address), links)
+            return Route(cell, self.relay(links[cell].address), self.relay(links[cell].address), links)
         cells = {name: link.address for name, link in links.items()}
-        gateway, address = self.start_gateway(cells, local_cell)
-        return Route(self.relay(address), links, gateway)
+        gateway, read_port, cell_port = self.start_gateway(cells, cell)
+        return Route(cell, self.relay(read_port), self.relay(cell_port), links, gateway)
 
-    def connect(self, library, addresses):
-        client = library(",".join(addresses), self.log)
+    def connect(self, library, addresses, chroot=""):
+        client = library(",".join(addresses) + chroot, self.log)
         self.callback(client.close)
         prepare(f"{library.__name__} is connected", client.is_connected)
         return client
 
+    def writer(self, *routes):
+        """Returns a Kazoo client that can write, and is connected to the first of `routes`."""
+        chroot = f"/zk/{routes[0].cell}" if self.is_direct else ""
+        return self.connect(Kazoo, [route.writer_front.address for route in routes], chroot)
+
     def client(self, library, *routes):
-        """Returns a client that lists all `routes`, and is connected to the first."""
+        """Returns a reader that lists all `routes`, and is connected to the first."""
         # Curator shuffles its connect string.
         for route in routes[1:]:
             route.front.refuse()
