@@ -69,6 +69,7 @@ groups:
         annotations:
           summary: "Clients of {{ $labels.instance }} read stale data of {{ $labels.cell }}."
 
+      # The read port delays repeated writes by 0.5 s, so a client that keeps writing there can cause this, too.
       - alert: ZkcellsSlowRequests
         expr: >-
           histogram_quantile(0.99,
@@ -115,10 +116,3 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within a week; its log shows failed reloads."
-
-      - alert: ZkcellsUnmovableSessions
-        expr: zkcells_gateway_unmovable_sessions > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "A restart of {{ $labels.instance }} would expire sessions; run zk doctor --gateway."

@@ -93,7 +93,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.namespace
           ports:
-            - { name: zookeeper, containerPort: 2181 }
+            - { name: read, containerPort: 2181 }
             - { name: nyc, containerPort: 2182 }
             - { name: sjc, containerPort: 2183 }
             - { name: https, containerPort: 8443 }
@@ -141,8 +141,9 @@ metadata:
 spec:
   selector:
     app.kubernetes.io/name: zkcells
+  # The read port, and the gateway_port of each cell, for writes and locks.
   ports:
-    - { name: zookeeper, port: 2181, targetPort: zookeeper }
+    - { name: read, port: 2181, targetPort: read }
     - { name: nyc, port: 2182, targetPort: nyc }
     - { name: sjc, port: 2183, targetPort: sjc }
     - { name: https, port: 443, targetPort: https }
