@@ -170,7 +170,7 @@ async fn zk_names_the_cell_port_of_a_gateway_with_tls() {
     command.args(["--server", &read, "--tls-ca"]).arg(pki.file("site.pem"));
     let output = command.args(["touch", "/zk/nyc/a"]).output().await.unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
-    assert!(errors.contains(&format!("use --server {cell}, where")), "{errors}");
+    assert!(errors.contains(&format!("use --server {cell}, and leave out")), "{errors}");
 }
 
 #[tokio::test]

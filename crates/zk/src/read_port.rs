@@ -4,11 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use zkcells::conn::plumbing::{Reply, Request};
-use zkcells::unstable::servers::{ProbedServer, Servers};
+use zkcells::unstable::servers::Servers;
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Hosts, Pending, Tls, ZkPath};
 use zkcells_wire::rules::is_gateway_session;
 
@@ -71,36 +70,32 @@ impl Shared {
     /// Returns where to write `path`. `None` if its cell or the gateway's ports are unknown.
     async fn advice(&self, path: &ZkPath) -> Option<String> {
         // Only the gateway knows its local cell.
-        let cell = Cells::cell_of(&self.hosts.on_servers(path)).ok().filter(|it| !it.is_local())?;
+        let path = self.hosts.on_servers(path);
+        let cell = Cells::cell_of(&path).ok().filter(|it| !it.is_local())?;
         let (machine, conf) = self.conf.get_or_init(|| self.ask_any()).await.as_ref()?;
         let key = format!("cellPort.{cell}=");
         Some(match conf.lines().find_map(|line| line.strip_prefix(&key)?.parse::<u16>().ok()) {
             Some(port) => {
-                format!("to write to {cell}, use --server {machine}:{port}, where / is /zk/{cell}")
+                format!(
+                    "to write to {cell}, use --server {machine}:{port}, and leave out /zk/{cell} in paths"
+                )
             }
-            None => format!("{cell} has no gateway_port there, so write to it without the gateway"),
+            None => format!("{cell} has no cell port there, so write to it without the gateway"),
         })
     }
 
     async fn ask_any(&self) -> Option<(String, String)> {
         let servers = Servers::new(&self.hosts, self.tls.clone()).list(CONF_TIMEOUT).await.ok()?;
         for server in servers.into_iter().filter_map(|(_, server)| server.ok()) {
-            if let Ok(Some(conf)) = timeout(CONF_TIMEOUT, ask_conf(&server)).await {
+            // A gateway that does not serve replies with a sentence.
+            if let Ok(Ok(conf)) = timeout(CONF_TIMEOUT, server.ask("conf", MAX_CONF)).await
+                && conf.contains('=')
+            {
                 return Some((server.host().rsplit_once(':')?.0.into(), conf));
             }
         }
         None
     }
-}
-
-/// Returns the reply to `conf`, unless the gateway does not serve.
-async fn ask_conf(server: &ProbedServer) -> Option<String> {
-    let mut stream = server.connect().await.ok()?;
-    stream.write_all(b"conf").await.ok()?;
-    stream.flush().await.ok()?;
-    let mut conf = String::new();
-    stream.take(MAX_CONF).read_to_string(&mut conf).await.ok()?;
-    conf.contains('=').then_some(conf)
 }
 
 impl fmt::Display for ReadPortAdvice {

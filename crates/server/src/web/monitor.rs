@@ -14,7 +14,6 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -250,13 +249,7 @@ impl PollTarget {
                     .unwrap_or_default())
             }
             PollTarget::Server(server) => {
-                let mut stream = server.connect().await.map_err(|err| server.explain(&err))?;
-                let mut reply = Vec::new();
-                // Servers close in many ways. Only the reply counts.
-                let _ = stream.write_all(b"srvr").await;
-                let _ = stream.flush().await;
-                let _ = stream.take(4096).read_to_end(&mut reply).await;
-                Ok(String::from_utf8_lossy(&reply).into_owned())
+                server.ask("srvr", 4096).await.map_err(|err| server.explain(&err))
             }
         }
     }

@@ -254,6 +254,18 @@ impl ProbedServer {
     pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
+
+    /// Sends a four-letter command, and returns up to `limit` bytes of the reply. It has no deadline of its own.
+    pub async fn ask(&self, word: &str, limit: u64) -> io::Result<String> {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let mut stream = self.connect().await?;
+        let mut reply = Vec::new();
+        // Servers close in many ways. Only the reply counts.
+        let _ = stream.write_all(word.as_bytes()).await;
+        let _ = stream.flush().await;
+        let _ = stream.take(limit).read_to_end(&mut reply).await;
+        Ok(String::from_utf8_lossy(&reply).into_owned())
+    }
 }
 
 /// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
