@@ -31,7 +31,7 @@ impl Scope {
     ///
     /// If a root is the top of a live ensemble, comparisons, copies and backups also leave out `/zookeeper` and
     /// `/zkcells`, and `/keeper` on ClickHouse Keeper. Below a chroot, they leave out only a `/zkcells` with the
-    /// records of a gateway or of a replicated cell.
+    /// records of a replicated cell.
     pub fn new(roots: impl IntoIterator<Item = ZkPath>) -> Self {
         let mut roots: Vec<_> = roots.into_iter().collect();
         roots.sort_unstable_by(depth_first);

@@ -231,12 +231,9 @@ pub fn is_mount(path: &ZkPath) -> bool {
     path.parent().is_none_or(|parent| parent == Cells::PREFIX)
 }
 
-/// Whether `dir` has the records of a gateway or of a replicated cell, which keep them below their chroot.
+/// Whether `dir` has the records of a replicated cell, which keeps them below its chroot.
 async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool> {
     let Some(children) = if_visible(conn.children(dir).await)? else { return Ok(false) };
-    if children.names.iter().any(|name| name == "sessions") {
-        return Ok(true);
-    }
     let mut reads = Vec::new();
     for name in &children.names {
         reads.extend(["writes", "applied"].map(|it| Read::Exists(dir.child(name).child(it))));

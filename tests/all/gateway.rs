@@ -182,6 +182,22 @@ async fn a_tree_watch_that_cannot_be_restored_ends() {
 }
 
 #[tokio::test]
+async fn calls_continue_when_the_cell_of_an_unresolved_create_is_back() {
+    let (gateway, proxy, _direct, root) = rig().await;
+    let (conn, front) = impatient_client(&gateway).await;
+    let path = format!("/zk/nyc{root}/a");
+    proxy.down();
+    let outage = async {
+        // The create, and the read that checks its outcome.
+        until("the failures", || async { failures(&front) >= 2 }).await;
+        proxy.accept();
+    };
+    // Its outcome does not matter.
+    let _ = tokio::join!(conn.create(&path, "", Mode::Persistent), outage);
+    until("a reply", || async { conn.exists(&path).await.is_ok() }).await;
+}
+
+#[tokio::test]
 async fn calls_continue_after_the_reply_to_a_rejected_write_is_lost() {
     let (gateway, _proxy, _direct, root) = rig().await;
     let front = FaultProxy::start(&gateway.address().to_string()).await.unwrap();

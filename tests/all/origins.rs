@@ -14,7 +14,7 @@ use zkcells_server::{Gateway, Server};
 use crate::support::command::Workdir;
 
 const TREE: &str = r#"{"/cfg/kafka/hosts": "k", "/cfg/zookeeper/config": "z", "/cfg/zkcells/hosts": "c",
-    "/served/zkcells/sessions": "", "/replica/zkcells/g/applied": "", "/foreign/a": "", "/empty": ""}"#;
+    "/served/zkcells/g/writes": "", "/replica/zkcells/g/applied": "", "/foreign/a": "", "/empty": ""}"#;
 
 /// A server with `TREE`, and a gateway to it. The cell `nyc` is its chroot `/cfg`, and `all` is all of it.
 struct Site {

@@ -196,10 +196,6 @@ impl Resolver<'_> {
     /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
     async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool> {
         let parent = parent_of(path);
-        // At a gateway, `/zk` belongs to no cell, and its stat never changes.
-        if parent == "/zk" {
-            return Ok(false);
-        }
         let stat = self.nodes.stat(&parent).await?;
         Ok(stat.is_some_and(|stat| stat.pzxid <= self.zxid_before && stat.sequences_left() > 0))
     }

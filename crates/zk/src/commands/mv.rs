@@ -237,7 +237,7 @@ impl Moves<'_> {
                 planner.note("one transaction".into());
             }
             match planner.execute(context).await {
-                // The cell has a lower limit than the default, or is behind a gateway.
+                // The cell has a lower limit than the default, or the paths are routed to different cells.
                 Err(Stop::Failed(err))
                     if is_atomic
                         && matches!(err.kind(), ErrorKind::TooLarge | ErrorKind::CrossCell) =>

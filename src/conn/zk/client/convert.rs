@@ -62,8 +62,8 @@ pub(super) fn error(err: zk::Error) -> Error {
         E::BadArguments(why) => {
             return Error::from(ErrorKind::BadArguments).with_detail((*why).to_string());
         }
-        // -7 and -122: the server lost its quorum while it handled the request. -4 and -1: a gateway
-        // has lost the cell.
+        // -7 and -122: the server lost its quorum while it handled the request. -4: a gateway
+        // has lost the cell. -1: an internal error of the server, which leaves the outcome unknown.
         E::ConnectionLoss
         | E::Custom(_)
         | E::SessionExpired
