@@ -202,11 +202,14 @@ impl WatchedCell {
             };
             let moved = moved_to(&source.uncached, &name);
             let mut findings = findings.lock();
-            findings.moved = moved.or(findings.moved.take());
+            let has_moved = moved.is_some() && moved != findings.moved;
+            if has_moved {
+                findings.moved = moved;
+            }
             if root != RootProbe::Answered {
                 findings.next_read = Some(Moment::after(RETRY_INTERVAL));
             }
-            if std::mem::replace(&mut findings.root, root) != root {
+            if std::mem::replace(&mut findings.root, root) != root || has_moved {
                 changed.send_replace(());
             }
         });
