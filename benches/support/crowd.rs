@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::load::{Failure, field, framed, handshake, payload, request, success, text};
 
-/// How often clients ping. A gateway disconnects a client that it has sent nothing for half its timeout.
+/// How often clients ping. A gateway disconnects a client that is silent for its session timeout.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The time limit for a reply.

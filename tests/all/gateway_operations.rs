@@ -141,7 +141,7 @@ async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
     let (_server, proxy, _direct) = cell().await;
     let options = gateway_to(whole(&proxy.addr())).with_cache(CacheOptions::default());
     let running = Running::start(options).await;
-    let mut client = RawClient::connect(&running.read_port).await;
+    let mut client = RawClient::connect_with_timeout(&running.read_port, LIMIT / 5).await;
     proxy.down();
     running.until_isro("null").await;
     for word in ["srvr", "stat", "mntr"] {
@@ -155,6 +155,18 @@ async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
     assert_eq!(client.reply().await, None);
     let refusal = RawClient::handshake(&running.read_port, &client.session).await.err();
     assert_eq!(refusal, Some(Refusal::Closed));
+}
+
+/// Kazoo 2.11 would stay suspended forever, because servers close the connection of a client that is ahead of them.
+#[tokio::test]
+async fn a_session_of_the_read_port_expires_on_a_cell_port() {
+    let running = Running::start(gateway_to(json!("memory:"))).await;
+    let mut reader = RawClient::connect(&running.read_port).await;
+    reader.call(get("/zk")).await.unwrap();
+    let refusal = RawClient::handshake(&running.cell_port, &reader.session).await.err();
+    assert_eq!(refusal, Some(Refusal::Expired));
+    reader.session.session_id = 0;
+    RawClient::handshake(&running.cell_port, &reader.session).await.unwrap();
 }
 
 #[tokio::test]

@@ -82,7 +82,7 @@ async fn a_write_is_not_repeated_if_its_session_may_be_upgraded() {
     );
     let (_gateway, cell_port) = gateway(server.connect_string()).await;
     assert_eq!(
-        set_after_loss(cell_port, Mode::EphemeralSequential).await,
+        set_after_loss(cell_port, Mode::PersistentSequential).await,
         Err(ErrorKind::OutcomeUnknown)
     );
 }

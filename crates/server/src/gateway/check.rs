@@ -83,8 +83,8 @@ pub(super) async fn check_admission(cells: &Cells, cell: &CellName) -> Option<Er
     read_anonymously(&config, own).await.ok()?;
     read_anonymously(&config, none).await.err().filter(|it| it.kind() == ErrorKind::AuthFailed)?;
     Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
-        "its servers admit only clients with a certificate, but this gateway lends its own to \
-             anyone; demand one with --listen-cert and --client-ca",
+        "its servers admit only clients with a certificate, but this gateway presents its own \
+         certificate for every client; require client certificates with --listen-cert and --client-ca",
     ))
 }
 

@@ -131,11 +131,7 @@ impl Gateway {
             gateway.tasks.push(tokio::spawn(tls.watch()).abort_handle());
         }
         // A client that comes earlier would be refused, because no cell is up.
-        let deadline = Moment::after(START_TIMEOUT);
-        while !core.upstreams().iter().all(|upstream| upstream.is_started()) && !deadline.is_past()
-        {
-            sleep(POLL_INTERVAL).await;
-        }
+        wait_until(START_TIMEOUT, || core.upstreams().iter().all(|it| it.is_started())).await;
         gateway.ports.get_mut().configure(core.cells())?;
         Ok(gateway)
     }

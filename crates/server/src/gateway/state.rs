@@ -240,7 +240,7 @@ impl Core {
         let cells = self.cells.lock();
         let mut health = Health::Down;
         for upstream in cells.1.values().map(RunningCell::upstream) {
-            if upstream.is_up() {
+            if upstream.is_healthy(now) {
                 return Health::Serving;
             }
             if upstream.shared.has_stale_cache(now) || upstream.is_read_only() {
@@ -262,7 +262,7 @@ impl Core {
             PortKind::Read => self.health(Moment::now()),
             // A cell port has no cache.
             PortKind::Cell(cell) => match self.upstream(cell.as_str()) {
-                Some(upstream) if upstream.is_up() => Health::Serving,
+                Some(upstream) if upstream.is_healthy(Moment::now()) => Health::Serving,
                 Some(upstream) if upstream.is_read_only() => Health::ReadOnly,
                 _ => Health::Down,
             },

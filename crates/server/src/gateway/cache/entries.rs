@@ -522,9 +522,16 @@ impl LinkCache {
         watches.into_iter().collect()
     }
 
-    /// Drops all nodes and all watches, and makes all clients reconnect. They may have seen what the cell has lost.
+    /// Makes all clients reconnect, because they may have seen what the cell has lost.
+    pub(crate) fn reset_clients(&self) {
+        self.subscribers.values().for_each(|it| it.peer.post(Mail::Reset(it.route)));
+    }
+
+    /// Drops all nodes and all watches. The clients that had watches must reconnect.
     pub(crate) fn clear(&mut self) {
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::HistoryLost(it.route)));
+        for (key, _) in self.watch_counts() {
+            self.post(key, Mail::Reset);
+        }
         self.watches = WatchTable::default();
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.by_age.clear();

@@ -56,8 +56,8 @@ pub(crate) enum Mail {
     Found { found: ReadResult, bytes: usize },
     /// The reply to the oldest forwarded request.
     Reply(SharedReply),
-    /// The cell of this route may have been wiped or restored. The client's watches on its shared link are gone.
-    HistoryLost(usize),
+    /// The client must reconnect before it reads more of this route's cell. Its watches on the shared link are gone.
+    Reset(usize),
     /// The shared link of this route has broken. Requests in flight there get no reply.
     LinkDown(usize),
     /// The cell of this route has recovered, with this history.

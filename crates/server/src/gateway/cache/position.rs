@@ -79,6 +79,11 @@ impl ClientPosition {
     const TAG_SHIFT: u32 = 44;
     const ZXID_MASK: i64 = (1 << Self::TAG_SHIFT) - 1;
 
+    /// Whether `zxid` comes from a read port.
+    pub(crate) fn is_header(zxid: i64) -> bool {
+        zxid >= Self::MARK
+    }
+
     /// Returns the default position for a zxid that no gateway made, such as 0 or the zxid of an event.
     pub(crate) fn decode(header: i64) -> ClientPosition {
         let fields = header.saturating_sub(Self::MARK).max(0);

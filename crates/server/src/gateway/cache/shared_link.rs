@@ -74,8 +74,8 @@ pub(crate) struct SharedLinkStatus {
 pub(crate) enum Continuity {
     /// It has set the watches of the last one again. These events were missed, each with its zxid.
     Restored(Vec<(i64, WatchEvent)>),
-    /// There was none, so nothing is cached or watched.
-    First,
+    /// There was no earlier link, or it broke too long ago to restore its watches.
+    Fresh,
     /// The cell may have another history now.
     Broken,
 }
@@ -553,6 +553,7 @@ impl SharedLink {
         let mut state = self.state.lock();
         if self.status().phase != Phase::Enforcing {
             if self.status.lock().tag.take().is_some() {
+                state.cache.reset_clients();
                 state.cache.clear();
             }
             self.set_status(Phase::Enforcing, now);
@@ -578,10 +579,10 @@ impl SharedLink {
                     }
                 }
             }
-            Continuity::First => {}
+            Continuity::Fresh => state.cache.clear(),
             Continuity::Broken => {
                 state.last_transaction = 0;
-                state.refreshes.paths.clear();
+                state.cache.reset_clients();
                 state.cache.clear();
             }
         }

@@ -108,8 +108,6 @@ pub(crate) struct Auditor {
     /// Where the cell is on its servers, if requests have the paths of the servers.
     mount: Option<Arc<Mount>>,
     in_flight: VecDeque<SentWrite>,
-    /// Whether the client has sent a SASL message since the server was last asked for its identities.
-    has_new_sasl: bool,
 }
 
 /// Returns the operations of `request`, or `request` itself.
@@ -155,7 +153,6 @@ impl Auditor {
             cell: None,
             mount: None,
             in_flight: VecDeque::new(),
-            has_new_sasl: false,
         }))
     }
 
@@ -196,35 +193,18 @@ impl Auditor {
                 let is_name = scheme.chars().all(|c| c.is_ascii_alphanumeric());
                 self.add_claim(&format!("{}:***", if is_name { scheme } else { "***" }));
             }
-            Request::Sasl { .. } => {
-                if !self.identities.iter().any(|it| it.starts_with("sasl:")) {
-                    self.add_identity(UNNAMED_SASL);
-                }
-                self.has_new_sasl = true;
+            Request::Sasl { .. } if !self.identities.iter().any(|it| it.starts_with("sasl:")) => {
+                self.add_identity(UNNAMED_SASL);
             }
             _ => {}
         }
     }
 
-    /// Whether the server should be asked for the client's SASL identity before `request`.
-    pub(crate) fn needs_who_am_i(&mut self, request: &Request) -> bool {
-        request.is_transaction() && std::mem::take(&mut self.has_new_sasl)
-    }
-
-    /// Takes the client's SASL identity from the reply to a `whoAmI`.
-    pub(crate) fn on_who_am_i(&mut self, reply: &RawReply) {
-        let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) else { return };
-        let user = identities.into_iter().find(|identity| identity.scheme == "sasl");
-        let Some(at) = self.identities.iter().position(|it| it == UNNAMED_SASL) else { return };
-        // A connection has one SASL identity. It keeps its position, by which writes in flight refer to it.
-        let name = user.map(|user| shortened(&format!("sasl:{}", user.user.unwrap_or_default())));
-        if name.is_none() {
-            self.in_flight
-                .iter_mut()
-                .filter(|it| it.identities > at)
-                .for_each(|it| it.identities -= 1);
+    /// Notes the `user` that the server has named for the client's SASL exchange; `None` if that has failed.
+    pub(crate) fn name_sasl_user(&mut self, user: Option<&str>) {
+        if let Some(at) = self.identities.iter().position(|it| it == UNNAMED_SASL) {
+            self.identities.splice(at..=at, user.map(|user| shortened(&format!("sasl:{user}"))));
         }
-        self.identities.splice(at..=at, name);
     }
 
     /// Returns the path in the tree of all cells for a path on the servers.

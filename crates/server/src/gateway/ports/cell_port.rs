@@ -10,16 +10,20 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, BytesMut};
 use zkcells::Moment;
+use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists};
-use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, raw, xid};
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, ErrorCode, OpCode, Request, Response, raw, xid,
+};
 
 use super::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use super::meter::Meter;
 use super::relay::{Incoming, Relay};
-use super::translation::Translation;
+use super::translation::{SaslIdentity, Translation};
 use super::watch_change::WatchChange;
 use crate::gateway::cache::entries::hash_of;
 use crate::gateway::cache::peer::{Peer, SessionKind};
+use crate::gateway::cache::position::ClientPosition;
 use crate::gateway::observe::auditor::{Auditor, Receipt};
 use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::Upstream;
@@ -80,9 +84,20 @@ pub(super) async fn serve(
     core: Arc<Core>,
     upstream: Arc<Upstream>,
     peer: Arc<Peer>,
-    socket: Socket<ClientStream>,
-    request: ConnectRequest,
+    mut socket: Socket<ClientStream>,
+    mut request: ConnectRequest,
 ) {
+    // The client comes from a read port. Servers would refuse its zxid forever, and never report an expiry.
+    if is_gateway_session(request.session_id) {
+        let reason = "its session is from a read port; do not mix read ports and cell ports in a connect string";
+        core.refuse(peer.address, reason);
+        socket.put(&ConnectResponse::expired(&request).encode());
+        return Box::pin(socket.close()).await;
+    }
+    // After that expiry, some clients keep the zxid for their next session.
+    if ClientPosition::is_header(request.last_zxid_seen) {
+        request.last_zxid_seen = 0;
+    }
     *peer.kind.lock() = SessionKind::CellPort;
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Moment::after(DIAL_TIMEOUT);
@@ -115,7 +130,7 @@ pub(super) async fn serve(
     }
     let mut connection = CellPortConnection {
         translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
-        relay: Relay::new(&upstream).with_auditor(auditor, link.has_who_am_i),
+        relay: Relay::new(&upstream, auditor),
         has_who_am_i: link.has_who_am_i,
         link: LinkEnd::new(link, permit),
         output: BytesMut::new(),
@@ -230,7 +245,7 @@ impl CellPortConnection {
                     self.watches.change(path, (list.kinds(), Kinds::NONE));
                 }
             }
-            if self.has_who_am_i && self.translation.needs_sasl_identity(&request) {
+            if self.needs_sasl_identity(&request) {
                 self.relay.send(Request::WhoAmI {}, Vec::new(), PortPurpose::Identify, now);
                 self.waiting = Some(Box::new((request, purpose)));
             } else {
@@ -242,9 +257,31 @@ impl CellPortConnection {
         Ok(has_read || count > 0)
     }
 
+    /// Whether `request` must wait until the server has named the client's SASL identity, for the audit log or an ACL.
+    fn needs_sasl_identity(&self, request: &Request) -> bool {
+        request.is_transaction()
+            && self.has_who_am_i
+            && self.translation.sasl == SaslIdentity::Unknown
+            && (self.relay.auditor.is_some() || self.translation.upstream.has_certificate())
+    }
+
     fn send(&mut self, mut request: Request, purpose: PortPurpose, now: Moment) {
+        self.warn_of_prefix(&request);
         let paths = self.translation.outbound(&mut request);
         self.relay.send(request, paths, purpose, now);
+    }
+
+    /// Logs a write with a path of the read port. A lock there would not exclude the clients that leave the prefix out.
+    fn warn_of_prefix(&self, request: &Request) {
+        let upstream = &self.translation.upstream;
+        if request.is_transaction()
+            && request.path().is_some_and(|path| upstream.in_tree.split(path).is_some())
+        {
+            let (client, root) = (self.peer.address.ip(), upstream.in_tree.root());
+            upstream.warn(format_args!(
+                "{client} writes with a path of the read port; on the cell port, leave out {root}"
+            ));
+        }
     }
 
     fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {
@@ -268,7 +305,17 @@ impl CellPortConnection {
                     self.receipts.extend(sent.receipt);
                 }
                 PortPurpose::Identify => {
-                    self.translation.on_who_am_i(&reply);
+                    if let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) {
+                        let user = identities
+                            .into_iter()
+                            .find(|it| it.scheme == "sasl")
+                            .and_then(|it| it.user);
+                        if let Some(auditor) = &mut self.relay.auditor {
+                            auditor.name_sasl_user(user.as_deref());
+                        }
+                        self.translation.sasl =
+                            user.map_or(SaslIdentity::None, SaslIdentity::Known);
+                    }
                     if let Some((request, purpose)) = self.waiting.take().map(|it| *it) {
                         self.send(request, purpose, Moment::now());
                     }

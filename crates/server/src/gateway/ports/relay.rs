@@ -22,9 +22,6 @@ pub(super) const MAX_IN_FLIGHT: usize = 1024;
 /// How many bytes of requests of one client may wait for replies. The last request may exceed the limit.
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 
-/// The xid of the `whoAmI` that the relay sends for the audit log. Other requests never have it.
-const OWN_XID: i32 = 0;
-
 /// The xid of the `exists` that sets the watch of the fence. It is among the first requests of a link.
 const FENCE_XID: i32 = i32::MAX;
 
@@ -39,8 +36,7 @@ pub(super) struct Relay<T> {
     in_flight: VecDeque<Sent<T>>,
     in_flight_bytes: usize,
     last_xid: i32,
-    auditor: Option<Box<Auditor>>,
-    has_who_am_i: bool,
+    pub(super) auditor: Option<Box<Auditor>>,
     guard: Guard,
 }
 
@@ -78,22 +74,16 @@ pub(super) enum Incoming<T> {
 }
 
 impl<T> Relay<T> {
-    pub(super) fn new(upstream: &Arc<Upstream>) -> Self {
+    pub(super) fn new(upstream: &Arc<Upstream>, auditor: Option<Box<Auditor>>) -> Self {
         Relay {
             output: BytesMut::new(),
             upstream: upstream.clone(),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_xid: 0,
-            auditor: None,
-            has_who_am_i: false,
+            auditor,
             guard: if upstream.guards_links() { Guard::Due } else { Guard::Done },
         }
-    }
-
-    /// Tells `auditor` of all writes. If the server `has_who_am_i`, it is asked for the client's SASL identity.
-    pub(super) fn with_auditor(self, auditor: Option<Box<Auditor>>, has_who_am_i: bool) -> Self {
-        Relay { auditor, has_who_am_i, ..self }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -189,10 +179,6 @@ impl<T> Relay<T> {
         let xid = next_xid(&mut self.last_xid, op);
         self.guard_before(op);
         let before = self.output.len();
-        if self.auditor.as_mut().is_some_and(|it| it.needs_who_am_i(&request)) && self.has_who_am_i
-        {
-            raw::put_request(&mut self.output, OWN_XID, &Request::WhoAmI {});
-        }
         if let Some(auditor) = &mut self.auditor {
             auditor.on_request(xid, &request, &paths);
         }
@@ -213,12 +199,6 @@ impl<T> Relay<T> {
         if let Some(event) = reply.event().map_err(io::Error::other)? {
             self.upstream.check_event(&event.path)?;
             return Ok(Some(Incoming::Event(reply.zxid, event)));
-        }
-        if reply.xid == OWN_XID {
-            if let Some(auditor) = &mut self.auditor {
-                auditor.on_who_am_i(&reply);
-            }
-            return Ok(None);
         }
         // Replies to `auth` and `sasl` overtake others.
         let index = self.in_flight.iter().position(|sent| sent.xid == reply.xid);

@@ -13,7 +13,8 @@ use crate::gateway::mount::{CONFIG, Mount};
 use crate::gateway::upstream::cell::Upstream;
 
 /// What the gateway knows about the identity that SASL has given a client. Only the server can name it.
-enum SaslIdentity {
+#[derive(PartialEq, Eq)]
+pub(super) enum SaslIdentity {
     None,
     Unknown,
     Known(String),
@@ -25,7 +26,7 @@ pub(super) struct Translation {
     pub(super) mount: Arc<Mount>,
     /// The `digest` identities of the client. `None` once it has an identity that the gateway cannot name.
     identities: Option<Vec<String>>,
-    sasl: SaslIdentity,
+    pub(super) sasl: SaslIdentity,
 }
 
 impl Translation {
@@ -108,21 +109,6 @@ impl Translation {
             Some(known) if known.contains(&id) => {}
             Some(known) if known.len() < max_count => known.push(id),
             _ => self.identities = None,
-        }
-    }
-
-    /// Whether `request` has an `auth` entry that stands for a SASL identity which the server has not named yet.
-    pub(super) fn needs_sasl_identity(&self, request: &Request) -> bool {
-        matches!(self.sasl, SaslIdentity::Unknown)
-            && self.upstream.has_certificate()
-            && has_auth_entry(request)
-    }
-
-    /// Takes the client's SASL identity from the `reply` to a `whoAmI`.
-    pub(super) fn on_who_am_i(&mut self, reply: &RawReply) {
-        if let Ok(Response::WhoAmI { identities }) = reply.decode(OpCode::WhoAmI) {
-            let user = identities.into_iter().find(|it| it.scheme == "sasl").and_then(|it| it.user);
-            self.sasl = user.map_or(SaslIdentity::None, SaslIdentity::Known);
         }
     }
 
@@ -249,18 +235,5 @@ impl Translation {
     /// Whether `path` is the node that clients must see as empty.
     pub(super) fn is_config(&self, path: &str) -> bool {
         path.ends_with("/config") && self.mount.to_server(path) == CONFIG
-    }
-}
-
-/// Whether an ACL in `request` has an `auth` entry.
-fn has_auth_entry(request: &Request) -> bool {
-    match request {
-        Request::Create { acl, .. }
-        | Request::Create2 { acl, .. }
-        | Request::CreateContainer { acl, .. }
-        | Request::CreateTtl { acl, .. }
-        | Request::SetAcl { acl, .. } => acl.iter().flatten().any(|entry| entry.scheme == "auth"),
-        Request::Multi { ops } => ops.0.iter().any(has_auth_entry),
-        _ => false,
     }
 }

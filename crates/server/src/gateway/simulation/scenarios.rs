@@ -490,6 +490,64 @@ mod outages {
     }
 
     #[test]
+    fn a_stale_read_does_not_hide_the_event_of_a_watch_that_could_not_be_restored() {
+        scenario(async |fleet| {
+            let watched = || vec!["/zk/sjc/a".to_string()];
+            let lenient = ConnectRequest { read_only: Some(true), ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &lenient).await;
+            client.call(watch("/zk/sjc/a")).await.unwrap();
+            change_a(fleet, SJC).await;
+            Raw::connect(fleet, 0).await.call(watch("/zk/sjc/b")).await.unwrap();
+            begin(fleet, Fault::LoseQuorum { cell: SJC }, T).await;
+            sleep(SECOND).await;
+            // The event is lost with the first connection.
+            let mut client = client.resume_watching(fleet, 0, watched()).await;
+            assert_eq!(data(client.call(get("/zk/sjc/b")).await), "0");
+            sleep(T).await;
+            let client = client.resume_watching(fleet, 0, watched()).await;
+            assert_eq!(client.events, [changed("/zk/sjc/a")]);
+        });
+    }
+
+    #[test]
+    fn a_read_fails_if_its_cell_is_so_slow_that_each_new_link_breaks() {
+        scenario(async |fleet| {
+            let patient = ConnectRequest { timeout: 40_000, ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &patient).await;
+            fleet.set_latency(gateway_host(0), SJC, Duration::from_millis(1600));
+            let reply = timeout(SECOND * 40, client.call(get("/zk/sjc/a"))).await;
+            assert_eq!(reply, Ok(Err(ErrorCode::CONNECTION_LOSS)));
+        });
+    }
+
+    #[test]
+    fn a_port_stays_healthy_while_its_shared_link_changes_servers() {
+        scenario(async |fleet| {
+            for cell in 0..CELLS.len() {
+                begin(fleet, Fault::LoseQuorum { cell }, T).await;
+            }
+            for is_serving in [true, false] {
+                sleep(SECOND * 3 / 2).await;
+                let health = fleet.gateway(0).core.health(zkcells::Moment::now());
+                assert_eq!(health == crate::four_letter_words::Health::Serving, is_serving);
+            }
+        });
+    }
+
+    #[test]
+    fn a_long_outage_disconnects_no_reader_that_was_idle() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call_all(&[get("/zk/sjc/a"), get("/zk/sjc/a")]).await;
+            begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 4).await;
+            for _ in 0..2 {
+                assert_eq!(client.time_to_disconnect().await, None);
+            }
+            assert_eq!(data(client.call(get("/zk/sjc/a")).await), "0");
+        });
+    }
+
+    #[test]
     fn a_cell_that_a_gateway_does_not_know_is_unavailable_and_not_empty() {
         let lacking = Configuration { missing: Some(LAX), ..Configuration::default() };
         with_gateways(&[Configuration::default(), lacking], async |fleet| {

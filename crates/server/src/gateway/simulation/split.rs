@@ -364,9 +364,9 @@ async fn suffer(run: Arc<Run>, mover: Arc<Process>, conn: Arc<MemoryConn>) {
 
 /// Returns whether the cell has moved, and the violations.
 async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
-    let sound = Configuration::default();
-    let first = Configuration { lacks_fence: !case.has_fence, ..sound };
-    let fleet = Fleet::start(&["/writes".into()], &[first, sound]).await;
+    let fenced = Configuration::default();
+    let first = Configuration { lacks_fence: !case.has_fence, ..fenced };
+    let fleet = Fleet::start(&["/writes".into()], &[first, fenced]).await;
     for gateway in (0..2).map(gateway_host) {
         [OLD, NEW].into_iter().for_each(|cell| fleet.set_latency(gateway, cell, millis(1..20)));
         (0..CLIENTS).for_each(|it| fleet.set_latency(gateway, client_host(it), millis(1..5)));

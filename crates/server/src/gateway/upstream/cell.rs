@@ -28,6 +28,9 @@ use crate::gateway::mount::Mount;
 use crate::limits::Limits;
 use crate::listener::log::Warnings;
 
+/// How long health checks pass, and handshakes are accepted, after a shared link has broken.
+const FAILOVER_TIME: Duration = Duration::from_secs(2);
+
 /// The settings and resources that all cells of a gateway share.
 pub(crate) struct GatewaySettings {
     pub(crate) cache: CacheOptions,
@@ -42,7 +45,7 @@ pub(crate) struct GatewaySettings {
     /// The number of links that belong to one client.
     pub(crate) dedicated: AtomicUsize,
     pub(crate) warnings: Warnings,
-    /// Returns the connections with which the HTTP API has written. A `zk split` is told of their sessions.
+    /// Returns the connections with which the HTTP API has written. A `zk split` gets a list of their sessions.
     pub(crate) http_writers: OnceLock<Box<dyn Fn() -> Vec<Arc<MetaConn>> + Send + Sync>>,
     /// The simulated process in which the gateway runs.
     #[cfg(test)]
@@ -271,6 +274,14 @@ impl Upstream {
 
     pub(crate) fn is_up(&self) -> bool {
         self.shared.status().down_since().is_none()
+    }
+
+    /// Whether the cell is up, or its shared link has broken so recently that it may just be changing servers.
+    pub(crate) fn is_healthy(&self, now: Moment) -> bool {
+        let status = self.shared.status();
+        let is_recent =
+            |since: Moment| status.phase == Phase::Stale && now < since.plus(FAILOVER_TIME);
+        status.down_since().is_none_or(is_recent)
     }
 
     /// Whether the first attempt to reach the cell is over.

@@ -117,9 +117,10 @@ impl ServerLink {
 
     /// Sends `request` on a link without other requests, and waits for the reply.
     pub(crate) async fn call(&mut self, request: &Request) -> io::Result<RawReply> {
-        raw::put_request(&mut self.socket.output, 1, request);
-        self.socket.flush().await?;
-        self.next_reply().await
+        self.call_all(std::slice::from_ref(request))
+            .await?
+            .pop()
+            .ok_or(io::ErrorKind::UnexpectedEof.into())
     }
 
     /// Like [`call`](Self::call), for several requests in one round trip.
@@ -130,20 +131,14 @@ impl ServerLink {
         self.socket.flush().await?;
         let mut replies = Vec::new();
         while replies.len() < requests.len() {
-            replies.push(self.next_reply().await?);
-        }
-        Ok(replies)
-    }
-
-    async fn next_reply(&mut self) -> io::Result<RawReply> {
-        loop {
             let frame = self.socket.frame(MAX_REPLY).await?;
             let reply = RawReply::split(frame).map_err(io::Error::other)?;
             match reply.event().map_err(io::Error::other)? {
                 Some(event) => self.events.push((reply.zxid, event)),
-                None => return Ok(reply),
+                None => replies.push(reply),
             }
         }
+        Ok(replies)
     }
 }
 

@@ -266,7 +266,14 @@ async fn prepare(
             (Lineage { session, anchor, tag }, has_same_anchor && !is_behind)
         }
     };
-    if is_same_tree {
+    // After a long outage, the watches are dropped and their clients reconnect. Otherwise, a `setWatches` that keeps
+    // failing would keep the cell down.
+    let is_late = upstream
+        .shared
+        .status()
+        .down_since()
+        .is_some_and(|it| it.elapsed() > upstream.settings.max_timeout);
+    if is_same_tree && !is_late {
         let watches = upstream.shared.with_cache(|cache| cache.armed_watches());
         let mut requests = watches.into_requests(known);
         // Nodes may change between the requests. All their events come before the reply to this one.
@@ -276,15 +283,16 @@ async fn prepare(
                 zxid = zxid.max((reply.code == ErrorCode::OK).then_some(reply.zxid)?);
             }
         }
-    } else if last.is_some() {
+    } else if last.is_some() && !is_same_tree {
         upstream.warn("it may have been restored or wiped, so its readers are disconnected");
     }
     let missed = std::mem::take(&mut link.events);
     missed.iter().try_for_each(|(_, event)| upstream.check_event(&event.path)).ok()?;
     let continuity = match last {
-        None => Continuity::First,
-        Some(_) if is_same_tree => Continuity::Restored(missed),
-        Some(_) => Continuity::Broken,
+        None => Continuity::Fresh,
+        Some(_) if !is_same_tree => Continuity::Broken,
+        Some(_) if is_late => Continuity::Fresh,
+        Some(_) => Continuity::Restored(missed),
     };
     Some(ReadyLink { link, zxid, lineage, continuity })
 }

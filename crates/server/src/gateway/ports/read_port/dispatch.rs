@@ -147,12 +147,12 @@ impl Dispatcher {
         route.has_synced |= step.is_sync();
         if !self.unwatched_cells.is_empty() && self.unwatched_cells.remove(route.upstream().name())
         {
-            route.harm = Harm::Deaf;
+            route.harm = Harm::WatchesLost;
         }
         let may_read_stale = need == Need::SharedLink
             && cx.client.accepts_stale()
             && route.upstream().shared.has_stale_cache(cx.clock.now);
-        let is_deaf = route.harm == Harm::Deaf && !may_read_stale;
+        let has_lost_watches = route.harm == Harm::WatchesLost && !may_read_stale;
         // A new dedicated session catches up by itself, but only the shared link can check the position of a client.
         let must_catch_up = !route.is_entered
             && !may_read_stale
@@ -160,9 +160,9 @@ impl Dispatcher {
             && need != Need::ReadOnlySession
             && !route.upstream().is_enforcing();
         let must_dial = need > Need::SharedLink && route.session.is_none();
-        if !is_idle && (is_deaf || must_catch_up || must_dial) {
+        if !is_idle && (has_lost_watches || must_catch_up || must_dial) {
             Ok(Next::Wait)
-        } else if is_deaf {
+        } else if has_lost_watches {
             self.fail(cx)
         } else if must_catch_up {
             self.catch_up(cx)
@@ -210,8 +210,8 @@ impl Dispatcher {
         if let Work::Watches(index, ..) | Work::Watch(index, ..) = step.work {
             let waited = cx.clock.now.duration_since(step.arrived);
             self.queue.pop();
-            cx.routes[index].harm = Harm::Deaf;
-            // The client has just been told, and has most likely come from another gateway.
+            cx.routes[index].harm = Harm::WatchesLost;
+            // The client has just been notified, and has most likely come from another gateway.
             cx.clock.leave_within((cx.client.timeout * 2 / 3).saturating_sub(waited));
             return Ok(Next::Continue);
         }
@@ -492,16 +492,15 @@ impl Dispatcher {
     }
 
     fn on_not_sent(&mut self, cx: &mut Context, why: &NotSent) -> Result<Next, Stop> {
-        let down_since = cx.routes[self.current].upstream().shared.status().down_since();
-        let since = down_since.unwrap_or(cx.clock.now);
-        let is_first = self.queue.in_flight == InFlight::Nothing;
-        match why {
-            NotSent::Down if is_first && self.has_given_up(cx, self.current, since) => {
-                self.fail(cx)
+        if matches!(why, NotSent::Down) && self.queue.in_flight == InFlight::Nothing {
+            let down_since = cx.routes[self.current].upstream().shared.status().down_since();
+            let since = *self.queue.first_outage.get_or_insert(down_since.unwrap_or(cx.clock.now));
+            if self.has_given_up(cx, self.current, since) {
+                return self.fail(cx);
             }
-            // Mail, or the time, makes the machine run again.
-            NotSent::Down | NotSent::MailFirst => Ok(Next::Wait),
         }
+        // Mail, or the time, makes the machine run again.
+        Ok(Next::Wait)
     }
 
     /// Answers the first step, a read, with the result of a fetch, of which `bytes` count for this client.
@@ -514,7 +513,7 @@ impl Dispatcher {
         let Some(Step { xid, work: Work::Request(request), .. }) = self.queue.pop() else { return };
         let route = &cx.routes[self.current];
         // A stale read must not claim the events of watches that could not be restored.
-        if route.harm != Harm::Deaf {
+        if route.harm != Harm::WatchesLost {
             cx.client.position.advance(route.tag, found.zxid);
         }
         let (body, stat) = match found.result {

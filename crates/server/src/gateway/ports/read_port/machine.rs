@@ -272,8 +272,8 @@ impl Machine {
             }
             Mail::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
             Mail::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
-            Mail::HistoryLost(index) => {
-                cx.routes[index].harm = Harm::Deaf;
+            Mail::Reset(index) => {
+                cx.routes[index].harm = Harm::WatchesLost;
                 cx.clock.leave_within(Duration::ZERO);
             }
             Mail::LinkDown(index) => {
@@ -434,7 +434,7 @@ impl Machine {
         self.hang_up(index);
         let cx = &mut self.cx;
         if has_watches {
-            cx.routes[index].harm = Harm::Deaf;
+            cx.routes[index].harm = Harm::WatchesLost;
             cx.clock.leave_within(Duration::ZERO);
         }
         for purpose in

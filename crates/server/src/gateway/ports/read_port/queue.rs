@@ -128,6 +128,9 @@ pub(super) struct Queue {
     steps: VecDeque<Step>,
     bytes: usize,
     pub(super) in_flight: InFlight,
+    /// The start of the first outage that the first step has met. Later outages do not restart the wait, because a
+    /// slow cell can break every new link.
+    pub(super) first_outage: Option<Moment>,
 }
 
 impl Queue {
@@ -183,6 +186,7 @@ impl Queue {
     pub(super) fn pop(&mut self) -> Option<Step> {
         let step = self.steps.pop_front()?;
         self.bytes -= step.bytes;
+        self.first_outage = None;
         self.in_flight = match self.in_flight {
             InFlight::Forwarded(count @ 2..) => InFlight::Forwarded(count - 1),
             _ => InFlight::Nothing,

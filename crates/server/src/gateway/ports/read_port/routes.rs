@@ -95,7 +95,7 @@ pub(super) enum Harm {
     /// No link could be opened. Further requests that need one fail at once.
     Refused,
     /// Watches are not set. The client must see nothing newer of the cell before it has set them again.
-    Deaf,
+    WatchesLost,
 }
 
 /// How one client reaches one cell.
@@ -173,7 +173,7 @@ impl Route {
             _ if upstream.is_enforcing() => Stage::Unauthenticated,
             _ => Stage::Open,
         };
-        let relay = Relay::new(&upstream);
+        let relay = Relay::new(&upstream, None);
         let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
         let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
         self.session = Some(Box::new(DedicatedSession::new(relay, stage, catch_up, timeout, now)));

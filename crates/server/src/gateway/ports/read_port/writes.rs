@@ -84,7 +84,9 @@ fn explain(client: &Client, write: &Request) -> String {
             format!("{} is replicated, so use zk, the library or the HTTP API", upstream.name())
         }
         Some(upstream) => match client.core.port_of(&upstream.config.name) {
-            Some(port) => format!("use port {port}, where / is /zk/{}", upstream.name()),
+            Some(port) => {
+                format!("use port {port}, and leave out /zk/{} in paths", upstream.name())
+            }
             None => format!("give {} a gateway_port in the configuration", upstream.name()),
         },
     };
