@@ -128,6 +128,8 @@ struct Session {
     /// The newest value that it has read of each node.
     seen: BTreeMap<Node, u64>,
     lock: Lock,
+    /// The history's number of the last request that could find or acquire the lock.
+    lock_request: u64,
     /// A value whose write has an unknown outcome.
     unknown_write: Option<u64>,
 }
@@ -197,6 +199,7 @@ impl Session {
             watches: paths.map(|path| (path, Watch::Dead)).collect(),
             seen: BTreeMap::new(),
             lock: Lock::Free,
+            lock_request: 0,
             unknown_write: None,
         }
     }
@@ -537,6 +540,10 @@ impl Client {
     }
 
     fn use_lock(&mut self, connection: &mut Connection, path: String) {
+        if self.session.lock != Lock::Held {
+            let number = self.history().next_number();
+            self.session.lock_request = number;
+        }
         match self.session.lock {
             Lock::Free => {
                 let acl = Some(Acl::open().into_iter().map(Into::into).collect());
@@ -552,7 +559,13 @@ impl Client {
                 self.note(format_args!("releases {path}"));
                 self.history().stop_holding(self.id);
                 self.session.lock = Lock::Unknown;
-                connection.send(Request::Delete { path, version: -1 }, Purpose::Release);
+                // After a restore, the node may be a rival's, so the client leaves it. Real recipes are safe,
+                // because their nodes have unique names.
+                let is_replaced =
+                    |cell| self.history().was_replaced(cell, self.session.lock_request);
+                if !self.role.port.is_some_and(is_replaced) {
+                    connection.send(Request::Delete { path, version: -1 }, Purpose::Release);
+                }
             }
             Lock::Held => self.last_success = Instant::now(),
         }

@@ -67,8 +67,8 @@ pub(super) struct History {
     absent: BTreeMap<u64, Instant>,
     /// When the servers of each cell last gave all sessions a new timeout.
     renewed: [Instant; CELLS.len()],
-    /// The sessions below this number have begun before the cell was restored or wiped.
-    first_session: [u64; CELLS.len()],
+    /// Sessions and requests with a lower number began before the cell was last restored or wiped.
+    replaced_at: [u64; CELLS.len()],
     /// Whether the values of a cell have gone back.
     pub(super) is_restored: [bool; CELLS.len()],
 }
@@ -86,7 +86,7 @@ impl History {
             holders: BTreeMap::new(),
             absent: BTreeMap::new(),
             renewed: [Instant::now(); CELLS.len()],
-            first_session: [0; CELLS.len()],
+            replaced_at: [0; CELLS.len()],
             is_restored: [false; CELLS.len()],
         }
     }
@@ -183,13 +183,13 @@ impl History {
 
     /// Notes that `cell` was restored or wiped. Its lock holders cannot know that.
     pub(super) fn replaced(&mut self, cell: usize) {
-        self.first_session[cell] = self.next_number();
+        self.replaced_at[cell] = self.next_number();
         self.holders.retain(|_, held| held.0 != cell);
         self.sessions_renewed(cell);
     }
 
-    /// Whether `cell` was restored or wiped during `session`.
-    pub(super) fn was_replaced(&self, cell: usize, session: u64) -> bool {
-        session < self.first_session[cell]
+    /// Whether `cell` was restored or wiped after a session or a request got `number`.
+    pub(super) fn was_replaced(&self, cell: usize, number: u64) -> bool {
+        number < self.replaced_at[cell]
     }
 }
