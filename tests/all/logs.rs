@@ -350,7 +350,7 @@ async fn by_default_a_gateway_logs_timestamps_and_the_cell_port_for_a_rejected_w
     gateway.until_logged(&format!("use port {}, and leave out /zk/nyc", cell_port.port())).await;
     let mut writer = RawClient::connect(&cell_port.to_string()).await;
     writer.call(raw::create("/zk/nyc/a")).await.unwrap_err();
-    gateway.until_logged("127.0.0.1 writes with a path of the read port").await;
+    gateway.until_logged("read port's path on a cell port").await;
     assert_eq!(status(&gateway.address("metrics").await, "GET /metrics", "none").await, 200);
     gateway.until_logged("Z  INFO ").await;
     for line in gateway.stop().await.lines() {

@@ -67,6 +67,7 @@ pub(crate) struct ClientLog {
     refused: Recent<(IpAddr, String)>,
     slow: Recent<(IpAddr, Option<OpCode>)>,
     throttled: Recent<IpAddr>,
+    prefixed: Recent<IpAddr>,
 }
 
 impl ClientLog {
@@ -87,6 +88,17 @@ impl ClientLog {
             reports::send(
                 Level::DEBUG,
                 move || debug!(target: "zkcells::gateway", %client, reason, "client refused"),
+            );
+        }
+    }
+
+    /// Logs that `client` writes on the cell port of `root` with a path of the read port.
+    pub(crate) fn prefixed_write(&self, client: SocketAddr, root: &str) {
+        if self.prefixed.admits(client.ip()) {
+            let advice = format!("leave out {root} in paths");
+            reports::send(
+                Level::WARN,
+                move || warn!(target: "zkcells::gateway", %client, advice, "read port's path on a cell port"),
             );
         }
     }

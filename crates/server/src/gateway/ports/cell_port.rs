@@ -277,10 +277,7 @@ impl CellPortConnection {
         if request.is_transaction()
             && request.path().is_some_and(|path| upstream.in_tree.split(path).is_some())
         {
-            let (client, root) = (self.peer.address.ip(), upstream.in_tree.root());
-            upstream.warn(format_args!(
-                "{client} writes with a path of the read port; on the cell port, leave out {root}"
-            ));
+            self.core.log.prefixed_write(self.peer.address, upstream.in_tree.root());
         }
     }
 
