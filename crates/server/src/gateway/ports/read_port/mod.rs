@@ -43,7 +43,7 @@ pub(super) use self::connection::serve;
 use self::routes::Routes;
 use crate::gateway::upstream::cell::Upstream;
 
-/// What the machine is told.
+/// An input of the state machine.
 enum Input {
     /// The time has passed. All further inputs happen then.
     Time(Moment),
