@@ -427,6 +427,34 @@ impl SharedLink {
         }
     }
 
+    /// Answers the first `reads` in a client's queue, up to one that sets a watch or is no cache hit.
+    ///
+    /// They share one lock, for which the threads would otherwise contend at each pipelined read.
+    pub(crate) fn read_hits<'a>(
+        &self,
+        peer: &Peer,
+        reads: impl Iterator<Item = NodeRead<'a>>,
+        terms: ReadTerms,
+    ) -> Vec<ReadResult> {
+        let mut hits = Vec::with_capacity(reads.size_hint().1.unwrap_or_default());
+        let state = &mut *self.state.lock();
+        if peer.has_mail() || self.status().phase != Phase::Up {
+            return hits;
+        }
+        let least = self.least_freshness(terms.now, terms.synced);
+        let mut bytes = 0;
+        for read in reads.take_while(|read| read.watch == WantedWatch::NoWatch) {
+            let Some(result) = state.cache.get(&read.path, read.part, least) else { break };
+            bytes += result.as_ref().map_or(0, |(body, _)| body.len());
+            state.counts.add_hit();
+            hits.push(ReadResult { zxid: state.zxid, result });
+            if bytes > MAX_AHEAD_BYTES {
+                break;
+            }
+        }
+        hits
+    }
+
     /// Fetches what the next `reads` of a client will need, so that pipelined misses share their round trips.
     ///
     /// Rule 8: a node's data or children are fetched only once its stat has shown that they fit the client's budget.

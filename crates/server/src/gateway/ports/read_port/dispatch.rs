@@ -472,7 +472,12 @@ impl Dispatcher {
         let shared = &route.upstream().shared;
         let watch = read.watch;
         match shared.read((&cx.client.peer, reader), &read, terms) {
-            ReadOutcome::Hit(found) => self.finish_read(cx, found),
+            ReadOutcome::Hit(found) => {
+                self.finish_read(cx, found);
+                if watch == WantedWatch::NoWatch && !self.queue.is_empty() {
+                    self.read_more_hits(cx, terms);
+                }
+            }
             ReadOutcome::StaleHit(found) => {
                 if watch != WantedWatch::NoWatch {
                     let deadline = cx.clock.now.plus(cx.client.timeout * 2 / 3);
@@ -489,6 +494,15 @@ impl Dispatcher {
             ReadOutcome::NotSent(why) => return self.on_not_sent(cx, &why),
         }
         Ok(Next::Continue)
+    }
+
+    /// Answers the cache hits that follow one. Without a watch, they need no check that it has not passed.
+    fn read_more_hits(&mut self, cx: &mut Context, terms: ReadTerms) {
+        let route = &cx.routes[self.current];
+        let reads = self.queue.iter().take(LOOK_AHEAD).map_while(|step| node_read(route, step));
+        for found in route.upstream().shared.read_hits(&cx.client.peer, reads, terms) {
+            self.finish_read(cx, found);
+        }
     }
 
     fn on_not_sent(&mut self, cx: &mut Context, why: &NotSent) -> Result<Next, Stop> {
