@@ -13,7 +13,7 @@ use zkcells::{EventKind, Moment, Stat, ZkPath};
 use zkcells_wire::ErrorCode;
 use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
-use super::peer::{Mail, Peer};
+use super::peer::{Mail, Peer, ReadResult};
 use super::position::Tag;
 
 /// The memory overhead of a node, in bytes, excluding its path and data.
@@ -68,15 +68,6 @@ impl CacheReader {
     fn all(key: i64) -> [CacheReader; 2] {
         [0, 1].map(|spelling| CacheReader { key, spelling })
     }
-}
-
-/// The result of a read.
-#[derive(Clone)]
-pub(crate) struct ReadResult {
-    /// The zxid of the link. All events up to it are already queued for the client.
-    pub(crate) zxid: i64,
-    /// The encoded data or list of children, and the stat.
-    pub(crate) result: Result<(Bytes, Stat), ErrorCode>,
 }
 
 /// How new a fetch is, or has to be for a read.

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Waker;
 
+use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use zkcells::EventKind;
+use zkcells::{EventKind, Stat};
+use zkcells_wire::ErrorCode;
+use zkcells_wire::raw::RawReply;
 
-use super::entries::ReadResult;
 use super::position::Tag;
-use super::shared_link::SharedReply;
 
 /// A connection of a client, after its handshake.
 pub(crate) struct Peer {
@@ -66,6 +67,22 @@ pub(crate) enum Mail {
     CellsChanged,
     /// The gateway is shutting down.
     Draining,
+}
+
+/// The result of a read.
+#[derive(Clone)]
+pub(crate) struct ReadResult {
+    /// The zxid of the link. All events up to it are already queued for the client.
+    pub(crate) zxid: i64,
+    /// The encoded data or list of children, and the stat.
+    pub(crate) result: Result<(Bytes, Stat), ErrorCode>,
+}
+
+/// A reply on the shared link.
+pub(crate) struct SharedReply {
+    pub(crate) reply: RawReply,
+    /// How many replies the link has received, this one included.
+    pub(crate) number: u64,
 }
 
 impl Peer {

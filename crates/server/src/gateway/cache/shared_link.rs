@@ -24,8 +24,8 @@ use zkcells_wire::server::watch_table::{Kinds, List};
 use zkcells_wire::{ErrorCode, Request, WatchEvent, raw};
 
 use super::counts::CacheCounts;
-use super::entries::{CacheReader, Freshness, LinkCache, Part, ReadResult, WantedWatch};
-use super::peer::{Mail, Peer};
+use super::entries::{CacheReader, Freshness, LinkCache, Part, WantedWatch};
+use super::peer::{Mail, Peer, ReadResult, SharedReply};
 use super::position::{Tag, is_transaction};
 use crate::socket::next_xid;
 
@@ -85,13 +85,6 @@ impl SharedLinkStatus {
     pub(crate) fn down_since(self) -> Option<Moment> {
         (!matches!(self.phase, Phase::Up | Phase::Enforcing)).then_some(self.since)
     }
-}
-
-/// A reply on the shared link.
-pub(crate) struct SharedReply {
-    pub(crate) reply: RawReply,
-    /// How many replies the link has received, this one included.
-    pub(crate) number: u64,
 }
 
 /// A read of one node that the cache could answer.

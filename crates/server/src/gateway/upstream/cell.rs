@@ -12,24 +12,27 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{Backoff, Primary, dialer};
+use zkcells::unstable::{Backoff, Primary, dialer, split};
 use zkcells::{
     Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
     MetaConn, Moment,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 
-use super::fence::{self, Arrival, Fence};
+use super::fence::{Arrival, Fence};
 use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
 use crate::connection::ServerState;
-use crate::gateway::cache::peer::Peer;
-use crate::gateway::cache::shared_link::{Phase, SharedLink, SharedReply};
+use crate::gateway::cache::peer::{Peer, SharedReply};
+use crate::gateway::cache::shared_link::{Phase, SharedLink};
 use crate::gateway::mount::Mount;
 use crate::limits::Limits;
 use crate::listener::log::Warnings;
 
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);
+
+/// How long the reply to a handshake waits for the shared link, which shows whether the cell has moved.
+const GREETING_WAIT: Duration = Duration::from_secs(1);
 
 /// The settings and resources that all cells of a gateway share.
 pub(crate) struct GatewaySettings {
@@ -337,10 +340,34 @@ impl Upstream {
                 permit.listed = Some((fence.clone(), session.session_id));
             }
             if session.is_none() || fence.is_planned() {
-                Box::pin(fence::confirm_greeting(self, fence, deadline)).await?;
+                Box::pin(self.confirm_greeting(fence, deadline)).await?;
             }
         }
         Ok((link, permit))
+    }
+
+    /// Fails unless the cell is still served here, now that a server has answered a client's handshake.
+    ///
+    /// After a move, the old servers report every session of the cell as expired. During a pause, they open sessions that
+    /// the copy lacks.
+    async fn confirm_greeting(&self, fence: &Fence, deadline: Moment) -> Result<(), Refusal> {
+        let is_open = if self.is_enforcing() {
+            let Some(conn) = fence.authenticated().await else { return Ok(()) };
+            match timeout(deadline.remaining(), split::read_state(conn, &fence.paths)).await {
+                Ok(Ok(state)) => state.is_none(),
+                Ok(Err(err)) => err.kind() == ErrorKind::AuthFailed,
+                Err(_) => false,
+            }
+        } else {
+            let exists = Request::Exists { path: fence.paths.state.to_string(), watch: false };
+            let requests = [Request::Sync { path: "/".into() }, exists];
+            // A client that is held during a pause would miss the moment at which another gateway opens.
+            let wait = if fence.is_planned() { Duration::ZERO } else { GREETING_WAIT };
+            let replies = self.call(&requests, deadline.min(Moment::after(wait))).await;
+            replies
+                .is_ok_and(|all| all.last().is_some_and(|it| it.reply.code == ErrorCode::NO_NODE))
+        };
+        if is_open { Ok(()) } else { Err(Refusal::new("zk split may have closed the cell")) }
     }
 
     pub(crate) async fn dial(

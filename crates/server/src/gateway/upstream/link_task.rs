@@ -17,7 +17,8 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
 
 use super::cell::{RootState, Upstream};
-use super::fence::{self, Destination};
+use super::fence::Destination;
+use super::fence_task;
 use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use crate::gateway::cache::position::Tag;
 use crate::gateway::cache::shared_link::Continuity;
@@ -116,7 +117,7 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
                 last = None;
                 let is_up = tokio::select! {
                     is_up = stays_up(upstream) => is_up,
-                    () = fence::attend_with_credentials(upstream) => true,
+                    () = fence_task::attend_with_credentials(upstream) => true,
                 };
                 if !is_up {
                     shared.on_refused(Moment::now());
@@ -141,7 +142,7 @@ async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
     let err = tokio::select! {
         biased;
         Err(err) = exchange(upstream, &mut link) => err,
-        never = fence::attend(upstream) => match never {},
+        never = fence_task::attend(upstream) => match never {},
         () = until_frozen(upstream, server) => io::Error::other("its server is silent, and another one is not"),
     };
     upstream.shared.on_broken(Moment::now());
@@ -222,11 +223,11 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
     }
     match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
         Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => {
-            let moved = fence::pass_with_credentials(upstream).await?;
+            let moved = fence_task::pass_with_credentials(upstream).await?;
             Ok(moved.map_or(Connected::Enforcing, |to| Connected::Moved(Box::new(to))))
         }
         Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
-            if let Some(destination) = fence::pass(upstream, &mut link).await? {
+            if let Some(destination) = fence_task::pass(upstream, &mut link).await? {
                 return Ok(Connected::Moved(Box::new(destination)));
             }
             let ready = prepare(upstream, link, reply.zxid, last).await;

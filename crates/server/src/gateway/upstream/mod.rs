@@ -5,10 +5,11 @@
 //! | `running_cell` | Which ensemble serves the cell now? |
 //! | `cell`, `link` | How is a connection to that ensemble opened? |
 //! | `link_task` | How does the shared link survive a break? |
-//! | `fence` | Is the cell still on these servers, or has `zk split` paused or moved it? |
+//! | `fence`, `fence_task` | Is the cell still on these servers, or has `zk split` paused or moved it? |
 
 pub(crate) mod cell;
 pub(crate) mod fence;
+mod fence_task;
 pub(crate) mod link;
 mod link_task;
 pub(crate) mod running_cell;

@@ -20,9 +20,10 @@ use super::session::{Purpose, Stage};
 use super::spread::{self, Spread};
 use super::writes::{Rejections, is_write};
 use super::{Context, Stop};
-use crate::gateway::cache::entries::{CacheReader, ReadResult, WantedWatch, WatchUsage};
+use crate::gateway::cache::entries::{CacheReader, WantedWatch, WatchUsage};
+use crate::gateway::cache::peer::{ReadResult, SharedReply};
 use crate::gateway::cache::position::{ClientPosition, Standing};
-use crate::gateway::cache::shared_link::{NodeRead, NotSent, ReadOutcome, ReadTerms, SharedReply};
+use crate::gateway::cache::shared_link::{NodeRead, NotSent, ReadOutcome, ReadTerms};
 use crate::gateway::ports::watch_change::WatchChange;
 
 /// How many requests of one client may be in flight on a shared link.
