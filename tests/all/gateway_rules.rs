@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use zkcells_testkit::proxy::Direction;
-use zkcells_wire::{ErrorCode, MultiRequest, Request, Response};
+use zkcells_wire::{ErrorCode, MultiRequest, OpCode, Request, Response};
 
 use self::rig::{Cell, FOREVER, Rig, create_ephemeral, next_event, node, watch_data, watch_for};
 use crate::support::raw::{ALICE, RawClient, acl, add_auth, create, delete, get, set, sync};
@@ -122,12 +122,16 @@ async fn no_write_reaches_a_cell() {
             client.pipeline(found.clone()).await,
             [const { Err(ErrorCode::NODE_EXISTS) }; 3]
         );
+        let mixed = MultiRequest(vec![get(&existing()), set(&existing(), "new")]);
+        let mixed = client.call(Request::MultiRead { ops: mixed }).await;
+        assert_eq!(mixed, Err(ErrorCode::MARSHALLING));
         let own = client.call(Request::GetEphemerals { prefix: "/".into() }).await;
         assert_eq!(own, Ok(Response::GetEphemerals { paths: Vec::new() }));
     }
     let ops = rejected.map(|request| Some(request.op()));
     let log = [rig.nyc.proxy.log(), rig.sjc.proxy.log()].concat();
     assert!(log.iter().all(|entry| !ops.contains(&entry.op)), "{log:?}");
+    assert!(log.iter().all(|entry| entry.op != Some(OpCode::MultiRead)), "{log:?}");
 }
 
 /// These need sessions that expire within seconds.

@@ -283,6 +283,10 @@ fn target(cx: &mut Context, step: &Step) -> Target {
             return Target::Gateway;
         }
         Work::Request(write) if is_write(write) => return Target::Gateway,
+        // It may contain a write.
+        Work::Request(Request::MultiRead { ops }) if check_multi_read(ops).is_err() => {
+            return Target::Gateway;
+        }
         Work::Request(request) => request,
     };
     let Some(path) = request.path() else { return Target::Gateway };
@@ -497,7 +501,7 @@ impl Dispatcher {
         Ok(Next::Continue)
     }
 
-    /// Answers the cache hits that follow one. Without a watch, they need no check that it has not passed.
+    /// Answers the cache hits that follow the first one. Reads without a watch pass the same checks as that one.
     fn read_more_hits(&mut self, cx: &mut Context, terms: ReadTerms) {
         let route = &cx.routes[self.current];
         let reads = self.queue.iter().take(LOOK_AHEAD).map_while(|step| node_read(route, step));
