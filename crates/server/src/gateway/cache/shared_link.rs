@@ -66,6 +66,8 @@ pub(crate) enum Phase {
 pub(crate) struct SharedLinkStatus {
     pub(crate) phase: Phase,
     since: Moment,
+    /// When the phase began. That is later than `since` if the server had been silent before the link broke.
+    pub(crate) entered: Moment,
     /// The history of the cell that the last link has shown, if there was a link.
     pub(crate) tag: Option<Tag>,
 }
@@ -321,7 +323,12 @@ impl SharedLink {
         };
         SharedLink {
             state: Mutex::new(state),
-            status: Mutex::new(SharedLinkStatus { phase: Phase::Starting, since: now, tag: None }),
+            status: Mutex::new(SharedLinkStatus {
+                phase: Phase::Starting,
+                since: now,
+                entered: now,
+                tag: None,
+            }),
             status_changed: Notify::new(),
             waker: AtomicWaker::new(),
             options,
@@ -420,7 +427,8 @@ impl SharedLink {
         }
     }
 
-    /// Answers the first `reads` in a client's queue, up to one that sets a watch or is no cache hit.
+    /// Answers the first `reads` in a client's queue, up to one that sets a watch, is no cache hit, or makes the
+    /// batch too large.
     ///
     /// They share one lock, for which the threads would otherwise contend at each pipelined read.
     pub(crate) fn read_hits<'a>(
@@ -439,11 +447,11 @@ impl SharedLink {
         for read in reads.take_while(|read| read.watch == WantedWatch::NoWatch) {
             let Some(result) = state.cache.get(&read.path, read.part, least) else { break };
             bytes += result.as_ref().map_or(0, |(body, _)| body.len());
-            state.counts.add_hit();
-            hits.push(ReadResult { zxid: state.zxid, result });
             if bytes > MAX_AHEAD_BYTES {
                 break;
             }
+            state.counts.add_hit();
+            hits.push(ReadResult { zxid: state.zxid, result });
         }
         hits
     }
@@ -554,7 +562,7 @@ impl SharedLink {
 impl SharedLink {
     fn set_status(&self, phase: Phase, since: Moment) {
         let mut status = self.status.lock();
-        *status = SharedLinkStatus { phase, since, ..*status };
+        *status = SharedLinkStatus { phase, since, entered: Moment::now(), ..*status };
         drop(status);
         self.status_changed.notify_waiters();
     }

@@ -1,4 +1,4 @@
-//! Single faults at chosen moments, with a client that sends frames as it is told.
+//! Single faults at chosen moments, with a client that sends exactly the given frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,9 @@ use zkcells_wire::{
 use super::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
 use super::network::{Endpoint, Port};
 use super::simulate;
+use crate::gateway::cache::entries::{Part, WantedWatch};
+use crate::gateway::cache::peer::Peer;
+use crate::gateway::cache::shared_link::{NodeRead, ReadTerms};
 use crate::socket::Socket;
 
 const NYC: usize = 0;
@@ -535,6 +538,20 @@ mod outages {
     }
 
     #[test]
+    fn a_port_stays_healthy_while_its_shared_link_leaves_a_silent_server() {
+        scenario(async |fleet| {
+            begin(fleet, stall(NYC), T).await;
+            let nyc = fleet.gateway(0).core.upstream("nyc").unwrap();
+            while nyc.is_up() {
+                sleep(SECOND / 10).await;
+            }
+            assert!(nyc.is_healthy(zkcells::Moment::now()));
+            sleep(SECOND * 3).await;
+            assert!(!nyc.is_healthy(zkcells::Moment::now()));
+        });
+    }
+
+    #[test]
     fn a_long_outage_disconnects_no_reader_that_was_idle() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
@@ -764,6 +781,25 @@ mod reads {
                 costs.push(requests(fleet) - before);
             }
             assert_eq!(costs, [1, 3, 0]);
+        });
+    }
+
+    /// The limit on a client's unsent replies is checked only between batches.
+    #[test]
+    fn a_batch_of_cache_hits_ends_before_a_large_node() {
+        scenario(async |fleet| {
+            let nyc = &fleet.cells[NYC];
+            nyc.direct.set("/b", vec![0; 500_000], Version::Any).await.unwrap();
+            Raw::connect(fleet, 0).await.call_all(&[watch("/zk/nyc/a"), watch("/zk/nyc/b")]).await;
+            let reads = ["/a", "/a", "/b", "/a"].map(|path| NodeRead {
+                path: nyc.path(path).into(),
+                part: Part::Data,
+                watch: WantedWatch::NoWatch,
+            });
+            let peer = Peer::new(0, ([127, 0, 0, 1], 1).into());
+            let terms = ReadTerms { now: zkcells::Moment::now(), synced: 0, accepts_stale: false };
+            let upstream = fleet.gateway(0).core.upstream("nyc").unwrap();
+            assert_eq!(upstream.shared.read_hits(&peer, reads.into_iter(), terms).len(), 2);
         });
     }
 

@@ -282,9 +282,8 @@ impl Upstream {
     /// Whether the cell is up, or its shared link has broken so recently that it may just be changing servers.
     pub(crate) fn is_healthy(&self, now: Moment) -> bool {
         let status = self.shared.status();
-        let is_recent =
-            |since: Moment| status.phase == Phase::Stale && now < since.plus(FAILOVER_TIME);
-        status.down_since().is_none_or(is_recent)
+        let is_recent = status.phase == Phase::Stale && now < status.entered.plus(FAILOVER_TIME);
+        is_recent || status.down_since().is_none()
     }
 
     /// Whether the first attempt to reach the cell is over.
