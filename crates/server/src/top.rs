@@ -44,7 +44,7 @@ pub struct TopRow {
     pub bytes_per_second: f64,
     /// How many watches were set.
     pub watches_per_second: f64,
-    /// How many paths the client watches now. Only the read port knows that.
+    /// How many paths the client watches now. `None` for a path, and for a client that has left.
     pub watches: Option<usize>,
     /// The requests without a reply, on connections whose oldest has waited for 1 s.
     pub stalled: usize,

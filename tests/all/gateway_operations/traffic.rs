@@ -274,6 +274,7 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
         watcher.call(Request::Exists { path: path.into(), watch: true }).await.unwrap_err();
     }
     let mut flooder = RawClient::connect(&running.cell_port).await;
+    flooder.call(Request::Exists { path: "/w3".into(), watch: true }).await.unwrap_err();
     let ids = [&flooder, &watcher].map(|client| format!("{:#x}", client.session.session_id));
     let top = async |options: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
@@ -301,6 +302,7 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
     let report: Value = serde_json::from_str(&top("--json --by watches").await).unwrap();
     let first = &report["connections"][0];
     assert_eq!((&first["session"], &first["watches"]), (&json!(ids[1]), &json!(2)));
+    assert_eq!(report["connections"][1]["watches"], 1);
 }
 
 #[tokio::test]

@@ -100,7 +100,7 @@ impl Host for Core {
             OpenConnection {
                 address: peer.address,
                 session: peer.session.lock().0,
-                watches: peer.is_on_read_port().then_some(watches),
+                watches,
                 stalled: age.filter(|age| *age >= WINDOW).map(|age| (pending, age)),
             }
         });

@@ -31,7 +31,7 @@ that connect to a cell directly, and HTTP clients, are not seen.
   REQ/S    requests, pings and handshakes included; a multi counts once, for its first path
   BYTES/S  bytes of requests, replies and events
   WATCH/S  watches that were set
-  WATCHES  paths that the client watches now; unknown on cell ports
+  WATCHES  paths that the client watches now
   STALLED  requests without a reply, on connections whose oldest has waited for 1 s
   MEAN     latency inside the gateway and the cell; MAX is the longest
 

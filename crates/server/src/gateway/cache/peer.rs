@@ -105,10 +105,6 @@ impl Peer {
         }
     }
 
-    pub(crate) fn is_on_read_port(&self) -> bool {
-        *self.kind.lock() != SessionKind::CellPort
-    }
-
     pub(crate) fn post(&self, mail: Mail) {
         let mut waiting = self.mail.lock();
         waiting.push(mail);

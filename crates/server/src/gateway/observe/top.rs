@@ -159,7 +159,7 @@ impl Window {
 pub(crate) struct OpenConnection {
     pub(crate) address: SocketAddr,
     pub(crate) session: i64,
-    pub(crate) watches: Option<usize>,
+    pub(crate) watches: usize,
     /// The number of its requests without a reply, and the age of the oldest, if that is a [`WINDOW`] or more.
     pub(crate) stalled: Option<(usize, Duration)>,
 }
@@ -234,7 +234,7 @@ impl Top {
         let mut connections = current.connections.merged(previous.connections, seconds);
         for OpenConnection { address, session, watches, stalled } in open {
             // An idle client may hold the most watches, and requests are counted only with their replies.
-            if (order == TopOrder::Watches && watches > Some(0)) || stalled.is_some() {
+            if (order == TopOrder::Watches && watches > 0) || stalled.is_some() {
                 let idle = |name: String| TopRow { name, ..TopRow::default() };
                 clients.entry(address.ip()).or_insert_with(|| idle(address.ip().to_string()));
                 connections.entry(address).or_insert_with(|| idle(address.to_string()));
@@ -243,9 +243,7 @@ impl Top {
             connection.iter_mut().for_each(|row| row.session = Some(format!("{session:#x}")));
             let rows = [Some(&mut total), clients.get_mut(&address.ip()), connection];
             for row in rows.into_iter().flatten() {
-                if let Some(watches) = watches {
-                    *row.watches.get_or_insert(0) += watches;
-                }
+                *row.watches.get_or_insert(0) += watches;
                 if let Some((count, age)) = stalled {
                     row.stalled += count;
                     row.max_latency_ms = row.max_latency_ms.max(age.as_millis() as f64);
