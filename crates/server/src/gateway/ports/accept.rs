@@ -176,10 +176,13 @@ pub(crate) async fn serve_session(
     }
     match port {
         PortKind::Read => Box::pin(read_port::serve(core, peer, socket, request)).await,
-        PortKind::Cell(cell) => {
-            if let Some(upstream) = core.upstream(cell.as_str()) {
+        PortKind::Cell(cell) => match core.upstream(cell.as_str()) {
+            Some(upstream) => {
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
-        }
+            None => {
+                core.refuse(address, format!("the cell {cell} is not available at this gateway"))
+            }
+        },
     }
 }

@@ -275,9 +275,10 @@ impl CellPortConnection {
     fn warn_of_prefix(&self, request: &Request) {
         let upstream = &self.translation.upstream;
         if request.is_transaction()
-            && request.path().is_some_and(|path| upstream.in_tree.split(path).is_some())
+            && let Some(path) = request.path()
+            && let Some((_, rest)) = upstream.in_tree.split(path)
         {
-            self.core.log.prefixed_write(self.peer.address, upstream.in_tree.root());
+            self.core.log.prefixed_write(self.peer.address, &path[..path.len() - rest.len()]);
         }
     }
 
