@@ -186,8 +186,9 @@ async fn an_old_primary_that_returns_serves_no_client() {
     old_primary.clear_log();
     old_primary.accept();
     until("a request", || async { old_primary.log().iter().any(|it| !it.paths.is_empty()) }).await;
-    // No event says that the gateway has decided not to serve. Its shared link retries at least twice a second.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    // A shared link that had accepted these servers would not connect again and again.
+    let opened = old_primary.opened();
+    until("more attempts", || async { old_primary.opened() >= opened + 2 }).await;
     assert_eq!(RawClient::handshake(&read_port, &session).await.err(), Some(Refusal::Closed));
 }
 

@@ -103,7 +103,7 @@ def watcher_moves(site, library, cache):
     return f"told after {told:.1f} s, current {seconds_since(start):.1f} s later"
 
 
-def watcher_is_told(site, library, cache):
+def watcher_is_notified(site, library, cache):
     """A watcher whose only gateway has lost a cell is told within its session timeout, and catches up afterwards."""
     nodes = WatchedNodes(site, [cache])
     route = site.route("sjc")
@@ -430,7 +430,7 @@ WRITE_ERRORS = {
 # Each scenario has its sides, and the name and the arguments of each variant.
 SCENARIOS = {
     watcher_moves: (BOTH_SIDES, WATCHERS),
-    watcher_is_told: (BOTH_SIDES, WATCHERS),
+    watcher_is_notified: (BOTH_SIDES, WATCHERS),
     caches_recover: (BOTH_SIDES, CACHE_SETS),
     caches_outlive_a_gateway: (("gateway",), {"Kazoo": (Kazoo,), "Curator": (Curator,), "zkCli": (ZkCli,)}),
     caches_on_a_missing_path: (BOTH_SIDES, {"Kazoo": (Kazoo,), "Curator": (Curator,)}),

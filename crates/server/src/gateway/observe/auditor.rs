@@ -12,7 +12,7 @@ use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 use super::audit::{AuditLog, new_line};
 use crate::gateway::mount::{CONFIG, Mount};
 
-/// The result of a write that has succeeded, as far as its client was told.
+/// The result of a write that has succeeded, as far as its client knows.
 const OK: &str = "Ok";
 
 /// The result of a write whose client got no reply.
@@ -71,7 +71,7 @@ pub(crate) struct Receipt {
 
 impl Receipt {
     /// Logs that the client has been sent the reply.
-    pub(crate) fn told(mut self) {
+    pub(crate) fn log_reply(mut self) {
         self.write(self.result);
     }
 

@@ -66,7 +66,7 @@ impl ClientEnd {
         self.written += bytes as u64;
         while self.receipts.front().is_some_and(|(end, _)| *end <= self.written) {
             if let Some((_, receipt)) = self.receipts.pop_front() {
-                receipt.told();
+                receipt.log_reply();
             }
         }
     }

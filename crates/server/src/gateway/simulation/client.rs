@@ -473,7 +473,7 @@ impl Client {
             let Some(start) = outdated.map(|at| at.max(connection.opened)) else { continue };
             let gateway = gateway_host(self.gateway);
             if self.history().time_in_reach(gateway, client_host(self.id), start) > limit {
-                self.violated(Violation::DeafWatcher, format_args!("{path} after {seen}"));
+                self.violated(Violation::MissedEvent, format_args!("{path} after {seen}"));
             }
         }
     }

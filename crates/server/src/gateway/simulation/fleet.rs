@@ -209,9 +209,9 @@ pub(super) enum Fault {
         from: HostId,
         to: HostId,
     },
-    /// Connections break, and only one side is told.
+    /// Connections break, and only one side notices.
     Reset {
-        told: HostId,
+        notified: HostId,
         other: HostId,
     },
     /// The servers close all connections, and expire no session.
@@ -340,7 +340,7 @@ impl Fleet {
                 sleep(duration).await;
                 self.network.change((from, to), |path| path.latency -= delay);
             }
-            Fault::Reset { told, other } => self.network.reset(told, other),
+            Fault::Reset { notified, other } => self.network.reset(notified, other),
             Fault::LoseQuorum { cell } => {
                 self.cells[cell].ensemble.set_running(0..1, false);
                 sleep(duration).await;

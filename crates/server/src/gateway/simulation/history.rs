@@ -29,7 +29,7 @@ pub(super) enum Violation {
     FalseDeletion,
     /// A connection has stayed open for a session timeout after a watched node changed, without the event.
     /// The time does not count in which the gateway was frozen, or cut off from the client.
-    DeafWatcher,
+    MissedEvent,
     /// A client of a shared link was disconnected, although no fault has lasted longer than a second.
     NeedlessDisconnect,
     TwoHolders,

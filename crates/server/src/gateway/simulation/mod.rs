@@ -111,7 +111,7 @@ impl Plan {
         let cell = fastrand::usize(..CELLS.len());
         let faults = [
             Fault::LoseQuorum { cell },
-            Fault::Reset { told: host, other: cell },
+            Fault::Reset { notified: host, other: cell },
             Fault::Cut { from: cell, to: host },
         ];
         self.faults.push((start, fastrand::choice(faults).unwrap(), millis(100..1000)));
@@ -141,7 +141,7 @@ impl Plan {
                 .flat_map(|it| [(it, cell), (cell, it)])
                 .map(|(from, to)| Fault::Cut { from, to })
                 .collect(),
-            4 => vec![Fault::Reset { told: host, other: cell }],
+            4 => vec![Fault::Reset { notified: host, other: cell }],
             5 => vec![Fault::Slow { from: cell, to: host }],
             6 => all.map(|from| Fault::Block { from, to: cell }).collect(),
             7 => vec![Fault::Kill { gateway }],
@@ -168,7 +168,8 @@ impl Plan {
     }
 
     fn resets(&self, other: usize) -> impl Iterator<Item = Fault> {
-        (0..self.roles.len()).map(move |client| Fault::Reset { told: client_host(client), other })
+        (0..self.roles.len())
+            .map(move |client| Fault::Reset { notified: client_host(client), other })
     }
 }
 

@@ -73,14 +73,14 @@ impl Network {
         }
     }
 
-    /// Breaks the connections between two hosts. Only `told` learns of it, as when a load balancer fails over.
-    pub(super) fn reset(&self, told: HostId, other: HostId) {
+    /// Breaks the connections between two hosts. Only `notified` learns of it, as when a load balancer fails over.
+    pub(super) fn reset(&self, notified: HostId, other: HostId) {
         for pipe in &mut self.0.lock().pipes {
-            if pipe.ends == (other, told) {
+            if pipe.ends == (other, notified) {
                 pipe.is_reset = true;
                 pipe.wake();
             }
-            pipe.is_lost |= pipe.ends == (told, other);
+            pipe.is_lost |= pipe.ends == (notified, other);
         }
     }
 

@@ -5,7 +5,7 @@
 //! | Each link watches the state node, and closes at its event. This alone keeps writes safe. | `relay`, `shared_link` |
 //! | The shared link does not come up while that node exists. It leads to the new servers. | `fence_task::pass` |
 //! | The reply to a handshake has no event before it, so the state is read after it. | `Upstream::open` |
-//! | A running `zk split` is told which sessions go through this gateway. | `fence_task::attend` |
+//! | A running `zk split` learns which sessions go through this gateway. | `fence_task::attend` |
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
