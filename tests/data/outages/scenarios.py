@@ -76,7 +76,7 @@ class WatchedNodes:
 
 
 def stall_watcher(route, nodes, client):
-    """Starts the cache, stalls the link to sjc, and makes a change. Returns the time until `client` is told."""
+    """Starts the cache, stalls the link to sjc, and makes a change. Returns the time until `client` is notified."""
     nodes.start_caches(client)
     prepare("the cache is filled", partial(nodes.are_current_in, client))
     start = time.monotonic()
@@ -84,37 +84,37 @@ def stall_watcher(route, nodes, client):
     nodes.change()
     # Waiting longer than the promise allows tells a late disconnect from none.
     if not wait_until(lambda: client.states_since(start), 2 * SESSION_TIMEOUT):
-        raise Failure(f"not told within {2 * SESSION_TIMEOUT} s")
-    told = seconds_since(start)
-    if told > SESSION_TIMEOUT:
-        raise Failure(f"told only after {told:.1f} s")
-    return told
+        raise Failure(f"not notified within {2 * SESSION_TIMEOUT} s")
+    notified = seconds_since(start)
+    if notified > SESSION_TIMEOUT:
+        raise Failure(f"notified only after {notified:.1f} s")
+    return notified
 
 
 def watcher_moves(site, library, cache):
-    """A watcher whose gateway has lost a cell is told within its session timeout, moves, and learns of a change."""
+    """A watcher whose gateway has lost a cell is notified within its session timeout, moves, and learns of a change."""
     nodes = WatchedNodes(site, [cache])
     first = site.route("sjc")
     second = site.route("sjc")
     client = site.client(library, first, second)
-    told = stall_watcher(first, nodes, client)
+    notified = stall_watcher(first, nodes, client)
     start = time.monotonic()
     nodes.expect_current_in(client)
-    return f"told after {told:.1f} s, current {seconds_since(start):.1f} s later"
+    return f"notified after {notified:.1f} s, current {seconds_since(start):.1f} s later"
 
 
 def watcher_is_notified(site, library, cache):
-    """A watcher whose only gateway has lost a cell is told within its session timeout, and catches up afterwards."""
+    """A watcher whose only gateway has lost a cell is notified within its session timeout, and catches up afterwards."""
     nodes = WatchedNodes(site, [cache])
     route = site.route("sjc")
     client = site.client(library, route)
-    told = stall_watcher(route, nodes, client)
-    time.sleep(1.5 * SESSION_TIMEOUT - told)
+    notified = stall_watcher(route, nodes, client)
+    time.sleep(1.5 * SESSION_TIMEOUT - notified)
     nodes.change()
     route.links["sjc"].heal()
     start = time.monotonic()
     nodes.expect_current_in(client)
-    return f"told after {told:.1f} s, current {seconds_since(start):.1f} s after the outage"
+    return f"notified after {notified:.1f} s, current {seconds_since(start):.1f} s after the outage"
 
 
 def caches_recover(site, library, started):

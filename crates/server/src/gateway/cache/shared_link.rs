@@ -32,7 +32,7 @@ use crate::socket::next_xid;
 /// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;
 
-/// Rule 8: how many bytes are read ahead for one client.
+/// Rule 8: how many bytes are read ahead for one client, or taken from the cache in one batch.
 const MAX_AHEAD_BYTES: usize = 128 << 10;
 
 /// The bytes of a read and its reply, without path and data.
@@ -66,8 +66,8 @@ pub(crate) enum Phase {
 pub(crate) struct SharedLinkStatus {
     pub(crate) phase: Phase,
     since: Moment,
-    /// When the phase began. That is later than `since` if the server had been silent before the link broke.
-    pub(crate) entered: Moment,
+    /// When the phase last changed. That is later than `since` if the server had been silent before the link broke.
+    pub(crate) changed_at: Moment,
     /// The history of the cell that the last link has shown, if there was a link.
     pub(crate) tag: Option<Tag>,
 }
@@ -326,7 +326,7 @@ impl SharedLink {
             status: Mutex::new(SharedLinkStatus {
                 phase: Phase::Starting,
                 since: now,
-                entered: now,
+                changed_at: now,
                 tag: None,
             }),
             status_changed: Notify::new(),
@@ -554,15 +554,15 @@ impl SharedLink {
         state.is_retired = true;
         state.requests = Requests::default();
         state.cache.cut_all();
-        self.set_status(Phase::Down, now);
+        self.set_status(Phase::Down, now, now);
     }
 }
 
 /// What the task that owns the socket reports and asks.
 impl SharedLink {
-    fn set_status(&self, phase: Phase, since: Moment) {
+    fn set_status(&self, phase: Phase, since: Moment, now: Moment) {
         let mut status = self.status.lock();
-        *status = SharedLinkStatus { phase, since, entered: Moment::now(), ..*status };
+        *status = SharedLinkStatus { phase, since, changed_at: now, ..*status };
         drop(status);
         self.status_changed.notify_waiters();
     }
@@ -572,7 +572,7 @@ impl SharedLink {
         let mut state = self.state.lock();
         let status = self.status();
         if status.phase != Phase::Stale && status.phase != Phase::Down {
-            self.set_status(Phase::Down, status.down_since().unwrap_or(now));
+            self.set_status(Phase::Down, status.down_since().unwrap_or(now), now);
             state.cache.announce_break();
         }
     }
@@ -585,7 +585,7 @@ impl SharedLink {
                 state.cache.reset_clients();
                 state.cache.clear();
             }
-            self.set_status(Phase::Enforcing, now);
+            self.set_status(Phase::Enforcing, now, now);
             state.cache.announce_recovery(None);
         }
     }
@@ -617,14 +617,14 @@ impl SharedLink {
         }
         state.set_zxid(zxid);
         self.status.lock().tag = tag;
-        self.set_status(Phase::Up, now);
+        self.set_status(Phase::Up, now, now);
         state.cache.announce_recovery(tag);
     }
 
     /// Notes that the link has broken. If its server was silent, the outage has begun with that silence.
     pub(crate) fn on_broken(&self, now: Moment) {
         let mut state = self.state.lock();
-        self.set_status(Phase::Stale, state.requests.asked.unwrap_or(now));
+        self.set_status(Phase::Stale, state.requests.asked.unwrap_or(now), now);
         state.requests = Requests::default();
         state.cache.announce_break();
     }

@@ -181,7 +181,7 @@ pub(crate) async fn serve_session(
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
             None => {
-                core.refuse(address, format!("the cell {cell} is not available at this gateway"))
+                core.refuse(address, format!("the cell {cell} was removed from the configuration; add it again, or restart the gateway"))
             }
         },
     }

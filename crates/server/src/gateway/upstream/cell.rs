@@ -282,7 +282,7 @@ impl Upstream {
     /// Whether the cell is up, or its shared link has broken so recently that it may just be changing servers.
     pub(crate) fn is_healthy(&self, now: Moment) -> bool {
         let status = self.shared.status();
-        let is_recent = status.phase == Phase::Stale && now < status.entered.plus(FAILOVER_TIME);
+        let is_recent = status.phase == Phase::Stale && now < status.changed_at.plus(FAILOVER_TIME);
         is_recent || status.down_since().is_none()
     }
 

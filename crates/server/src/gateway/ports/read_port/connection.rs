@@ -11,6 +11,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use tokio::time::{Instant, Sleep, sleep};
 use zkcells::Moment;
 use zkcells::unstable::Backoff;
+use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, OpCode, Request, raw};
 
 use super::client::Client;
@@ -55,6 +56,10 @@ pub(crate) async fn serve(
         session => core.passwords.check(session, request.passwd.0.as_deref().unwrap_or_default()),
     };
     let Some(password) = password else {
+        if !is_gateway_session(request.session_id) {
+            let reason = "its session is from a cell port or a server; do not mix those and read ports in a connect string";
+            core.refuse(peer.address, reason);
+        }
         socket.put(&ConnectResponse::expired(&request).encode());
         return Box::pin(socket.close()).await;
     };

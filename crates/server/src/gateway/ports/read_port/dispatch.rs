@@ -283,7 +283,7 @@ fn target(cx: &mut Context, step: &Step) -> Target {
             return Target::Gateway;
         }
         Work::Request(write) if is_write(write) => return Target::Gateway,
-        // It may contain a write.
+        // The gateway rejects it, so that no write in it reaches a cell.
         Work::Request(Request::MultiRead { ops }) if check_multi_read(ops).is_err() => {
             return Target::Gateway;
         }
@@ -501,7 +501,7 @@ impl Dispatcher {
         Ok(Next::Continue)
     }
 
-    /// Answers the cache hits that follow the first one. Reads without a watch pass the same checks as that one.
+    /// Answers the cache hits that follow the first one. They set no watch, so the checks of the first read cover them.
     fn read_more_hits(&mut self, cx: &mut Context, terms: ReadTerms) {
         let route = &cx.routes[self.current];
         let reads = self.queue.iter().take(LOOK_AHEAD).map_while(|step| node_read(route, step));
