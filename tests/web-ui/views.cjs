@@ -228,7 +228,7 @@ module.exports = {
     const [path, password] = ["/zk/nyc/private", "canary-pässword"];
     put(path, "a secret");
     const hash = require("node:crypto").createHash("sha1").update(`alice:${password}`).digest("base64");
-    zk("acl", "set", `digest:alice:${hash}:rwcda`, path);
+    zk("acl", "set", "--yes", `digest:alice:${hash}:rwcda`, path);
     process.env.RUST_LOG = "debug";
     const served = await gateway(["--write", "--audit-log", `${run}/audit.log`]).finally(() => delete process.env.RUST_LOG);
     const page = await open(browser, `${served.url}#${path}`);
