@@ -11,7 +11,8 @@
 //! stays closed after its owner dies, unless its node is ephemeral.
 //!
 //! A waiter remembers the node's czxid. If the node is gone or has a different czxid, the barrier has been open
-//! in between, so the waiter need not observe that moment.
+//! in between, so the waiter need not observe that moment. A promotion of a replicated cell changes each czxid, so the
+//! waiter then remembers the new one. It misses an opening that has both begun and ended around the promotion.
 //!
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this barrier,
 //! because only the existence of the node matters. Their waiters can miss a brief opening.
@@ -229,11 +230,12 @@ impl Barrier {
 
     async fn open(&self, path: ZkPath) -> Result<()> {
         const OP: &str = "unset";
-        // The czxid of the node whose deletion has an unknown outcome.
-        let mut in_doubt = None;
+        // The czxid of the node whose deletion has an unknown outcome. If a promotion has changed it, the confirmation
+        // in `unset` fails with `OutcomeUnknown`.
+        let mut unknown = None;
         loop {
             // After a lost reply, an error must not say that nothing was done.
-            let describe = |err: Error| match in_doubt {
+            let describe = |err: Error| match unknown {
                 Some(_) if err.is_unanswered() => {
                     Error::new(OP, &path, ErrorKind::OutcomeUnknown).with_cause(err)
                 }
@@ -244,7 +246,7 @@ impl Barrier {
             let synced = self.conn.sync(&path);
             let read = self.conn.exists(&path);
             synced.await.map_err(describe)?;
-            let closed = match (read.await.map_err(describe)?, in_doubt) {
+            let closed = match (read.await.map_err(describe)?, unknown) {
                 (None, None) => return Err(Error::new(OP, &path, ErrorKind::NoNode)),
                 // The lost request opened it, or another client did.
                 (None, Some(_)) => return Ok(()),
@@ -253,8 +255,8 @@ impl Barrier {
             };
             match self.conn.delete(&path, Version::Any).await {
                 Ok(()) => return Ok(()),
-                Err(err) if err.kind() == ErrorKind::NoNode && in_doubt.is_some() => return Ok(()),
-                Err(err) if err.may_have_applied() => in_doubt = Some(closed),
+                Err(err) if err.kind() == ErrorKind::NoNode && unknown.is_some() => return Ok(()),
+                Err(err) if err.may_have_applied() => unknown = Some(closed),
                 Err(err) => return Err(describe(err)),
             }
         }
@@ -287,15 +289,23 @@ impl Barrier {
 
     async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<()> {
         let path = &limit.path;
+        // The czxid of the last read, and the epoch before that read.
         let mut closed = None;
         loop {
             let is_open = async {
+                let before = self.conn.session(path).await?.epoch();
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
-                if stat.is_none_or(|stat| *closed.get_or_insert(stat.czxid) != stat.czxid) {
+                let Some(stat) = stat else { return Ok(true) };
+                let session = self.conn.session(path).await?;
+                // Epochs only grow, so an equal one shows that both reads were on the same primary.
+                if closed
+                    .is_some_and(|(czxid, epoch)| epoch == session.epoch() && czxid != stat.czxid)
+                {
                     return Ok(true);
                 }
+                closed = Some((stat.czxid, before));
                 limit.set_timeout_error(limit.error(ErrorKind::Timeout));
-                watched_read::wait_for_change(&self.conn.session(path).await?, [changed]).await;
+                watched_read::wait_for_change(&session, [changed]).await;
                 Ok(false)
             };
             let err: Error = match is_open.await {

@@ -134,7 +134,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
             let options = ViewOptions::default().with_depth(0);
             let view = TreeView::new(self.conn.clone(), &limit.path, options)?;
             view.ready().await?;
-            let first = Latest { value: Arc::new(value), mzxid: stat.mzxid, error: None };
+            let first = Latest { value: Arc::new(value), write: last_write(&stat), error: None };
             let (sender, latest) = watch::channel(first);
             view::task::spawn(self.clone().run(limit.path.clone(), view, sender));
             Ok(LiveValue { path: limit.path, latest })
@@ -158,7 +158,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
         let error = |kind| Error::new("follow", &path, kind);
         let mut changes = view.changes();
         // The write that was seen last, or the kind of error that hides the node.
-        let mut seen = Ok(latest.borrow().mzxid);
+        let mut seen = Ok(latest.borrow().write);
         loop {
             tokio::select! {
                 change = changes.next() => if change.is_none() { return },
@@ -171,7 +171,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
                 State::Live if !view.unreadable().is_empty() => Err(error(ErrorKind::NoAuth)),
                 State::Live => view.get(&path).ok_or_else(|| error(ErrorKind::NoNode)),
             };
-            let current = node.as_ref().map(|node| node.stat.mzxid).map_err(Error::kind);
+            let current = node.as_ref().map(|node| last_write(&node.stat)).map_err(Error::kind);
             if std::mem::replace(&mut seen, current) == current {
                 continue;
             }
@@ -201,13 +201,13 @@ impl<T: DeserializeOwned> TypedNode<T> {
         T: Send + 'static,
     {
         let typed = self.clone();
-        let mzxid = node.stat.mzxid;
+        let write = last_write(&node.stat);
         let decoded = tokio::task::spawn_blocking(move || typed.decode("follow", &node.data));
         let value = decoded.await.map_err(|_| {
             let err = Error::new("follow", path, ErrorKind::BadData);
             err.with_detail("the check or the deserializer panicked")
         })??;
-        Ok(Latest { value: Arc::new(value), mzxid, error: None })
+        Ok(Latest { value: Arc::new(value), write, error: None })
     }
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {
@@ -248,7 +248,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `BadVersion` if the node is not as expected. Otherwise the errors of [`set`](Self::set).
+    /// `BadVersion` if the node is not as expected, or `expected` is from before the promotion of a replicated cell.
+    /// Otherwise the errors of [`set`](Self::set).
     ///
     /// # Cancel safety
     ///
@@ -259,7 +260,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let data = self.encode(OP, value)?;
         self.write(OP, |node| {
             // Versions begin again if a node is deleted and created; zxids do not.
-            if node.map(|node| node.stat.mzxid) != expected.map(|stat| stat.mzxid) {
+            if node.map(|node| last_write(&node.stat)) != expected.map(last_write) {
                 return Err(Error::new(OP, path, ErrorKind::BadVersion));
             }
             Ok(data.clone())
@@ -374,10 +375,15 @@ async fn drop_aside(value: impl Send + 'static) {
     let _ = tokio::task::spawn_blocking(move || drop(value)).await;
 }
 
+/// Identifies the last write of a node. After a promotion, another write can have the same zxid, but hardly the same time.
+fn last_write(stat: &Stat) -> (i64, i64) {
+    (stat.mzxid, stat.mtime)
+}
+
 /// The last good value of a node, and why it is not the current one.
 struct Latest<T> {
     value: Arc<T>,
-    mzxid: i64,
+    write: (i64, i64),
     error: Option<Error>,
 }
 

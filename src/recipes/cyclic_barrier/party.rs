@@ -41,15 +41,11 @@ pub(super) struct Party {
 /// An arrival that was written, or may have been.
 #[derive(Clone, Copy, Debug)]
 struct Arrived {
-    barrier_id: (i64, u64),
+    /// The id of the state. Unlike a czxid, it survives the promotion of a replica.
+    barrier_id: u64,
     generation: u64,
     position: usize,
     is_confirmed: bool,
-}
-
-/// Identifies the barrier. If its node or its state is created again, it is a different barrier.
-fn barrier_id(node: &Node, state: &CyclicState) -> (i64, u64) {
-    (node.stat.czxid, state.id)
 }
 
 impl Party {
@@ -89,7 +85,7 @@ impl Party {
             backoff::under_contention(conflicts).await;
             let found = match written.take() {
                 Some(written) => Ok(Some(written)),
-                None => self.barrier.read(&self.limit.path).await,
+                None => self.read().await,
             };
             let (node, state) = match found {
                 Ok(Some(found)) => found,
@@ -107,7 +103,7 @@ impl Party {
                 }
                 Err(err) => return Err(err),
             };
-            if let Some(index) = self.index_if_opened(&node, &state)? {
+            if let Some(index) = self.index_if_opened(&state)? {
                 return Ok(index);
             }
             let Some(position) = state.position(&self.own.id) else {
@@ -117,7 +113,7 @@ impl Party {
                 }
                 continue;
             };
-            let barrier_id = barrier_id(&node, &state);
+            let barrier_id = state.id;
             let generation = state.generation;
             self.arrived = Some(Arrived { barrier_id, generation, position, is_confirmed: true });
             let watched = async {
@@ -133,20 +129,28 @@ impl Party {
         }
     }
 
+    /// Reads the state. A tolerant party follows a promotion, so that the new primary can confirm the opening.
+    async fn read(&mut self) -> Result<Option<(Node, CyclicState)>> {
+        if self.barrier.tolerant && self.session.epoch() > 0 {
+            self.session = self.barrier.conn.session(&self.limit.path).await?;
+        }
+        self.barrier.read(&self.limit.path).await
+    }
+
     /// The index of this party's arrival if its generation has opened. `None` if the party waits or has not
     /// arrived.
     ///
     /// # Errors
     ///
     /// The generation is broken, or the arrival is no longer recorded.
-    fn index_if_opened(&self, node: &Node, state: &CyclicState) -> Result<Option<usize>> {
+    fn index_if_opened(&self, state: &CyclicState) -> Result<Option<usize>> {
         let Some(Arrived { barrier_id: arrived_id, generation, position, is_confirmed }) =
             self.arrived
         else {
             return Ok(None);
         };
         // Another client created the node again, or overwrote the state.
-        let is_lost = arrived_id != barrier_id(node, state) || generation > state.generation;
+        let is_lost = arrived_id != state.id || generation > state.generation;
         let is_listed = state.lists_parties_of(generation);
         let kind = match state.outcome(generation) {
             _ if is_confirmed && is_lost => ErrorKind::Revoked,
@@ -163,7 +167,7 @@ impl Party {
             GenerationOutcome::Waiting | GenerationOutcome::Opened if is_confirmed => {
                 ErrorKind::Revoked
             }
-            // The arrival in doubt was not written.
+            // The unconfirmed arrival was not written.
             GenerationOutcome::Waiting => return Ok(None),
             GenerationOutcome::Opened if is_listed => return Ok(None),
             GenerationOutcome::Opened | GenerationOutcome::Forgotten => ErrorKind::OutcomeUnknown,
@@ -195,7 +199,7 @@ impl Party {
         let next = state.arrive(self.own.clone());
         let opens = next.generation > state.generation;
         let ops = self.arrival_ops(&node, &state, &next).await?;
-        let barrier_id = barrier_id(&node, &state);
+        let barrier_id = state.id;
         let position = state.arrived.len();
         let arrived =
             Arrived { barrier_id, generation: state.generation, position, is_confirmed: false };
@@ -354,9 +358,9 @@ impl Party {
                 return Err(err.with_detail("no server confirmed that it gave up"));
             }
         };
-        let Ok((node, state)) = broken else { return Err(err) };
+        let Ok((_, state)) = broken else { return Err(err) };
         // The last party may have arrived in time.
-        let index = self.index_if_opened(&node, &state).ok().flatten();
+        let index = self.index_if_opened(&state).ok().flatten();
         // An arrival that is not in the state may still have a node.
         if index.is_some() || state.position(&self.own.id).is_some() {
             self.arrived = None;

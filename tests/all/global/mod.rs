@@ -5,6 +5,7 @@ mod cell;
 mod definition;
 mod drill;
 mod forecast;
+mod identities;
 mod model;
 mod old_primary;
 mod promotion;
