@@ -31,7 +31,7 @@ pub(super) struct FileEntries {
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
 const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, gateway_port or may_move_to, or for a replicated cell \
-                      replicas, require, exclude and reads instead of addrs";
+                      replicas, require, max_lease, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
 
@@ -157,6 +157,7 @@ fn read_cell(
     let mut max_request = None;
     let mut replicas = None;
     let mut require = None;
+    let mut max_lease = None;
     let mut reads = None;
     let mut excluded = None;
     let mut allow_read_only = false;
@@ -180,6 +181,7 @@ fn read_cell(
                 replicas = Some(read.map_err(|why| format!("replicas: {why}"))?);
             }
             "require" => require = Some(replicas::parse_require(value)?),
+            "max_lease" => max_lease = Some(replicas::parse_max_lease(value)?),
             "reads" => reads = Some(replicas::parse_reads(value)?),
             "exclude" => excluded = Some(replicas::parse_exclude(value)?),
             "root" => {
@@ -240,9 +242,14 @@ fn read_cell(
         (Some(_), Some(_)) => {
             return Err(format!("addrs and replicas exclude each other; {EXPECTED_CELL}"));
         }
-        (Some(_), None) if require.is_some() || excluded.is_some() || reads.is_some() => {
+        (Some(_), None)
+            if require.is_some()
+                || max_lease.is_some()
+                || excluded.is_some()
+                || reads.is_some() =>
+        {
             return Err(
-                "require, exclude and reads are for replicated cells; use replicas instead of addrs".into(),
+                "require, max_lease, exclude and reads are for replicated cells; use replicas instead of addrs".into(),
             );
         }
         (Some(address), None) => address,
@@ -251,6 +258,7 @@ fn read_cell(
         }
         (None, Some(replicas)) => Address::Replicated(Replicas {
             require: require.unwrap_or_default(),
+            max_lease: max_lease.unwrap_or(replicas.max_lease),
             reads: reads.unwrap_or_default(),
             excluded: excluded.unwrap_or_default(),
             ..replicas

@@ -58,6 +58,7 @@
 //! * `replicas` replaces `addrs` for a replicated cell: several ensembles with the same tree, the initial
 //!   primary first. See [`GlobalConn`](crate::GlobalConn).
 //!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
+//!   * `max_lease` is the [longest lease](crate::GlobalOptions::max_lease), `"30s"` by default.
 //!   * `reads` is `"primary"` (or `"first"`), the default: the primary serves reads. `"compare"` reads from
 //!     all.
 //! * `local` is not a key, because each process has its own local cell.

@@ -1,7 +1,9 @@
 //! The settings of a replicated cell: its ensembles, and which of them must confirm writes.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::path::Path;
+use std::time::Duration;
 
 use super::address::Address;
 use super::json::ConfigValue;
@@ -41,6 +43,8 @@ pub struct Replicas {
     pub ensembles: Vec<Address>,
     /// How many replicas must confirm a write.
     pub require: Require,
+    /// The longest lease, and so the longest time for which a new primary grants nothing.
+    pub max_lease: Duration,
     /// Which ensembles serve reads.
     pub reads: Reads,
     /// The subtrees that are not replicated, relative to the cell: `/locks` is `/zk/<cell>/locks`.
@@ -51,6 +55,10 @@ const EXPECTED: &str = "expected the ensembles, the primary first: \
                         [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
 
 impl Replicas {
+    pub(crate) const DEFAULT_MAX_LEASE: Duration = Duration::from_secs(30);
+    pub(crate) const MAX_LEASES: RangeInclusive<Duration> =
+        Duration::from_secs(1)..=Duration::from_secs(3600);
+
     /// Parses the list of ensembles. The error is the reason.
     pub(super) fn parse(items: Vec<ConfigValue>, directory: &Path) -> Result<Replicas, String> {
         let mut ensembles = Vec::with_capacity(items.len());
@@ -70,6 +78,7 @@ impl Replicas {
         Ok(Replicas {
             ensembles,
             require: Require::All,
+            max_lease: Replicas::DEFAULT_MAX_LEASE,
             reads: Reads::Primary,
             excluded: Vec::new(),
         })
@@ -95,6 +104,16 @@ pub(super) fn parse_require(value: ConfigValue) -> Result<Require, String> {
         "require: found {}; expected \"all\" or a number of replicas, such as 1",
         value.describe()
     ))
+}
+
+pub(super) fn parse_max_lease(value: ConfigValue) -> Result<Duration, String> {
+    if let ConfigValue::Text(text) = &value
+        && let Ok(duration) = humantime::parse_duration(text)
+        && Replicas::MAX_LEASES.contains(&duration)
+    {
+        return Ok(duration);
+    }
+    Err(format!("max_lease: found {}; expected a duration from \"1s\" to \"1h\"", value.describe()))
 }
 
 pub(super) fn parse_exclude(value: ConfigValue) -> Result<Vec<ZkPath>, String> {

@@ -7,6 +7,7 @@ use super::nodes::{Applied, Definition, MemberIdentity, MemberState, Term, json,
 use super::route::Route;
 use super::topology::MemberSurvey;
 use super::{GlobalConn, ReplicatedCell};
+use crate::cells::Replicas;
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Mode, Moment, Multi, Op, Request, Result, Version, ZkPath};
 use crate::runtime::background::sleep;
@@ -47,17 +48,18 @@ impl From<Existing> for Setup {
 }
 
 impl GlobalConn {
-    /// Makes the ensembles the members of the cell, stores `require`, `top` and `excluded`, and waits until all have
-    /// the tree. Meanwhile, [`status`](Self::status) shows the progress.
+    /// Makes the ensembles the members of the cell, stores `require`, `max_lease`, `top` and `excluded`, and waits
+    /// until all have the tree. Meanwhile, [`status`](Self::status) shows the progress.
     ///
     /// Run it once for a new cell, and again after one of these options has changed, or an ensemble was added,
-    /// removed or emptied.
+    /// removed or emptied. If `max_lease` is lower than before, the call waits for the old `max_lease`.
     ///
     /// # Errors
     ///
     /// `WrongEnsemble` if a replica has nodes that were not replicated so far, the primary is lost, or
     /// [removed replicas](Setup::removed_are_off) may have been promoted. `Config` if the cell has another `top` or
-    /// `excluded`; see [`Setup::redefine`]. The error of an unreachable ensemble.
+    /// `excluded`; see [`Setup::redefine`]. `BadArguments` if `max_lease` is out of range. The error of an unreachable
+    /// ensemble.
     ///
     /// # Cancel safety
     ///
@@ -73,12 +75,24 @@ impl GlobalConn {
 
     async fn set_up(&self, setup: Setup) -> Result<()> {
         let cell = &self.0;
+        if !Replicas::MAX_LEASES.contains(&cell.options.max_lease) {
+            let why = "max_lease must be between one second and one hour";
+            return Err(cell.error(ErrorKind::BadArguments, why));
+        }
         cell.enroll(setup).await?;
         self.settled().await?;
         // All members have all earlier writes now, so only the new settings count.
         let survey = MemberSurvey::take(cell, |_| false).await;
-        let MemberIdentity { members, require, .. } = &survey.primary()?.identity;
-        cell.configure(&survey, |it| it.needed = needed(members.len(), *require)).await?;
+        let MemberIdentity { members, require, max_lease, grace, .. } = &survey.primary()?.identity;
+        if grace > max_lease {
+            // Longer leases may still be valid. If an identity changes meanwhile, `configure` fails.
+            sleep(*grace).await;
+        }
+        let settings = |it: &mut MemberIdentity| {
+            it.needed = needed(members.len(), *require);
+            it.grace = *max_lease;
+        };
+        cell.configure(&survey, settings).await?;
         cell.current_route().await.map(drop)
     }
 
@@ -219,6 +233,7 @@ impl ReplicatedCell {
         }
         let id = || format!("{:08x}{:08x}", random(), random());
         let require = self.options.required(count);
+        let max_lease = self.options.max_lease;
         let Some(MemberState { identity: old, .. }) = primary else {
             let member = id();
             let identity = MemberIdentity {
@@ -231,6 +246,9 @@ impl ReplicatedCell {
                 needs_scan: false,
                 require,
                 needed: needed(count, require),
+                max_lease,
+                grace: max_lease,
+                predecessor: None,
                 sealed: None,
                 blocked: None,
             };
@@ -251,6 +269,8 @@ impl ReplicatedCell {
             it.members = members.clone();
             it.require = require;
             it.needed = needed;
+            it.max_lease = max_lease;
+            it.grace = old.grace.max(max_lease);
         };
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
@@ -359,10 +379,14 @@ impl ReplicatedCell {
             let reset = Multi::new().set(options.applied(), applied, Version::Any);
             return self.update_identity(old, reset, |it| *it = identity).await;
         }
-        let nodes = Multi::new()
+        let mut nodes = Multi::new()
             .create(&options.home, json(&identity), Mode::Persistent)
             .create(options.applied(), applied, Mode::Persistent)
             .create(options.writes(), "", Mode::Persistent);
+        if identity.member == identity.primary {
+            // A new cell has no grace period.
+            nodes = nodes.create(options.holders(identity.term), "", Mode::Persistent);
+        }
         conn.multi(nodes).await.map(drop)
     }
 

@@ -27,7 +27,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Confirmations {
     /// The newest write of this connection.
     pub(super) written: watch::Sender<Option<Position>>,
-    /// Has a receiver for each write that needs confirmation and has not returned yet.
+    /// Has a receiver for each write that `close` waits for.
     pub(super) in_progress: watch::Sender<()>,
     /// The newest write that a caller has waited for. Observers read until their replica has it.
     awaited: watch::Sender<Option<Position>>,

@@ -6,6 +6,7 @@
 //! | `topology` | which ensemble is the primary, and which are valid replicas |
 //! | `route` | where a call goes, and when it must wait |
 //! | `witness` | whether the primary has been replaced |
+//! | `grants` | how long leases last, and when a new primary may grant them |
 //! | `write`, `confirm` | how a write is guarded, and when the replicas have it |
 //! | `replicator`, `round` | which process copies changes to a replica, and how |
 //! | `relayed` | how a gateway finds the primary |
@@ -19,6 +20,7 @@
 //! | survey | one read of the metadata of all ensembles | `topology` |
 //! | route, gate | the verified primary; the queue of calls that wait for it | `route` |
 //! | term check, witness | a read of the replicas' identities; a replica that shows no later seal | `witness` |
+//! | grace period | the time after a promotion in which nothing is granted | `grants` |
 //! | guard, note | the operations added to each write; a request to copy a node | `write` |
 //! | round, heartbeat, cut, batch, undo record | how the replicator copies changes | `round` |
 //! | seal | to make a member reject the writes of older terms | `promote` |
@@ -28,6 +30,7 @@
 mod admin;
 mod compare;
 mod confirm;
+mod grants;
 mod nodes;
 mod options;
 mod pairs;
@@ -47,7 +50,7 @@ mod write;
 use std::fmt;
 use std::sync::{Arc, Once};
 
-use futures::future::{join_all, join3, join4};
+use futures::future::{join_all, join3, join5};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -58,6 +61,7 @@ pub use self::risk::{PromotionPlan, Risk, RiskKind};
 pub use self::status::{EnsembleStatus, Lag, Progress, Role};
 
 use self::confirm::Confirmations;
+use self::grants::Grants;
 use self::route::{Gate, Route, RouteKey};
 use self::status::Report;
 use self::witness::Witnesses;
@@ -106,6 +110,7 @@ struct ReplicatedCell {
     replicas: watch::Sender<Vec<Result<String>>>,
     confirmations: Confirmations,
     witnesses: Witnesses,
+    grants: Grants,
     /// What the metrics last reported.
     reported: Mutex<Report>,
     started: Once,
@@ -130,6 +135,7 @@ impl GlobalConn {
             replicas: watch::Sender::new(Vec::new()),
             confirmations: Confirmations::default(),
             witnesses: Witnesses::default(),
+            grants: Grants::default(),
             reported: Mutex::default(),
             started: Once::new(),
             is_stopped: watch::Sender::new(false),
@@ -153,11 +159,19 @@ impl ReplicatedCell {
         let each =
             |index| join3(self.read_for_checks(index), self.observe(index), self.replicate(index));
         let replicas = join_all((0..self.ensembles.len()).map(each));
+        let work = join5(
+            self.supervise(),
+            self.check_routes(),
+            self.keep_leases(),
+            replicas,
+            self.report_metrics(),
+        );
         tokio::select! {
             biased;
             () = self.stopped() => {}
-            _ = join4(self.supervise(), self.check_routes(), replicas, self.report_metrics()) => {}
+            _ = work => {}
         }
+        self.grants.stop();
     }
 
     async fn stopped(&self) {
@@ -216,6 +230,7 @@ impl Conn for GlobalConn {
     fn close(&self) -> Pending<()> {
         let cell = self.0.clone();
         cell.close_gate();
+        cell.grants.stop();
         spawn(async move {
             // This process may be the only replicator, so its last writes are copied before it stops.
             cell.finish_writes().await;

@@ -9,6 +9,9 @@
 //! | `…/writes` | primary | nothing; each write sets it, which shows its zxid and wakes replicators |
 //! | `…/heartbeat-<member>` | primary | [`Heartbeat`] |
 //! | `…/replicator-<member>` | primary | ephemeral: the process that copies to this replica |
+//! | `…/holders-<term>` | primary | nothing; created when the grace period of the term has ended |
+//! | `…/holders-<term>/<session>` | primary | ephemeral: a session that has had a lease |
+//! | `…/holders-<term>/<session>-stopping` | former primary | that session has ended, and a lease was not released yet |
 //! | `…/note-<path>` | primary | created and deleted at once: the event names a node to copy |
 //! | `…/probe-<random>` | primary | created and deleted at once: only a superuser may read it |
 
@@ -27,11 +30,22 @@ use crate::tree::Scope;
 /// The name prefix of `follower-<session>` nodes.
 pub(super) const FOLLOWER_PREFIX: &str = "follower-";
 
+/// The name prefix of `holders-<term>` nodes.
+const HOLDERS_PREFIX: &str = "holders-";
+
 /// The period in which one ensemble is the primary. The random `id` orders concurrent promotions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Term {
     pub(super) epoch: u64,
     pub(super) id: u32,
+}
+
+impl Term {
+    /// Returns the term of the node `holders-<term>` with this `name`.
+    pub(super) fn of_holders(name: &str) -> Option<Term> {
+        let (epoch, id) = name.strip_prefix(HOLDERS_PREFIX)?.split_once('-')?;
+        Some(Term { epoch: epoch.parse().ok()?, id: id.parse().ok()? })
+    }
 }
 
 /// The position of a write in the cell's history: the term of its primary, and its zxid there.
@@ -54,6 +68,12 @@ pub(super) struct MemberIdentity {
     pub(super) require: usize,
     /// How many members a promotion must seal to find every confirmed write.
     pub(super) needed: usize,
+    /// How long a lease stays valid after a term check.
+    pub(super) max_lease: Duration,
+    /// How long a new primary grants nothing. It exceeds `max_lease` while `init` lowers that.
+    pub(super) grace: Duration,
+    /// The member and term of the previous primary, if that is sealed, and no other one can have granted since.
+    pub(super) predecessor: Option<(String, Term)>,
     /// The term of the promotion that has sealed this ensemble. Writes of older terms are rejected.
     pub(super) sealed: Option<Term>,
     /// Set if this ensemble needs operator intervention.
@@ -311,6 +331,10 @@ impl GlobalOptions {
 
     pub(super) fn follower(&self, session: i64) -> ZkPath {
         self.home.child(&format!("{FOLLOWER_PREFIX}{session:x}"))
+    }
+
+    pub(super) fn holders(&self, term: Term) -> ZkPath {
+        self.home.child(&format!("{HOLDERS_PREFIX}{}-{}", term.epoch, term.id))
     }
 
     pub(super) fn note(&self, path: &ZkPath) -> ZkPath {

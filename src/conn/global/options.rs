@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cells::{Reads, Require};
+use crate::cells::{Reads, Replicas, Require};
 use crate::model::{Acl, DEFAULT_TIMEOUT, ZkPath, largest_request};
 
 /// Options of a [`GlobalConn`](super::GlobalConn). All clients of a cell need the same `home`.
@@ -16,6 +16,12 @@ pub struct GlobalOptions {
     /// `init` stores this number in the cell. A client waits for at least the stored number, unless its own
     /// setting is 0: then its writes are unconfirmed.
     pub require: Require,
+    /// The longest time that a lease stays valid after replicas last confirmed its primary. Default: 30 s.
+    ///
+    /// A new primary grants nothing for this long, unless all holders have released. A loss of the required replicas
+    /// for this long ends all locks. `init` stores it in the cell, and all clients use the stored value. It must be
+    /// between one second and one hour.
+    pub max_lease: Duration,
     /// Whether reads are compared with the replicas. Default: no.
     pub reads: Reads,
     /// Whether this connection copies changes to replicas. Default: if no other connection does.
@@ -58,6 +64,7 @@ impl Default for GlobalOptions {
     fn default() -> Self {
         GlobalOptions {
             require: Require::All,
+            max_lease: Replicas::DEFAULT_MAX_LEASE,
             reads: Reads::Primary,
             replicate: Replicate::IfNeeded,
             home: ZkPath::root().child("zkcells").child("global"),

@@ -8,7 +8,7 @@
 //! 3. It seals enough members that the old primary can no longer get a write or a grant confirmed. Each confirmed
 //!    write is then on the sealed member with the highest position.
 //! 4. It undoes an unfinished round on the new primary, raises its sequence counters, and makes the plan again.
-//! 5. It writes the new primary's identity.
+//! 5. It writes the new primary's identity. Clients then wait out the leases of the old one; see `grants`.
 //!
 //! An interrupted promotion leaves members sealed, and the next promotion seals them again with a higher term.
 
@@ -37,7 +37,7 @@ const MAX_ATTEMPTS: usize = 5;
 pub struct Promotion {
     /// The number of the new primary. Default: the replica with the newest writes.
     pub ensemble: Option<usize>,
-    /// Confirms that an unreachable old primary is shut down. Otherwise its lock holders keep their locks.
+    /// Confirms that an unreachable old primary is shut down. Otherwise its clients may go on reading old data.
     pub old_primary_is_off: bool,
     /// Accepts all [risks](super::Risk) that would stop the promotion.
     pub accept_loss: bool,
@@ -53,7 +53,8 @@ enum HandOver {
 impl GlobalConn {
     /// Makes another ensemble the primary. All clients follow, in new sessions.
     ///
-    /// Returns what was done. Show its risks and next steps to the operator.
+    /// Returns what was done. Show its risks and next steps to the operator. The new primary serves reads and writes at
+    /// once, and grants locks [after a grace period](Self::wait_for_grants).
     ///
     /// If the old primary works, it becomes a replica and no write of a `GlobalConn` is lost. Both
     /// trees are compared and repaired, ACLs included: first while writes continue, then while they are rejected.
@@ -82,6 +83,24 @@ impl GlobalConn {
                 done => return done.map_err(Error::after_write),
             }
         }
+    }
+
+    /// Waits until the grace period after the last promotion has ended, so that the primary grants locks.
+    ///
+    /// It ends when all holders on the old primary have released, or after [`max_lease`](super::GlobalOptions::max_lease)
+    /// at the latest. Any connection that stays open for that long ends it, so this call is optional.
+    ///
+    /// # Errors
+    ///
+    /// `NotSent` if the primary is unreachable, or the period has not ended in time.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn wait_for_grants(&self) -> Result<()> {
+        let route = self.0.current_route().await?;
+        let deadline = Moment::after(route.identity.grace + self.0.options.wait);
+        self.0.wait_for_grace(&route, deadline).await
     }
 
     /// Returns what [`promote`](Self::promote) would do now: a dry run.
@@ -139,6 +158,19 @@ fn is_conflict(err: &Error) -> bool {
 fn working_primary<'a>(survey: &'a MemberSurvey) -> Option<&'a MemberState> {
     let is_unsealed = survey.members().iter().all(|it| it.identity.sealed.is_none());
     survey.primary().ok().filter(|_| is_unsealed)
+}
+
+/// Returns the member and term of the primary, if no other primary can have granted since that term began.
+///
+/// That holds once the members of `survey` are sealed, because each seal checks that its member is unchanged.
+fn predecessor(survey: &MemberSurvey) -> Option<(String, Term)> {
+    let old = &survey.primary().ok()?.identity;
+    let members = survey.members();
+    let is_heard = |id: &&String| members.iter().any(|it| it.identity.member == **id);
+    let unheard = old.members.len() - old.members.iter().filter(is_heard).count();
+    // A rival promotion would have sealed `needed` members.
+    let has_no_rival = unheard == 0 || (unheard < old.needed && working_primary(survey).is_some());
+    has_no_rival.then(|| (old.member.clone(), old.term))
 }
 
 fn next_epoch(survey: &MemberSurvey) -> u64 {
@@ -326,6 +358,7 @@ impl ReplicatedCell {
         }
         let mut survey = self.survey_for(promotion).await?;
         let term = Term { epoch: next_epoch(&survey), id: random() };
+        let predecessor = predecessor(&survey);
         let chosen = self.choose(&survey, promotion.ensemble)?.clone();
         let mut unchecked = self.risks_before_seal(&survey, &chosen).await?;
         self.refuse(&unchecked, promotion)?;
@@ -350,7 +383,8 @@ impl ReplicatedCell {
             }
         }
         self.seal_all(&mut survey, term).await?;
-        let finished = self.finish_on_sealed(&mut survey, promotion, term, unchecked).await;
+        let finished =
+            self.finish_on_sealed(&mut survey, promotion, term, predecessor, unchecked).await;
         finished.map_err(|err| {
             if is_conflict(&err) {
                 return err;
@@ -463,6 +497,7 @@ impl ReplicatedCell {
         survey: &mut MemberSurvey<'_>,
         promotion: Promotion,
         term: Term,
+        predecessor: Option<(String, Term)>,
         mut risks: Vec<Risk>,
     ) -> Result<PromotionPlan> {
         let mut winner = self.choose(survey, promotion.ensemble)?.clone();
@@ -486,6 +521,8 @@ impl ReplicatedCell {
             primary: winner.identity.member.clone(),
             definition: winner.identity.definition.clone(),
             term,
+            grace: survey.longest_grace(),
+            predecessor,
             sealed: None,
             blocked: None,
             needs_scan: false,

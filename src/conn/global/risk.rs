@@ -89,14 +89,14 @@ pub enum RiskKind {
     /// A warning: the zxids of the new primary may be lower. Clients that connect to it without a
     /// `GlobalConn` do not know its epoch, so their fencing tokens go back.
     LowerZxids,
-    /// A warning: holders of locks on the old primary learn of the promotion only after a delay.
-    OldHolders,
+    /// A warning: the new primary grants no locks while leases of the old one may be valid.
+    GracePeriod,
 }
 
 impl RiskKind {
     /// Whether this risk is about locks, and not about the tree or the availability of the cell.
     pub fn is_about_locks(self) -> bool {
-        matches!(self, RiskKind::LowerZxids | RiskKind::OldHolders)
+        matches!(self, RiskKind::LowerZxids | RiskKind::GracePeriod)
     }
 
     /// Whether this risk stops a promotion that has no [`accept_loss`](super::Promotion::accept_loss).
@@ -110,7 +110,7 @@ impl RiskKind {
                 | RivalPromotion
                 | TooFewReplicas
                 | LowerZxids
-                | OldHolders
+                | GracePeriod
         )
     }
 }
@@ -362,15 +362,15 @@ impl ReplicatedCell {
                 "fencing tokens may go back for direct clients, which get plain zxids".into();
             risks.push(Risk::new(RiskKind::LowerZxids, text));
         }
-        let until = if has_old_primary {
-            "until they learn of the promotion, or their leases end"
+        let grace = humantime::format_duration(survey.longest_grace());
+        let text = if has_old_primary {
+            format!("no lock is granted until the old holders have released, for {grace} at most")
         } else {
-            "until their leases end, or for as long as they reach it"
+            format!(
+                "no lock is granted for {grace}, until the leases of the old holders have expired"
+            )
         };
-        let text = format!(
-            "holders of locks on the old primary may keep working {until}; only fencing tokens keep them out"
-        );
-        risks.push(Risk::new(RiskKind::OldHolders, text));
+        risks.push(Risk::new(RiskKind::GracePeriod, text));
         risks.sort_by_key(|risk| !risk.kind.needs_accept_loss());
         let next_steps = self.next_steps(survey, chosen)?;
         Ok(PromotionPlan { ensemble: chosen.index + 1, epoch, risks, next_steps })

@@ -212,10 +212,10 @@ impl ReplicatedCell {
     ) -> Result<Reply> {
         let mut reply = reply.await;
         if is_grant(&request)
-            && reply.is_ok()
-            && let Err(err) = self.check_grant(&route, request.deadline()).await
+            && let Ok(unchecked) = reply
         {
-            reply = Err(err.with_op(request.op.name()).at(&request.path));
+            let granted = self.grant(&route, unchecked, request.deadline()).await;
+            reply = granted.map_err(|err| err.with_op(request.op.name()).at(&request.path));
         }
         if shows_outdated_route(&request, &reply) {
             self.invalidate_route(&route);
@@ -538,7 +538,7 @@ impl ReplicatedCell {
     }
 
     /// Ends the session on the last primary if `survey` has found a newer term.
-    fn end_session_if_replaced(&self, survey: &MemberSurvey) {
+    fn end_session_if_replaced(self: &Arc<Self>, survey: &MemberSurvey) {
         let last = self.gate.lock().last.clone();
         if let Some(old) = last
             && survey.newest().is_ok_and(|newest| newest.term > old.identity.term)
@@ -547,14 +547,12 @@ impl ReplicatedCell {
         }
     }
 
-    /// Ends the watches, leases and ephemeral nodes on a replaced primary, so that their owners start again.
-    fn end_session(&self, old: &Route) {
-        let end = Request::new(Op::EndSession, self.options.home.clone());
-        drop(self.ensemble(old.index).call(Request { session: Some(old.session.id()), ..end }));
-    }
-
     /// Returns the route to `primary`, and ends the session on the `last` primary if that was replaced.
-    fn route_to(&self, primary: &MemberState, last: &mut Option<Arc<Route>>) -> Result<Arc<Route>> {
+    fn route_to(
+        self: &Arc<Self>,
+        primary: &MemberState,
+        last: &mut Option<Arc<Route>>,
+    ) -> Result<Arc<Route>> {
         if let Some(same) = self.route.borrow().clone().filter(|now| key_of(now) == key_of(primary))
         {
             return Ok(same);

@@ -261,6 +261,11 @@ impl<'a> MemberSurvey<'a> {
         })
     }
 
+    /// Returns the longest grace period of all members. They differ while `init` changes it.
+    pub(super) fn longest_grace(&self) -> Duration {
+        self.members().iter().map(|it| it.identity.grace).max().unwrap_or_default()
+    }
+
     /// Returns the error of the first ensemble that has not replied.
     pub(super) fn first_error(&self) -> Option<Error> {
         (0..self.replies.len()).find_map(|index| self.reply(index).err())

@@ -96,12 +96,21 @@ impl ReplicatedCell {
 
     /// Like `check_term` for a grant, but fails with `WrongEnsemble` as soon as another primary is known.
     pub(super) async fn check_grant(&self, primary: &Route, deadline: Moment) -> Result<()> {
+        self.unless_replaced(primary, self.check_term(primary, Purpose::Grant, deadline)).await
+    }
+
+    /// Runs `work`, but fails with `WrongEnsemble` as soon as another primary than `primary` is known.
+    pub(super) async fn unless_replaced<T>(
+        &self,
+        primary: &Route,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         tokio::select! {
             biased;
             () = self.term_ended(primary.identity.term) => {
                 Err(self.error(ErrorKind::WrongEnsemble, "the primary was replaced"))
             }
-            checked = self.check_term(primary, Purpose::Grant, deadline) => checked,
+            done = work => done,
         }
     }
 
@@ -176,9 +185,11 @@ impl ReplicatedCell {
     async fn read_identity(&self, index: usize) -> Result<MemberIdentity> {
         let conn = self.ensemble(index);
         let home = &self.options.home;
-        // Without the sync, a server that lags could hide a seal.
-        let (synced, node) = tokio::join!(conn.sync("/"), conn.get(home));
-        let node = if_exists(synced.and(node)).map_err(|err| self.ensemble_error(index, &err))?;
+        // A lease is a committed check. A `sync` is not enough: a leader that has lost its quorum still replies to it,
+        // and would hide a seal.
+        let (committed, node) = tokio::join!(conn.lease(home), conn.get(home));
+        let node =
+            if_exists(committed.and(node)).map_err(|err| self.ensemble_error(index, &err))?;
         parse(home, &node.ok_or_else(|| self.empty_error(index))?.data)
     }
 }

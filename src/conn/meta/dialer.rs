@@ -293,6 +293,7 @@ pub fn replicated(
     let to_ensembles = Rebase::new(ZkPath::root(), top.clone());
     let mut options = GlobalOptions {
         require: set.require,
+        max_lease: set.max_lease,
         reads: set.reads,
         home: home(cell),
         top,
@@ -350,7 +351,13 @@ mod tests {
 
     fn set(ensembles: &[&str]) -> Replicas {
         let ensembles = ensembles.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
-        Replicas { ensembles, require: Require::All, reads: Reads::Primary, excluded: Vec::new() }
+        Replicas {
+            ensembles,
+            require: Require::All,
+            max_lease: Duration::ZERO,
+            reads: Reads::Primary,
+            excluded: Vec::new(),
+        }
     }
 
     #[test]

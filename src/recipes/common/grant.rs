@@ -100,9 +100,8 @@ impl Grant {
         if !self.is_valid() {
             return GuardState::Lost;
         }
-        let session = self.session();
-        let expires_soon = self.valid_until().remaining() < session.timeout() / 6;
-        if expires_soon || session.state() != SessionState::Connected {
+        let expires_soon = self.valid_until().remaining() < self.lease.timeout() / 6;
+        if expires_soon || self.session().state() != SessionState::Connected {
             return GuardState::Jeopardy;
         }
         GuardState::Held

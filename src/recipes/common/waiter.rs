@@ -254,8 +254,9 @@ impl Waiter {
     pub(crate) async fn lease(&mut self) -> Result<Lease> {
         let is_replicated = self.session.epoch() > 0;
         if is_replicated && self.limit.may_wait {
-            self.limit
-                .set_wait_reason("too few replicas show that the primary has not been replaced");
+            self.limit.set_wait_reason(
+                "too few replicas confirm the primary, or leases from before a promotion may still be valid",
+            );
         }
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {

@@ -492,6 +492,15 @@ impl Take<'_> {
                         pause.await;
                     }
                     Err(err) if err.kind() == ErrorKind::TooLarge && self.max > 1 => self.max /= 2,
+                    // A replicated cell has listed the items, but grants nothing now.
+                    Err(err)
+                        if err.kind() == ErrorKind::NotSent
+                            && limit.may_wait
+                            && session.epoch() > 0 =>
+                    {
+                        limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
+                        pause_or_reopen(&queue.primary, err).await?;
+                    }
                     Err(err) => return Err(err.at_index(None)),
                 }
             }

@@ -5,6 +5,7 @@ mod cell;
 mod definition;
 mod drill;
 mod forecast;
+mod holders;
 mod identities;
 mod model;
 mod old_primary;

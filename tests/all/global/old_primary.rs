@@ -31,6 +31,7 @@ async fn a_new_session_waits_for_a_distant_new_primary() {
     for round_trip in [0, 300, 1500] {
         let old = cut_off(Client::new(requiring(1)).await);
         let new = replace_primary(&old).await;
+        new.conn.wait_for_grants().await.unwrap();
         let _held = try_lock(&new).await.unwrap().unwrap();
         let client = old.another(requiring(1));
         (1..3).for_each(|index| client.line(index).delay(Duration::from_millis(round_trip)));

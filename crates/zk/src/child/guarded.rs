@@ -249,7 +249,7 @@ impl Monitor<'_> {
         let mut is_reported = false;
         loop {
             // A reconnect may shorten the session timeout.
-            let grace = MAX_GRACE.min(self.guard.session().timeout() / 6);
+            let grace = MAX_GRACE.min(self.guard.lease().timeout() / 6);
             let margin = SUPERVISOR_MARGIN.min(grace / 2);
             let lease_end = self.guard.valid_until();
             if self.lost.is_none() && self.guard.is_valid() {

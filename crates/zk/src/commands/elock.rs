@@ -6,7 +6,9 @@ use std::time::Duration;
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Owner;
 use zkcells::unstable::sleep;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, Version, ZkPath};
+use zkcells::{
+    Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, Version, WithTimeout, ZkPath,
+};
 
 use crate::child::signals::{SignalHandler, Signals};
 use crate::context::Context;
@@ -89,7 +91,10 @@ async fn create(
         let conn = BoundConn::new(context.conn.clone(), &session);
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
-                let lease = conn.lease_seen(path, &stat).await?;
+                // After a promotion, a replicated cell grants no lease for a while.
+                let patience = deadline.remaining().max(context.timeout);
+                let lease =
+                    WithTimeout::new(conn.clone(), patience).lease_seen(path, &stat).await?;
                 return Ok((conn, lease));
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,

@@ -34,14 +34,14 @@ const SLOW_COUNTERS: Duration = Duration::from_secs(60);
 A replicated cell has `replicas` in its configuration: several ensembles that hold
 the same tree. One is the primary, and the others follow it.
 
-Run `init` first, and again after changing `replicas`, `root`, `exclude` or `require`
-(the number of replicas that must confirm a write).")]
+Run `init` first, and again after changing `replicas`, `root`, `exclude`, `max_lease` or
+`require` (the number of replicas that must confirm a write).")]
 pub(crate) enum GlobalCommand {
     /// Set up a replicated cell, or apply changes to its configuration
     #[command(after_help = "\
 In a new cell, the first ensemble is the primary. Its tree is copied to the others.
 The command shows its progress, and waits for up to an hour. If it is interrupted, any
-replicator continues the copy.
+replicator continues the copy. To lower `max_lease`, it waits for the old value.
 
 Example:
   zk global init")]
@@ -83,6 +83,9 @@ Example:
     #[command(after_help = "\
 Clients switch over automatically, with new sessions: locks and elections restart.
 A healthy primary becomes a replica. If the command is interrupted, run it again.
+
+No lock is granted until the holders on the old primary have released, or the cell's
+`max_lease` has passed. The command waits for that, but reads and writes do not.
 
 If the primary is healthy, both trees are compared and repaired, including ACLs.
 This needs read permission on all nodes. Writes are rejected during the final
@@ -209,7 +212,10 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
                 };
                 print_plan(context, &plan, outcome)
             } else {
-                print_plan(context, &conn.promote(promotion).await?, Outcome::Done)
+                print_plan(context, &conn.promote(promotion).await?, Outcome::Done)?;
+                context.out.flush()?;
+                wait_for_grants(&conn).await;
+                Ok(())
             }
         }
         GlobalCommand::Diff(trees) => {
@@ -278,6 +284,26 @@ async fn print_progress(conn: &GlobalConn, config: &CellConfig) -> Infallible {
             }
         }
         tokio::time::sleep(pause).await;
+    }
+}
+
+/// Waits until the grace period of a promotion has ended. The promotion is done, so a failure is only a warning.
+async fn wait_for_grants(conn: &GlobalConn) {
+    let mut ended = std::pin::pin!(conn.wait_for_grants());
+    let ended = match tokio::time::timeout(PROGRESS_INTERVAL, &mut ended).await {
+        Ok(ended) => ended,
+        Err(_) => {
+            if std::io::stderr().is_terminal() {
+                print_message("waiting for the old leases to end; reads and writes work already");
+            }
+            ended.await
+        }
+    };
+    if let Err(err) = ended {
+        print_message(format_args!(
+            "warning: locks may not be granted yet: {}",
+            problem_text(&err)
+        ));
     }
 }
 

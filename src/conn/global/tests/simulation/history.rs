@@ -1,9 +1,11 @@
-//! What the clients of a simulated run were told, and the promises that this must keep.
+//! What the clients of a simulated run have seen, and the promises that this must keep.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
 
 use tokio::time::Instant;
 
+use crate::model::{Lease, Loss, Moment};
 use crate::recipes::Token;
 
 /// A broken promise.
@@ -13,6 +15,10 @@ pub(super) enum Violation {
     HalfMulti,
     LowerSequenceNumber,
     GrantByReplacedPrimary,
+    /// The lock was granted while another holder could still rely on it.
+    TwoHolders,
+    /// A waiter has passed a barrier that was never open.
+    PassedBarrier,
     /// A token is equal to another, or lower than that of an earlier grant.
     BadToken,
     /// A new session has not read a write that was confirmed before it began.
@@ -28,6 +34,23 @@ pub(super) struct Granted {
     pub(super) not_before: Instant,
 }
 
+/// A holder of the lock.
+pub(super) struct Holder {
+    pub(super) lease: Lease,
+    /// The `valid_until` of the grant. The holder may work until then, unless it releases the lock.
+    pub(super) promised: Moment,
+    /// Has no strong references after the release.
+    pub(super) work: Weak<()>,
+}
+
+impl Holder {
+    fn may_work(&self) -> bool {
+        // A replica's copy of the lock's directory has no ephemeral nodes, so a repair may delete them.
+        let is_promised = !self.promised.is_past() && self.lease.loss() != Some(Loss::Deleted);
+        self.lease.is_valid() || (self.work.strong_count() > 0 && is_promised)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct History {
     /// The ids of the confirmed writes.
@@ -39,6 +62,7 @@ pub(super) struct History {
     /// For each epoch: when a holder last began to release the lock.
     pub(super) releases: BTreeMap<u64, Instant>,
     pub(super) tokens: Vec<Token>,
+    holders: Vec<Holder>,
     /// What promotions have warned about.
     pub(super) excused: BTreeSet<Violation>,
     violations: Vec<(Violation, String)>,
@@ -62,6 +86,15 @@ impl History {
         let is_new = !self.tokens.contains(&token);
         self.check(is_highest && is_new, Violation::BadToken, || token.to_string());
         self.tokens.push(token);
+    }
+
+    /// Notes a new holder.
+    pub(super) fn hold(&mut self, holder: Holder) {
+        self.holders.retain(Holder::may_work);
+        let others: Vec<_> = self.holders.iter().map(|it| it.lease.clone()).collect();
+        let why = || format!("{:?} beside {others:?}", holder.lease);
+        self.check(others.is_empty(), Violation::TwoHolders, why);
+        self.holders.push(holder);
     }
 
     /// Returns the violations about which no promotion has warned.

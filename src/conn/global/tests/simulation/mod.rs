@@ -1,6 +1,6 @@
 //! A seeded simulation of a replicated cell: the real `GlobalConn` on aged in-memory ensembles, in virtual time.
 //!
-//! Services write and hold a lock, and short commands read and take the same lock. Meanwhile lines become slow or
+//! Services write, hold a lock and wait at a barrier, and short commands read and take the same lock. Meanwhile lines become slow or
 //! are cut, ensembles freeze or are lost and return, replicators die, and operators promote at any moment. An operator
 //! always says that the old primary is off, which is often untrue.
 //!
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::history::{Granted, History, Violation};
+use self::history::{Granted, History, Holder, Violation};
 use self::network::{Line, Tamper};
 use crate::cells::Require;
 use crate::conn::global::{Existing, GlobalConn, GlobalOptions, Promotion, Replicate, RiskKind};
@@ -27,7 +27,7 @@ use crate::conn::{ConnExt as _, MemoryEnsemble, Pending};
 use crate::model::{
     Acl, ErrorKind, Mode, Multi, MultiOp, MultiReply, Op, Perms, Reply, Result, Version, ZkPath,
 };
-use crate::recipes::Lock;
+use crate::recipes::{Barrier, Lock};
 use crate::tree::{self, Subtree};
 
 /// How long faults happen, in virtual time.
@@ -36,6 +36,8 @@ const DURATION: Duration = Duration::from_secs(40);
 const HALVES: [&str; 2] = ["/app/left", "/app/right"];
 /// A directory whose sequence counter sometimes jumps, as after a burst of short-lived nodes.
 const NUMBERS: &str = "/app/numbers";
+/// A barrier that stays closed.
+const BARRIER: &str = "/app/barrier";
 const MAX_REQUEST: usize = 128_000;
 
 /// A rule of the protocol that the lines of clients break in a control.
@@ -47,6 +49,8 @@ enum BrokenRule {
     Seals,
     /// Replicators never send the second half of a write.
     WholeBatches,
+    /// Clients see no holders on the old primary.
+    Grace,
 }
 
 /// The ensembles, and the faults that apply to new processes, too.
@@ -83,13 +87,16 @@ impl World {
         let require = if random.bool() { 1 } else { random.usize(1..count) };
         let options = GlobalOptions {
             require: Require::AtLeast(require),
+            max_lease: Duration::from_secs([3, 6, 12][random.usize(..3)]),
             top: path("/app"),
             max_request: Some(MAX_REQUEST),
             wait: Duration::from_secs(4),
             ..GlobalOptions::default()
         };
         let tool = ensembles[0].connect();
-        for directory in HALVES.into_iter().chain([NUMBERS, "/app/large/0", "/app/large/1"]) {
+        for directory in
+            HALVES.into_iter().chain([NUMBERS, BARRIER, "/app/large/0", "/app/large/1"])
+        {
             tree::ensure_path(&tool, directory).await.unwrap();
         }
         let operator = GlobalConn::new(ensembles.iter().map(|it| it.connect()), options.clone());
@@ -159,6 +166,11 @@ impl World {
                 {
                     ops.retain(|op| op.path().parent() != Some(path(HALVES[1])));
                 }
+                (BrokenRule::Grace, Op::Children(_))
+                    if request.path.name().starts_with("holders-") =>
+                {
+                    request.path = path(BARRIER);
+                }
                 _ => {}
             }
             None
@@ -174,7 +186,7 @@ impl World {
 
 // The clients.
 impl World {
-    /// Writes and locks until it is killed.
+    /// Writes, locks and waits until it is killed.
     async fn service(self: Arc<Self>, mut random: Rng) {
         let conn = self.client(&mut random, self.options(Replicate::IfNeeded), 0.0);
         let mut pauses = random.fork();
@@ -187,11 +199,16 @@ impl World {
         };
         let holder = async {
             loop {
-                self.hold_lock(&conn, millis(&mut pauses, 0..2000)).await;
+                let longest = if pauses.u8(..4) == 0 { 20_000 } else { 2000 };
+                self.hold_lock(&conn, millis(&mut pauses, 0..longest)).await;
                 sleep(millis(&mut pauses, 0..3000)).await;
             }
         };
-        tokio::join!(writer, holder);
+        let waiter = async {
+            let has_passed = Barrier::new(conn.clone(), BARRIER).wait().await.is_ok();
+            self.history.lock().check(!has_passed, Violation::PassedBarrier, String::new);
+        };
+        tokio::join!(writer, holder, waiter);
     }
 
     /// Replicates until it is killed. Sometimes its configuration has the wrong root.
@@ -258,9 +275,17 @@ impl World {
         let lock = Lock::new(conn.clone(), "/app/lock");
         let Ok(guard) = lock.acquire().within(Duration::from_secs(8)).await else { return };
         self.history.lock().grant(Granted { token: guard.token().clone(), not_before }, earlier);
+        let work = Arc::new(());
+        let lease = guard.grant().lease().clone();
+        let holder = Holder { lease, promised: guard.valid_until(), work: Arc::downgrade(&work) };
+        self.history.lock().hold(holder);
         if timeout(time, guard.lost()).await.is_err() {
             self.history.lock().releases.insert(guard.token().epoch(), Instant::now());
+        } else {
+            // It takes a while to stop the work.
+            sleep(time / 4).await;
         }
+        drop(work);
         guard.release().await;
     }
 }
@@ -452,6 +477,8 @@ fn excuses(kind: RiskKind) -> Vec<Violation> {
             HalfMulti,
             LowerSequenceNumber,
             GrantByReplacedPrimary,
+            TwoHolders,
+            PassedBarrier,
             BadToken,
             StaleRead,
         ],
@@ -529,4 +556,9 @@ fn writes_that_ignore_seals_are_caught() {
 #[test]
 fn half_a_batch_is_caught() {
     assert_caught(BrokenRule::WholeBatches, Violation::HalfMulti);
+}
+
+#[test]
+fn a_grace_period_that_ends_too_early_is_caught() {
+    assert_caught(BrokenRule::Grace, Violation::TwoHolders);
 }
