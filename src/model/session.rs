@@ -149,6 +149,12 @@ impl Session {
         }))
     }
 
+    /// Whether a node keeps its `czxid` for as long as it exists. The promotion of a replicated cell changes it, and the
+    /// read port of a gateway does not show which of its cells are replicated.
+    pub(crate) fn has_stable_czxids(&self) -> bool {
+        self.epoch() == 0 && !zkcells_wire::rules::is_gateway_session(self.id())
+    }
+
     /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`
     /// becomes `true`.
     pub(crate) fn for_cell(&self, cell: Arc<str>, cell_ended: watch::Receiver<bool>) -> Session {

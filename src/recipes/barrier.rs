@@ -11,8 +11,8 @@
 //! stays closed after its owner dies, unless its node is ephemeral.
 //!
 //! A waiter remembers the node's czxid. If the node is gone or has a different czxid, the barrier has been open
-//! in between, so the waiter need not observe that moment. A promotion of a replicated cell changes each czxid, so the
-//! waiter then remembers the new one. It misses an opening that has both begun and ended around the promotion.
+//! in between, so the waiter need not observe that moment. The promotion of a replicated cell changes each czxid, so there,
+//! and through a gateway, the id in the node's data must differ, too.
 //!
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this barrier,
 //! because only the existence of the node matters. Their waiters can miss a brief opening.
@@ -110,7 +110,7 @@ impl Barrier {
     }
 
     /// Sets the mode of the node. With [`Mode::Ephemeral`] the barrier opens when the session that closed it
-    /// ends. With [`Mode::Ttl`] it opens when the node expires.
+    /// ends, or a replica of its cell is promoted. With [`Mode::Ttl`] it opens when the node expires.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -289,21 +289,21 @@ impl Barrier {
 
     async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<()> {
         let path = &limit.path;
-        // The czxid of the last read, and the epoch before that read.
-        let mut closed = None;
+        // The czxid at the last read, and the id of that node's `set` if czxids are not stable.
+        let mut closed: Option<(i64, Option<String>)> = None;
         loop {
             let is_open = async {
-                let before = self.conn.session(path).await?.epoch();
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
                 let Some(stat) = stat else { return Ok(true) };
                 let session = self.conn.session(path).await?;
-                // Epochs only grow, so an equal one shows that both reads were on the same primary.
-                if closed
-                    .is_some_and(|(czxid, epoch)| epoch == session.epoch() && czxid != stat.czxid)
-                {
-                    return Ok(true);
+                if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
+                    let is_stable = session.has_stable_czxids();
+                    let id = if is_stable { None } else { self.read_id(path).await? };
+                    if closed.as_ref().is_some_and(|(_, old)| is_stable || *old != id) {
+                        return Ok(true);
+                    }
+                    closed = Some((stat.czxid, id));
                 }
-                closed = Some((stat.czxid, before));
                 limit.set_timeout_error(limit.error(ErrorKind::Timeout));
                 watched_read::wait_for_change(&session, [changed]).await;
                 Ok(false)
@@ -321,6 +321,15 @@ impl Barrier {
                 None => err.clone().with_op(limit.op),
             });
             pause_or_reopen(&self.conn, err).await?;
+        }
+    }
+
+    /// Returns the id of the `set` that has created the node. Other libraries store none.
+    async fn read_id(&self, path: &ZkPath) -> Result<Option<String>> {
+        match self.conn.get(path).await {
+            Ok(node) => Ok(Owner::parse(&node.data).map(|owner| owner.id)),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
+            Err(err) => Err(err),
         }
     }
 

@@ -25,7 +25,7 @@ use super::common::{
 };
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
+use crate::model::{Ack, ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
@@ -125,7 +125,8 @@ impl QueueLock {
             let attempt = || async {
                 let (mut waiter, dir) = self.look_up(&limit).await?;
                 waiter.own_node.disown();
-                wait_for_grant(&waiter, &dir).await
+                let token = wait_for_grant(&waiter, &dir).await?;
+                confirm_turn(&waiter, &dir).await.map(|()| token)
             };
             retry_after_expiry(&limit, attempt).await
         })
@@ -256,6 +257,23 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
     }
 }
 
+/// On a replicated cell, makes the checks of a lease for a turn that has none, and waits until replicas have its record.
+async fn confirm_turn(waiter: &Waiter, dir: &ZkPath) -> Result<()> {
+    if waiter.session.epoch() == 0 {
+        return Ok(());
+    }
+    for ack in [Ack::CurrentPrimary, Ack::EarlierWrites] {
+        while let Err(err) = waiter.conn.clone().with_ack(ack).sync(dir).await {
+            if !waiter.limit.may_wait {
+                return Err(err);
+            }
+            waiter.limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
+            waiter.pause_after(err).await?;
+        }
+    }
+    Ok(())
+}
+
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
 async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
@@ -287,7 +305,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
     {
         let holder = dir.child(&record.holder);
         let stat = waiter.conn.exists(&holder).await?;
-        if stat.is_some_and(|stat| stat.czxid == record.czxid) {
+        if stat.is_some_and(|stat| record.is_for(&stat, &waiter.session)) {
             return Ok(LockPosition::Behind(holder));
         }
     }

@@ -375,7 +375,8 @@ async fn drop_aside(value: impl Send + 'static) {
     let _ = tokio::task::spawn_blocking(move || drop(value)).await;
 }
 
-/// Identifies the last write of a node. After a promotion, another write can have the same zxid, but hardly the same time.
+/// Identifies the last write of a node. After a promotion, another write can have the same zxid, but is
+/// unlikely to have the same `mtime`.
 fn last_write(stat: &Stat) -> (i64, i64) {
     (stat.mzxid, stat.mtime)
 }

@@ -1,7 +1,6 @@
 //! Lets an operation on a subtree continue after a write whose outcome is unknown.
 
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Result};
 
 /// How often in a row an operation continues after an interruption without having made progress.
 pub const MAX_INTERRUPTIONS: u32 = 5;
@@ -28,9 +27,4 @@ where
             done => return done.map_err(|err| err.after_write_if(lost > 0)),
         }
     }
-}
-
-/// Whether another `czxid` at `path` proves another node. On a replicated cell, a promotion changes all `czxid`s.
-pub(super) async fn has_stable_czxids(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
-    Ok(conn.session(path).await?.epoch() == 0)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 
-use super::lost_write::{MAX_INTERRUPTIONS, has_stable_czxids, is_interrupted, is_lost};
+use super::lost_write::{MAX_INTERRUPTIONS, is_interrupted, is_lost};
 use super::pin::TreePin;
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
@@ -83,7 +83,7 @@ pub async fn remove_all_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) ->
             (Some(original), Ok(Some(now))) if now.czxid == original => {}
             (_, Ok(None)) => return Ok(tally.total()),
             (Some(_), Ok(Some(_))) => {
-                let is_replaced = has_stable_czxids(conn, path).await.unwrap_or(false);
+                let is_replaced = conn.session(path).await.is_ok_and(|it| it.has_stable_czxids());
                 return if is_replaced { Ok(tally.total()) } else { Err(err) };
             }
             (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {

@@ -216,7 +216,7 @@ mod tests {
         let mut nodes = NodeStore::default();
         let paths = ["/", "/a", "/a/b", "/a/b/c", "/a/b-", "/a/b!", "/a/b0", "/a-", "/a-/x"];
         let all: Vec<_> = paths.iter().map(|path| (*path, node(1, 1))).collect();
-        nodes.fill(news(&all));
+        nodes.fill(news(&all), 0);
         assert_eq!(nodes.bytes, paths.iter().map(|path| path.len() + 1).sum::<usize>());
         assert_eq!(nodes.snapshot.children("/"), ["a", "a-"]);
         assert_eq!(nodes.snapshot.children("/a"), ["b", "b!", "b-", "b0"]);

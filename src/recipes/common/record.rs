@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json::Json;
 use super::waiter::Waiter;
-use crate::model::{Multi, Version, ZkPath};
+use crate::model::{Multi, Session, Stat, Version, ZkPath};
 
 /// The last grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,9 +17,16 @@ pub(crate) struct GrantRecord {
     pub(crate) holder: String,
     /// The transaction that created that node.
     pub(crate) czxid: i64,
+    /// The epoch of a replicated cell to which `czxid` belongs; otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) epoch: u64,
     /// Whether the holder has released.
     #[serde(default)]
     pub(crate) released: bool,
+}
+
+fn is_zero(epoch: &u64) -> bool {
+    *epoch == 0
 }
 
 impl GrantRecord {
@@ -28,6 +35,7 @@ impl GrantRecord {
         GrantRecord {
             holder: waiter.path.name().to_owned(),
             czxid: waiter.stat.czxid,
+            epoch: waiter.session.epoch(),
             released: false,
         }
     }
@@ -44,6 +52,13 @@ impl GrantRecord {
 
     /// Whether it is the grant of `waiter`.
     pub(crate) fn belongs_to(&self, waiter: &Waiter) -> bool {
-        *self == GrantRecord { released: self.released, ..GrantRecord::new(waiter) }
+        self.holder == waiter.path.name() && self.is_for(&waiter.stat, &waiter.session)
+    }
+
+    /// Whether the node with the holder's name, which has `stat` in `session`, is the one that got the grant.
+    ///
+    /// A promotion deletes ephemeral nodes, and gives persistent ones another czxid.
+    pub(crate) fn is_for(&self, stat: &Stat, session: &Session) -> bool {
+        if self.epoch == session.epoch() { self.czxid == stat.czxid } else { !stat.is_ephemeral() }
     }
 }

@@ -182,8 +182,8 @@ impl CyclicBarrier {
         let path = self.path.clone().map_err(|err| err.with_op(OP))?;
         let why = format!("{} reset it", Owner::here(""));
         let mut first = None;
-        let reset = self.end_generation(&path, |node, state| {
-            let now = (node.stat.czxid, state.generation);
+        let reset = self.end_generation(&path, |state| {
+            let now = (state.id, state.generation);
             // If the generation to reset is over, the current parties came later.
             (*first.get_or_insert(now) == now).then(|| state.reset(&why).with_settings_of(self))
         });
@@ -245,14 +245,14 @@ impl CyclicBarrier {
     async fn end_generation(
         &self,
         path: &ZkPath,
-        mut next: impl FnMut(&Node, &CyclicState) -> Option<CyclicState>,
+        mut next: impl FnMut(&CyclicState) -> Option<CyclicState>,
     ) -> Result<Option<(Node, CyclicState)>> {
         for conflicts in 0..100 {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
             // After this, an arrival that was sent is applied, or never will be.
             self.conn.sync(path).await?;
             let Some((node, state)) = self.read(path).await? else { return Ok(None) };
-            let Some(next) = next(&node, &state) else { return Ok(Some((node, state))) };
+            let Some(next) = next(&state) else { return Ok(Some((node, state))) };
             if self.write(path, &node, &state, &next).await? {
                 return Ok(Some((node, next)));
             }

@@ -338,7 +338,7 @@ impl Party {
 
     /// Breaks the generation if this party waits in it. Returns the state afterwards, and its node.
     async fn break_generation(&self, why: &str) -> Result<(Node, CyclicState)> {
-        let broken = self.barrier.end_generation(&self.limit.path, |_, state| {
+        let broken = self.barrier.end_generation(&self.limit.path, |state| {
             let waits = state.position(&self.own.id).is_some() && state.broken.is_none();
             waits.then(|| state.to_broken(why))
         });

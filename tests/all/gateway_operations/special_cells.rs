@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use zkcells::recipes::Barrier;
 use zkcells::replication::Replicate;
 use zkcells::{
     Acl, Auth, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Perms, Secret, SessionOptions,
@@ -190,6 +191,41 @@ async fn an_old_primary_that_returns_serves_no_client() {
     let opened = old_primary.opened();
     until("more attempts", || async { old_primary.opened() >= opened + 2 }).await;
     assert_eq!(RawClient::handshake(&read_port, &session).await.err(), Some(Refusal::Closed));
+}
+
+#[tokio::test]
+async fn a_waiter_on_the_read_port_does_not_pass_a_barrier_at_a_promotion() {
+    let Replicated { servers, admin, read_port, gateway: _gateway } = Replicated::start().await;
+    // The ensembles get different zxids.
+    for _ in 0..10 {
+        servers[1].2.delete("/none", Version::Any).await.unwrap_err();
+    }
+    let admin = Arc::new(admin);
+    let barrier = Barrier::new(admin.clone(), "/frozen");
+    barrier.set().await.unwrap();
+    let reader = ZkConn::new(&read_port, SessionOptions::default()).unwrap();
+    let (is_read, mut reads) = tokio::sync::watch::channel(0);
+    let reader = zkcells::Intercept::new(Arc::new(reader)).on(move |request| {
+        is_read.send_modify(|count| *count += usize::from(request.op.name() == "get"));
+        None
+    });
+    let waiter = Barrier::new(reader.clone(), "/zk/nyc/frozen");
+    let mut waiting = waiter.wait();
+    let promotion = async {
+        // The waiter reads the data once on each primary.
+        reads.wait_for(|count| *count > 0).await.unwrap();
+        reader.sync("/zk/nyc").await.unwrap();
+        admin.promote(Default::default()).await.unwrap();
+        reads.wait_for(|count| *count > 1).await.unwrap();
+        reader.sync("/zk/nyc").await.unwrap();
+    };
+    tokio::select! {
+        biased;
+        passed = &mut waiting => panic!("{passed:?}"),
+        () = soon("the promotion", promotion) => {}
+    }
+    barrier.unset().await.unwrap();
+    soon("the opening", waiting).await.unwrap();
 }
 
 #[tokio::test]

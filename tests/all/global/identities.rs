@@ -1,7 +1,7 @@
-//! A promotion changes all zxids. That does not make a node another node.
+//! A promotion changes all zxids. Recipes must still recognize their nodes.
 
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{Barrier, CyclicBarrier};
+use zkcells::recipes::{Barrier, CyclicBarrier, QueueLock};
 use zkcells::view::{Change, State, TreeView, ViewOptions};
 
 use super::*;
@@ -75,4 +75,17 @@ async fn a_view_reports_the_deletion_of_ephemeral_nodes_only() {
     assert!(matches!(view.state(), State::Live));
     assert_eq!(deleted, ["/app/ephemeral"]);
     assert_eq!(nodes["/app/kept"], client.conn.get("/app/kept").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_persistent_node_keeps_its_turn() {
+    let client = aged_cell().await;
+    let [late, holder] = ["/app/a", "/app/z"].map(|path| QueueLock::new(client.conn.clone(), path));
+    tree::create_all(&client.conn, "/app/z", "", Mode::Persistent).await.unwrap();
+    holder.turn().await.unwrap();
+    client.conn.create("/app/a", "", Mode::Persistent).await.unwrap();
+    promote(&client).await;
+    sleep(MINUTE).await;
+    assert_fails(late.turn().within(MINUTE).await, ErrorKind::Timeout, "z is ahead");
+    holder.turn().within(MINUTE).await.unwrap();
 }
