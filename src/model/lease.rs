@@ -61,7 +61,7 @@ pub struct Lease {
     limit: Option<Arc<LimitShare>>,
 }
 
-/// A second deadline that many leases share. They are lost when it passes, whatever their session does.
+/// A second deadline that many leases share. They are lost when it passes, even if their session is alive.
 #[derive(Debug)]
 pub(crate) struct LeaseLimit {
     /// The deadline, and how long the last renewal counted.

@@ -5,7 +5,8 @@
 //!    before the last seal.
 //! 2. A session gets its first lease only after it has created a node in `holders-<term>` on the primary.
 //! 3. A new primary lacks that directory, which is its *grace period*. Any client creates it when it has known the new
-//!    term for `max_lease`. So the period ends even if the promoting process dies, and clocks need not be in sync.
+//!    term for `max_lease`. So the period ends even if the promoting process dies, once another client has run
+//!    for that long. Clocks need not be in sync.
 //! 4. A client creates it earlier when the directory of the previous term is empty. That primary is sealed, so it gets
 //!    no new holders. If it lacks the directory, its own grace period had not ended, and the full wait is needed.
 //!
@@ -20,6 +21,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join_all, join3, try_join};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -54,7 +56,8 @@ pub(super) struct Grants {
     wanted: Notify,
     /// Why the last attempt to end the grace period or to renew has failed.
     problem: Mutex<Option<Error>>,
-    is_stopped: watch::Sender<bool>,
+    /// Whether `close` was called. The cell stops later, when its last writes are confirmed.
+    is_closing: watch::Sender<bool>,
 }
 
 /// A session that has a node in the directory of holders.
@@ -80,7 +83,7 @@ impl Grants {
         if let Some(holder) = &*self.holder.borrow() {
             holder.limit.lose(Loss::SessionEnded);
         }
-        self.is_stopped.send_replace(true);
+        self.is_closing.send_replace(true);
     }
 
     fn limit_on(&self, route: &Route) -> Option<Arc<LeaseLimit>> {
@@ -90,7 +93,7 @@ impl Grants {
 
 // Grants.
 impl ReplicatedCell {
-    /// Waits until the primary's `reply` may be used. If it is a lease, limits that to `max_lease`.
+    /// Waits until the primary's `reply` may be used. A lease is limited to `max_lease`.
     ///
     /// Fails with `NotSent` at `deadline`, and with `WrongEnsemble` if the primary was replaced.
     pub(super) async fn grant(
@@ -103,8 +106,10 @@ impl ReplicatedCell {
         let _waiting = self.grants.waiting.subscribe();
         self.grants.wanted.notify_one();
         let checked = self.check_term(route, Purpose::Grant, deadline);
-        let both = futures::future::try_join(checked, self.fresh_limit(route, deadline));
-        let ((), limit) = self.unless_replaced(route, both).await?;
+        let both = try_join(checked, self.fresh_limit(route, deadline));
+        self.unless_replaced(route, both).await?;
+        // The limit may have expired during a slow check.
+        let limit = self.unless_replaced(route, self.fresh_limit(route, deadline)).await?;
         Ok(match reply {
             Reply::Lease(lease) => Reply::Lease(lease.within(limit)),
             other => other,
@@ -144,9 +149,9 @@ impl ReplicatedCell {
                 "the ensembles have not confirmed the primary in time".into()
             }
             None => format!(
-                "after a promotion, nothing is granted until the old leases have ended, \
-                 for which one client must wait up to {}",
-                humantime::format_duration(route.identity.grace)
+                "no lock is granted for up to {} after a promotion; if this lasts, run `zk global init {}`",
+                humantime::format_duration(route.identity.grace),
+                self.name()
             ),
         };
         self.error(ErrorKind::NotSent, why)
@@ -156,8 +161,16 @@ impl ReplicatedCell {
 // The background task.
 impl ReplicatedCell {
     /// Ends the grace period of each term, and renews and expires the leases of this connection.
-    pub(super) async fn keep_leases(&self) {
-        tokio::join!(self.follow_routes(), self.expire_leases());
+    ///
+    /// It also makes the reads of term checks, so that neither waits for a replicator's thread.
+    pub(super) async fn keep_leases(self: Arc<Self>) {
+        let reads = join_all((0..self.ensembles.len()).map(|index| self.read_for_checks(index)));
+        tokio::select! {
+            biased;
+            () = self.stopped() => {}
+            _ = join3(self.follow_routes(), self.expire_leases(), reads) => {}
+        }
+        self.grants.stop();
     }
 
     async fn follow_routes(&self) {
@@ -279,12 +292,16 @@ impl ReplicatedCell {
         if primary.exists(&holders).await?.is_some() {
             return Ok(());
         }
-        let (None, created) = primary.exists_watch(&holders).await? else { return Ok(()) };
         self.grants.problem.lock().take();
+        let created_by_other = async {
+            while let (None, changed) = primary.exists_watch(&holders).await? {
+                changed.await;
+            }
+            Ok(())
+        };
         tokio::select! {
             biased;
-            // If the event means something else, the registration of a holder fails, and this runs again.
-            _ = created => return Ok(()),
+            created = created_by_other => return created,
             () = self.old_holders_gone(route) => {}
             () = sleep(since.plus(route.identity.grace).remaining()) => {}
         }
@@ -381,7 +398,7 @@ impl ReplicatedCell {
             tokio::select! {
                 () = limit.released() => {}
                 () = sleep(deadline.remaining()) => {}
-                () = until(&self.grants.is_stopped, |is_stopped| is_stopped.then_some(())) => {}
+                () = until(&self.grants.is_closing, |is_closing| is_closing.then_some(())) => {}
             }
         };
         let conn = self.ensemble(old.index);

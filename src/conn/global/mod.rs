@@ -50,7 +50,7 @@ mod write;
 use std::fmt;
 use std::sync::{Arc, Once};
 
-use futures::future::{join_all, join3, join5};
+use futures::future::{join, join_all, join4};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -67,7 +67,7 @@ use self::status::Report;
 use self::witness::Witnesses;
 use super::{Conn, Pending};
 use crate::model::{Error, ErrorKind, LastDestination, Reply, Request, Result, WriteOrder};
-use crate::runtime::background::{Background, check_not_forked};
+use crate::runtime::background::{BACKGROUND, Background, check_not_forked};
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
 static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_runtime();
@@ -151,27 +151,19 @@ impl ReplicatedCell {
         self.started.call_once(|| {
             // Without a thread, calls fail at their deadlines.
             let _ = THREAD.spawn(self.clone().run());
+            let _ = BACKGROUND.spawn(self.clone().keep_leases());
         });
     }
 
-    /// Runs all background work until the connection is closed.
+    /// Runs routing and replication until the connection is closed.
     async fn run(self: Arc<Self>) {
-        let each =
-            |index| join3(self.read_for_checks(index), self.observe(index), self.replicate(index));
+        let each = |index| join(self.observe(index), self.replicate(index));
         let replicas = join_all((0..self.ensembles.len()).map(each));
-        let work = join5(
-            self.supervise(),
-            self.check_routes(),
-            self.keep_leases(),
-            replicas,
-            self.report_metrics(),
-        );
         tokio::select! {
             biased;
             () = self.stopped() => {}
-            _ = work => {}
+            _ = join4(self.supervise(), self.check_routes(), replicas, self.report_metrics()) => {}
         }
-        self.grants.stop();
     }
 
     async fn stopped(&self) {

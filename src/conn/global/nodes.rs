@@ -72,7 +72,7 @@ pub(super) struct MemberIdentity {
     pub(super) max_lease: Duration,
     /// How long a new primary grants nothing. It exceeds `max_lease` while `init` lowers that.
     pub(super) grace: Duration,
-    /// The member and term of the previous primary, if that is sealed, and no other one can have granted since.
+    /// The member and term of the previous primary. Set only if it is sealed and no rival promotion can have finished.
     pub(super) predecessor: Option<(String, Term)>,
     /// The term of the promotion that has sealed this ensemble. Writes of older terms are rejected.
     pub(super) sealed: Option<Term>,

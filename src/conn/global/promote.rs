@@ -21,7 +21,7 @@ use super::nodes::{
 };
 use super::risk::{MAX_PROMOTION_STEPS, PromotionPlan, Risk, RiskKind};
 use super::round::Copier;
-use super::topology::{GRACE, MemberSurvey};
+use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, if_exists};
@@ -354,7 +354,7 @@ impl ReplicatedCell {
         if self.route.borrow().is_some() {
             // After an earlier promotion, this connection ends its session on the old primary. Let that
             // happen now, not in the middle of this promotion.
-            let _ = tokio::time::timeout(GRACE, self.current_route()).await;
+            let _ = tokio::time::timeout(STRAGGLER_WAIT, self.current_route()).await;
         }
         let mut survey = self.survey_for(promotion).await?;
         let term = Term { epoch: next_epoch(&survey), id: random() };

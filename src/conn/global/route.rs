@@ -15,7 +15,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
 use super::nodes::MemberState;
-use super::topology::{GRACE, MemberSurvey};
+use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::witness::Purpose;
 use super::{ReplicatedCell, Setup, reason, until, write};
 use crate::cells::Reads;
@@ -344,7 +344,7 @@ impl ReplicatedCell {
         // When to read the ensembles again that have failed. That waits for a route that needs the other reads.
         let mut retry = None::<Moment>;
         // When to decide without the ensembles that have not replied yet.
-        let mut grace = None::<Moment>;
+        let mut decide_by = None::<Moment>;
         let started = Moment::now();
         let mut has_decided = false;
         loop {
@@ -364,7 +364,7 @@ impl ReplicatedCell {
                         retry = retry.or(Some(Moment::after(RETRY_INTERVAL)));
                     }
                 }
-                () = or_pending(grace.map(|end| sleep(end.remaining()))), if !has_decided => {}
+                () = or_pending(decide_by.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
                 // A call is rejected only because of replies that are newer than the call.
                 () = self.queued.notified(), if has_decided => {
@@ -377,16 +377,16 @@ impl ReplicatedCell {
             match survey.primary() {
                 Err(err) if err.kind() == ErrorKind::NotSent => {
                     self.gate.lock().problem = Some(err);
-                    grace = None;
+                    decide_by = None;
                     self.end_session_if_replaced(&survey);
                     // Calls keep their own deadlines, unless the connection has given up early.
                     if reads.is_empty() && started.elapsed() >= DEFAULT_TIMEOUT {
                         return;
                     }
                 }
-                _ => grace = grace.or(Some(Moment::after(GRACE))),
+                _ => decide_by = decide_by.or(Some(Moment::after(STRAGGLER_WAIT))),
             }
-            if reads.is_empty() || grace.is_some_and(Moment::is_past) {
+            if reads.is_empty() || decide_by.is_some_and(Moment::is_past) {
                 if self.options.auto_init
                     && self.enroll(Setup::default()).await.is_ok_and(|changed| changed)
                 {

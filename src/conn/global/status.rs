@@ -10,7 +10,7 @@ use super::nodes::{Applied, Blocked, MemberState, age, list};
 use super::replicator::KEEPALIVE_INTERVAL;
 use super::risk::PromotionPlan;
 use super::round::IDLE_ROUND_INTERVAL;
-use super::topology::{GRACE, MemberSurvey};
+use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::witness::Purpose;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
@@ -336,7 +336,7 @@ impl ReplicatedCell {
 
     /// Keeps the metrics of the cell up to date.
     pub(super) async fn report_metrics(&self) {
-        tokio::time::sleep(2 * GRACE).await;
+        tokio::time::sleep(2 * STRAGGLER_WAIT).await;
         loop {
             let read = |index| async move {
                 let read = tokio::time::timeout(REPORT_TIMEOUT, self.read(index)).await;

@@ -15,7 +15,7 @@ use crate::model::{Error, ErrorKind, Moment, Multi, Result, Stat, Version, if_ex
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
-pub(super) const GRACE: Duration = Duration::from_millis(500);
+pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
 /// The replies of all ensembles. `None` is an ensemble without an identity.
 pub(super) struct MemberSurvey<'a> {
@@ -181,7 +181,7 @@ impl<'a> MemberSurvey<'a> {
         MemberSurvey { cell, known_cell, replies: cell.ensembles.iter().map(no_reply).collect() }
     }
 
-    /// Reads all ensembles. Once `enough` accepts the replies, waits at most [`GRACE`] for the rest.
+    /// Reads all ensembles. Once `enough` accepts the replies, waits at most [`STRAGGLER_WAIT`] for the rest.
     pub(super) async fn take(
         cell: &'a ReplicatedCell,
         enough: impl Fn(&MemberSurvey) -> bool,
@@ -197,7 +197,7 @@ impl<'a> MemberSurvey<'a> {
                 () = sleep(end.remaining()) => break,
             }
             if enough(&survey) {
-                end = end.min(Moment::after(GRACE));
+                end = end.min(Moment::after(STRAGGLER_WAIT));
             }
         }
         // If this fails, the error comes up again when the primary is used.

@@ -85,7 +85,8 @@ Clients switch over automatically, with new sessions: locks and elections restar
 A healthy primary becomes a replica. If the command is interrupted, run it again.
 
 No lock is granted until the holders on the old primary have released, or the cell's
-`max_lease` has passed. The command waits for that, but reads and writes do not.
+`max_lease` has passed. The command waits for that, but reads and writes do not. If only
+this wait is interrupted, `init` or any client that runs for that long finishes it.
 
 If the primary is healthy, both trees are compared and repaired, including ACLs.
 This needs read permission on all nodes. Writes are rejected during the final
@@ -164,6 +165,7 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
                 done = conn.init_with(setup) => done?,
                 never = print_progress(&conn, &config) => match never {},
             }
+            wait_for_grants(&conn).await;
             print_status(context, conn.status().await, &config, None)
         }
         GlobalCommand::Status(CellArg { cell }) => {
@@ -287,7 +289,7 @@ async fn print_progress(conn: &GlobalConn, config: &CellConfig) -> Infallible {
     }
 }
 
-/// Waits until the grace period of a promotion has ended. The promotion is done, so a failure is only a warning.
+/// Waits until the grace period of a promotion has ended. The command's changes are made, so a failure is only a warning.
 async fn wait_for_grants(conn: &GlobalConn) {
     let mut ended = std::pin::pin!(conn.wait_for_grants());
     let ended = match tokio::time::timeout(PROGRESS_INTERVAL, &mut ended).await {
