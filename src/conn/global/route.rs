@@ -28,6 +28,8 @@ use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
 const MAX_WAITING: usize = 64 * 1024;
+/// How often a call is repeated because its route was out of date. Each retry adds to the stack of its future.
+const MAX_RETRIES: u8 = 16;
 /// The time after which an ensemble that failed is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -99,10 +101,18 @@ enum Admission {
     Reject(Error),
 }
 
+/// The failed attempts of a call.
+pub(super) struct Retry {
+    /// The route of the last one.
+    route: Arc<Route>,
+    count: u8,
+}
+
 /// A request that waits in the `Gate`.
 struct QueuedCall {
     request: Request,
     number: u64,
+    retries: u8,
     /// The primary from which versions in the request were read.
     origin: Option<Arc<Route>>,
     /// Passes the pending reply to the caller once the request is sent or rejected.
@@ -110,12 +120,8 @@ struct QueuedCall {
 }
 
 impl ReplicatedCell {
-    /// Sends `request`, or queues it in the gate. For a retry, `origin` is the route of the first attempt.
-    pub(super) fn call(
-        self: &Arc<Self>,
-        request: Request,
-        origin: Option<Arc<Route>>,
-    ) -> Pending<Reply> {
+    /// Sends `request`, or queues it in the gate.
+    pub(super) fn call(self: &Arc<Self>, request: Request, retry: Option<Retry>) -> Pending<Reply> {
         self.start();
         let mut gate = self.gate.lock();
         if gate.is_closed {
@@ -130,10 +136,10 @@ impl ReplicatedCell {
                 && matches!(self.admit(&gate, route, &request), Admission::Send)
         });
         if let Some(route) = route
-            && origin.is_none()
+            && retry.is_none()
             && gate.waiting.is_empty()
         {
-            return self.send(&route, request, gate.calls);
+            return self.send(&route, request, gate.calls, 0);
         }
         let not_sent = request.error(ErrorKind::NotSent);
         let deadline = request.deadline();
@@ -142,8 +148,9 @@ impl ReplicatedCell {
             return Pending::ready(Err(err));
         }
         let (sent, released) = oneshot::channel();
-        let call =
-            QueuedCall { request, number: gate.calls, origin: origin.or(gate.last.clone()), sent };
+        let retries = retry.as_ref().map_or(0, |retry| retry.count);
+        let origin = retry.map(|retry| retry.route).or(gate.last.clone());
+        let call = QueuedCall { request, number: gate.calls, retries, origin, sent };
         gate.waiting.push_back(call);
         self.queued.notify_one();
         Pending::new(self.clone().wait_in_gate(released, deadline, not_sent))
@@ -186,7 +193,13 @@ impl ReplicatedCell {
     }
 
     /// Sends `request`, which is the call `number`, in the session of `route`.
-    fn send(self: &Arc<Self>, route: &Arc<Route>, request: Request, number: u64) -> Pending<Reply> {
+    fn send(
+        self: &Arc<Self>,
+        route: &Arc<Route>,
+        request: Request,
+        number: u64,
+        retries: u8,
+    ) -> Pending<Reply> {
         if let Some(turn) = &request.turn {
             self.last_write.lock().record(turn, key_of(route));
         }
@@ -199,7 +212,7 @@ impl ReplicatedCell {
         } else {
             self.ensemble(route.index).call(bound)
         };
-        Pending::new(self.clone().finish_call(route.clone(), request, number, reply))
+        Pending::new(self.clone().finish_call(route.clone(), request, number, retries, reply))
     }
 
     /// Awaits the primary's `reply`. Repeats the call if `route` was out of date and a retry is safe.
@@ -208,6 +221,7 @@ impl ReplicatedCell {
         route: Arc<Route>,
         request: Request,
         number: u64,
+        retries: u8,
         reply: Pending<Reply>,
     ) -> Result<Reply> {
         let mut reply = reply.await;
@@ -220,11 +234,12 @@ impl ReplicatedCell {
         if shows_outdated_route(&request, &reply) {
             self.invalidate_route(&route);
             // A write must not be repeated after later calls.
-            if request.op.is_write() && self.gate.lock().calls != number {
+            let is_overtaken = request.op.is_write() && self.gate.lock().calls != number;
+            if is_overtaken || retries == MAX_RETRIES {
                 let why = "the session or the primary has changed; try again";
                 return Err(request.error(ErrorKind::NotSent).with_detail(why));
             }
-            return self.call(request, Some(route)).await;
+            return self.call(request, Some(Retry { route, count: retries + 1 })).await;
         }
         let has_failed = reply.as_ref().is_err_and(|err| err.kind() != ErrorKind::NoNode);
         if self.options.reads == Reads::Compare && !has_failed {
@@ -534,7 +549,7 @@ impl ReplicatedCell {
             let why = "the new primary has other versions; read again";
             return Err(self.error(ErrorKind::BadVersion, why));
         }
-        Ok(self.send(route, call.request.clone(), call.number))
+        Ok(self.send(route, call.request.clone(), call.number, call.retries))
     }
 
     /// Ends the session on the last primary if `survey` has found a newer term.
