@@ -75,7 +75,7 @@ pub(super) enum Subcommand {
     /// Restart, add, remove and replace members safely
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Move a cell from a shared ensemble to its own servers, and keep its sessions
+    /// Move a cell to its own servers, and keep its sessions (experimental)
     Split(Box<split::SplitArgs>),
     /// List the children of nodes
     Ls(ls::LsArgs),
