@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{self, BoxFuture, Either, Shared};
 use parking_lot::Mutex;
 
 use super::client::{ClientHandle, ConnectError, ResumeToken, Sasl, Transport, Unprepared};
@@ -132,7 +132,12 @@ impl Conn for ServerSession {
             Ok(client) => client,
             Err(err) => return Pending::ready(Err(err)),
         };
-        let reply = client.send(request.clone(), false, |result| result);
+        let mut reply = client.send(request.clone(), false, |result| result);
+        // Some operations are sent only at the first poll, and later calls would overtake them.
+        let reply = match (&mut reply).now_or_never() {
+            Some(result) => Either::Left(future::ready(result)),
+            None => Either::Right(reply),
+        };
         let broken = self.broken.clone();
         Pending::new(async move {
             let reply = tokio::select! {
@@ -183,6 +188,20 @@ mod tests {
     use crate::conn::ConnExt as _;
     use crate::conn::zk::dial::servers::Servers;
     use crate::model::{Hosts, Mode, Moment};
+
+    #[tokio::test]
+    async fn requests_are_sent_in_the_order_of_the_calls() {
+        let hosts = Hosts::parse(&LocalCells::up().unwrap().addrs("nyc").unwrap()).unwrap();
+        let limit = Duration::from_secs(60);
+        let ensemble = Servers::new(&hosts, None).survey(Moment::now(), limit).await;
+        let options = SessionOptions::default().with_session_timeout(limit);
+        let session = ServerSession::open(&ensemble.servers[0], &options).await.unwrap();
+        let path = format!("/{}", fresh_root());
+        let created = session.create(&path, "", Mode::Ephemeral);
+        assert!(session.exists(&path).await.unwrap().is_some());
+        created.await.unwrap();
+        session.close().await.unwrap();
+    }
 
     /// `close` reconnects, and would send all that is queued.
     #[tokio::test]
