@@ -254,6 +254,29 @@ def a_frozen_mover_cannot_commit_after_a_gateway_has_ended_its_pause():
     writer.check(move.old.address)
 
 
+@test
+def a_run_that_wakes_up_after_a_later_commit_leaves_the_new_servers_alone():
+    move = started(old=1, new=1)
+    new = move.new.servers[0]
+    # After the rehearsal, this freezes `zk` as soon as it has seen that the files are its own.
+    via = WORK / "freeze"
+    via.write_text(
+        f'"$@" || exit; [ -e {new.directory}/pid ] && [ ! -e {via}.done ] || exit 0\n'
+        f'case "$*" in ls*/data/) touch {via}.cleaning;; ls*/version-2/) [ -e {via}.cleaning ] || exit 0\n'
+        f'touch {via}.done; kill -STOP $(cat {via}.pid);; esac\n'
+    )
+    frozen = background(*move.words("--rehearse", "--via", f"sh {via}"))
+    cleanups.append(frozen.kill)
+    via.with_suffix(".pid").write_text(str(frozen.pid))
+    until("the first run is frozen", via.with_suffix(".done").exists)
+    move.split()
+    writer = Writer(move.cell_ports)
+    frozen.send_signal(signal.SIGCONT)
+    assert frozen.wait(200) == 1, frozen.stdout.read()
+    writer.check(move.new.address)
+    assert writer.states == [] and any((new.data / "version-2").glob("snapshot.*"))
+
+
 def move_with_a_frozen_gateway():
     """Checks one such move. Returns whether the gateway relayed a write to the old servers when it woke up."""
     move = started(old=1, new=1)
@@ -337,7 +360,7 @@ def bad_input_leaves_the_cell_where_it_was():
 
 
 @test
-def only_copies_that_were_not_committed_are_ever_deleted():
+def only_copies_that_were_not_committed_are_ever_moved_away():
     move = started(old=1, new=1)
     new, old_files = move.new.servers[0], move.old.servers[0].data
     mover = background(*move.words(before_start=move.in_the_pause(lambda: mover.kill())))
@@ -346,11 +369,11 @@ def only_copies_that_were_not_committed_are_ever_deleted():
     # The mark of one directory says nothing about another.
     assert "is not empty" in move.split("--to-log-dir", str(old_files), code=1)
     assert any((old_files / "version-2").glob("log.*"))
-    mark = (new.data / "version-2/zkcells-split").read_text()
+    (mark,) = (new.data / "version-2").glob("zkcells-split.*")
     move.split()
 
     # As if the mover had died just after its commit.
-    (new.data / "version-2/zkcells-split").write_text(mark)
+    mark.mkdir()
     move.cell["addrs"] = f"localhost:{new.port}"
     move.write_config()
     assert "in use" in move.run([str(new.data) if word == str(old_files) else word for word in move.words()], code=1)

@@ -27,7 +27,7 @@ use zkcells::{Address, CellConfig, Cells, Conn, DEFAULT_TIMEOUT, Error, Hosts, M
 use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
 use self::new_servers::{NewServers, askers_of, compare};
-pub use self::new_servers::{ServerCommands, Shell};
+pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{OldCopy, OldEnsemble, SplitStatus};
 pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
 use crate::members::words::Asker;
@@ -388,7 +388,7 @@ impl Copier {
         let SubtreeCopy { zxid, bytes, ttl_node, .. } = self.copy(paths, name).await?;
         self.servers.fill(zxid, bytes.into()).await?;
         let started = Instant::now();
-        self.servers.start(&self.awaited).await?;
+        self.servers.start(zxid, &self.awaited).await?;
         self.start = started.elapsed();
         self.take_awaited();
         self.servers.verify(paths, name, ttl_node.as_ref()).await
@@ -471,10 +471,10 @@ impl Split {
         let subtree = paths_of(&config)?.subtree;
         let mut notes = check_neighbours(cells, &config, &subtree)?;
         let to = options.to.to_string();
-        let servers =
-            NewServers::new(&options.to, at_servers(&config, &to)?, &options.commands, shell)
-                .await?;
+        let moved = at_servers(&config, &to)?;
         let claim = Claim::take(conn, &config, &to).await?;
+        let servers =
+            NewServers::new(&options.to, moved, &options.commands, shell, &claim.run_id()).await?;
         let Address::Zk(hosts) = &config.address else {
             return Err(SplitError::Invalid("it has no servers".into()));
         };
@@ -500,7 +500,7 @@ impl Split {
             start: Duration::ZERO,
         };
         let SubtreeCopy { nodes, bytes, .. } = copier.copy(claim.paths(), "").await?;
-        if copier.servers.check(&claim, bytes.len()).await? {
+        if copier.servers.check(claim.paths(), bytes.len()).await? {
             notes.push("the new servers have the copy of an earlier attempt, and will be stopped and emptied".into());
         }
         let bypassers = copier.find_bypassers(&claim, options.gateways).await?;
@@ -595,13 +595,13 @@ impl Split {
 
     async fn reserve(&self) -> Result<(), SplitError> {
         self.claim.mark().await?;
-        self.copier.servers.reserve(&self.claim).await
+        self.copier.servers.reserve(self.claim.paths()).await
     }
 
     async fn empty(&self) -> Result<(), SplitError> {
-        // Without the claim, another mover may be using the new servers.
+        // The marks do not protect a server if this run has marked a directory that it does not use.
         self.claim.mark().await?;
-        self.copier.servers.empty(&self.claim.source()).await
+        self.copier.servers.empty().await
     }
 
     /// Pauses the cell, starts the new servers on a copy, and commits the move.
@@ -663,7 +663,7 @@ impl Split {
         }
         if let Err(err) = self.copier.servers.keep().await {
             problems.push(format!(
-                "the file zkcells-split stays in a new data directory ({err}); delete it"
+                "the empty directory zkcells-split.* stays in version-2 of a new server ({err}); delete it"
             ));
         }
         sleep(AFTERMATH).await;

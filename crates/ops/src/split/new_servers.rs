@@ -1,8 +1,19 @@
 //! `NewServers`: fills, starts, checks and empties the servers to which a cell moves.
 //!
-//! Files are handled with plain commands whose words need no quoting, so that `ssh` and `kubectl exec` both pass them on.
-//! While a `version-2` holds a copy that is not committed, it also has a file that names the split. Only such a
-//! directory is ever deleted.
+//! # The fence on the servers
+//!
+//! A run may be frozen at any moment, and a command may arrive long after it was sent. So each command that changes
+//! something checks on the server that the files are still this run's:
+//!
+//! ```text
+//! DIR/version-2/zkcells-split.<source>.<token>/     the mark: this copy is not committed, and belongs to that run
+//! DIR/zkcells-discarded.<random>/version-2/         a copy that was moved away; nothing is ever deleted
+//! ```
+//!
+//! - A script holds `flock` on the data directory from its check of the mark to its end.
+//! - The snapshot is written into the mark, so that write fails without it.
+//! - A run takes over only a mark with a lower fencing token, by renaming it.
+//! - The commit removes the mark, and nobody marks a `version-2` that has files.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,14 +33,11 @@ use zkcells_data::offline::CopiedNode;
 use zkcells_wire::SrvrReply;
 
 use super::SplitError;
-use super::protocol::Claim;
+use super::protocol::RunId;
 use crate::members::words::{Asker, WordReply};
 use crate::model::text::printable;
 
-/// The file that marks a `version-2` as holding a copy.
-const MARK: &str = "zkcells-split";
-
-/// What a server needs besides two snapshots: two logs, which it allocates in advance.
+/// What a server needs for one copy besides two snapshots: two logs, which it allocates in advance.
 const LOG_BYTES: u64 = 128 << 20;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -41,12 +49,24 @@ const STOP_WAIT: Duration = Duration::from_secs(30);
 /// How many nodes are compared at once.
 const COMPARISONS: usize = 500;
 
-/// Runs the operator's commands.
+/// A command line for a [`Shell`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ShellCommand {
+    /// What messages call the command.
+    pub name: String,
+    /// The text for the shell.
+    pub line: String,
+    /// Its stdin.
+    pub input: Bytes,
+}
+
+/// Runs the commands that reach the new servers.
 pub trait Shell: Send + Sync {
-    /// Runs `command` in a shell, with `input` on its stdin. Returns its stdout, or why it has failed.
+    /// Runs `command`. Returns its stdout, or why it has failed.
     ///
     /// Dropping the future kills the command. Processes that it leaves behind when it exits must keep running.
-    fn run(&self, command: String, input: Bytes) -> BoxFuture<'static, Result<String, String>>;
+    fn run(&self, command: ShellCommand) -> BoxFuture<'static, Result<String, String>>;
 }
 
 /// How the new servers are reached. In each text, `{host}`, `{port}`, `{address}` and `{n}`, the position in the
@@ -57,11 +77,12 @@ pub struct ServerCommands {
     pub data_dir: String,
     /// Its `dataLogDir`, if it has one.
     pub log_dir: Option<String>,
-    /// The words before a command that handles its files, such as `ssh zookeeper@{host}`. Empty for local files.
+    /// The words that run a command on the server as its user, such as `ssh {host} sudo -u zookeeper`. Empty for a
+    /// server on this machine.
     pub via: String,
-    /// Starts the server in the background.
+    /// Starts the server in the background. It runs on the server.
     pub start: String,
-    /// Stops the server.
+    /// Stops the server. It runs on the server.
     pub stop: String,
 }
 
@@ -70,6 +91,14 @@ struct NewServer {
     address: String,
     commands: ServerCommands,
     askers: Vec<Asker>,
+    shell: Arc<dyn Shell>,
+    run: RunId,
+}
+
+/// A `version-2` with a copy that is not committed.
+struct Leftover {
+    store: String,
+    owner: RunId,
 }
 
 /// The servers to which a cell moves.
@@ -77,7 +106,6 @@ pub(super) struct NewServers {
     servers: Vec<NewServer>,
     /// The cell at its new address.
     config: CellConfig,
-    shell: Arc<dyn Shell>,
 }
 
 fn refused(address: &str, why: impl std::fmt::Display) -> SplitError {
@@ -107,13 +135,20 @@ fn filled(
             "{text:?} cannot be the directory of a new server; expected an absolute path of letters, digits and / . _ -"
         )))
     };
+    let data_dir = directory(&commands.data_dir)?;
+    let log_dir = commands.log_dir.as_deref().map(directory).transpose()?;
     Ok(ServerCommands {
-        data_dir: directory(&commands.data_dir)?,
-        log_dir: commands.log_dir.as_deref().map(directory).transpose()?,
+        log_dir: log_dir.filter(|log_dir| *log_dir != data_dir),
+        data_dir,
         via: fill(&commands.via),
         start: fill(&commands.start),
         stop: fill(&commands.stop),
     })
+}
+
+/// Returns the line of a script that runs the operator's `command`.
+fn in_own_shell(command: &str) -> String {
+    format!("sh -c '{}'", command.replace('\'', r"'\''"))
 }
 
 impl NewServer {
@@ -126,19 +161,42 @@ impl NewServer {
         self.directories().map(|directory| format!("{directory}/version-2"))
     }
 
-    /// Runs `command` where the server's files are.
-    async fn on_files(
-        &self,
-        shell: &dyn Shell,
-        command: String,
-        input: Bytes,
-    ) -> Result<String, SplitError> {
-        let command = format!("{} {command}", self.commands.via).trim().to_string();
-        shell.run(command, input).await.map_err(|why| refused(&self.address, why))
+    /// Runs `words`, which need no quoting, on the server. So `ssh` and `kubectl exec` both pass them on.
+    async fn run(&self, name: &str, words: &str, input: Bytes) -> Result<String, String> {
+        let line = format!("{} {words}", self.commands.via).trim().to_string();
+        let name = format!("`{name}` on {}", self.address);
+        self.shell.run(ShellCommand { name, line, input }).await
     }
 
-    async fn list(&self, shell: &dyn Shell, directory: &str) -> Result<Vec<String>, SplitError> {
-        let names = self.on_files(shell, format!("ls -A {directory}/"), Bytes::new()).await?;
+    /// Like [`run`](Self::run), for a command without input.
+    async fn output_of(&self, words: &str) -> Result<String, SplitError> {
+        self.run(words, words, Bytes::new()).await.map_err(SplitError::Refused)
+    }
+
+    /// Runs `lines` on the server until one fails. No other script runs there meanwhile.
+    async fn run_script(&self, name: &str, lines: &[String]) -> Result<(), String> {
+        // With the braces, a script that arrives in part does nothing.
+        let script = format!(
+            "{{\nset -e\nexec 9<{}\nflock 9\n{}\n}} </dev/null\n",
+            self.commands.data_dir,
+            lines.join("\n")
+        );
+        self.run(name, "sh", script.into()).await.map(drop)
+    }
+
+    /// Returns the path of this run's mark in `store`.
+    fn mark_in(&self, store: &str) -> String {
+        format!("{store}/{}", self.run.file_name())
+    }
+
+    /// Returns the line of a script that fails unless `store` is this run's.
+    fn require_mark(&self, store: &str) -> String {
+        let why = format!("another zk split has taken {store} over");
+        format!("[ -d {} ] || {{ echo {why} >&2; exit 1; }}", self.mark_in(store))
+    }
+
+    async fn list(&self, directory: &str) -> Result<Vec<String>, SplitError> {
+        let names = self.output_of(&format!("ls -A {directory}/")).await?;
         Ok(names.lines().map(String::from).collect())
     }
 
@@ -147,20 +205,21 @@ impl NewServer {
         replies.iter().any(|reply| !matches!(reply, WordReply::Refused(_)))
     }
 
-    /// Returns each `version-2` that the split `source` has marked. Fails if anything else is here.
-    async fn leftovers(&self, shell: &dyn Shell, source: &str) -> Result<Vec<String>, SplitError> {
+    /// Returns each `version-2` that this run or an earlier one has marked. Fails if anything else is here.
+    async fn leftovers(&self) -> Result<Vec<Leftover>, SplitError> {
         let mut marked = Vec::new();
         let mut foreign = None;
         for (directory, store) in self.directories().zip(self.stores()) {
-            if !self.list(shell, directory).await?.iter().any(|name| name == "version-2") {
+            if !self.list(directory).await?.iter().any(|name| name == "version-2") {
                 continue;
             }
-            let names = self.list(shell, &store).await?;
-            if names.iter().any(|name| name == MARK)
-                && self.on_files(shell, format!("cat {store}/{MARK}"), Bytes::new()).await?
-                    == source
-            {
-                marked.push(store);
+            let names = self.list(&store).await?;
+            if let Some(owner) = names.iter().find_map(|name| self.run.sibling(name)) {
+                if owner.token > self.run.token {
+                    let why = format!("another zk split has taken {store} over");
+                    return Err(refused(&self.address, why));
+                }
+                marked.push(Leftover { store, owner });
             } else if let Some(name) = names.first() {
                 foreign = Some(format!(
                     "{store} is not empty: it has {}; check that this is the directory of a new server, and not of one in use",
@@ -200,9 +259,9 @@ impl NewServer {
         if matches!(state?, Some(State::Arriving { .. })) { Ok(()) } else { Err(self.is_in_use()) }
     }
 
-    async fn check_disk(&self, shell: &dyn Shell, needed: u64) -> Result<(), SplitError> {
+    async fn check_disk(&self, needed: u64) -> Result<(), SplitError> {
         for directory in self.directories() {
-            let table = self.on_files(shell, format!("df -Pk {directory}"), Bytes::new()).await?;
+            let table = self.output_of(&format!("df -Pk {directory}")).await?;
             // The capacity in percent follows the free kibibytes. Names may have spaces.
             let columns: Vec<_> = table.lines().skip(1).flat_map(str::split_whitespace).collect();
             let free = columns.windows(2).find_map(|pair| match pair {
@@ -223,10 +282,37 @@ impl NewServer {
         Ok(())
     }
 
-    /// Stops the server, and deletes the directories `marked`.
-    async fn empty(&self, shell: &dyn Shell, marked: &[String]) -> Result<(), SplitError> {
+    /// Stops the server, and moves its copy away, if it has one from this run or an earlier one.
+    async fn empty(&self) -> Result<(), SplitError> {
+        let leftovers = self.leftovers().await?;
+        if leftovers.is_empty() {
+            return Ok(());
+        }
+        let earlier = leftovers.iter().filter(|it| it.owner != self.run);
+        let takeover: Vec<_> = earlier
+            .map(|it| {
+                format!("mv {}/{} {}", it.store, it.owner.file_name(), self.mark_in(&it.store))
+            })
+            .collect();
+        if !takeover.is_empty() {
+            self.run_script("mv", &takeover).await.map_err(SplitError::Refused)?;
+        }
+        let checks: Vec<_> = leftovers.iter().map(|it| self.require_mark(&it.store)).collect();
+        self.stop(checks.clone()).await?;
+        let mut script = checks;
+        for Leftover { store, .. } in &leftovers {
+            let directory = store.trim_end_matches("version-2");
+            script.push(format!("aside=$(mktemp -d {directory}zkcells-discarded.XXXXXX)"));
+            script.push(format!("mv {store} $aside/"));
+        }
+        self.run_script("mv", &script).await.map_err(SplitError::Refused)
+    }
+
+    /// Stops the server, if the lines of `script` succeed.
+    async fn stop(&self, mut script: Vec<String>) -> Result<(), SplitError> {
+        script.push(in_own_shell(&self.commands.stop));
         // The command may fail because the server is not running. The port decides.
-        let stopped = shell.run(self.commands.stop.clone(), Bytes::new()).await;
+        let stopped = self.run_script(&self.commands.stop, &script).await;
         let deadline = Moment::after(STOP_WAIT);
         while self.is_running().await {
             if deadline.is_past() || stopped.is_err() {
@@ -237,7 +323,37 @@ impl NewServer {
             }
             sleep(POLL_INTERVAL).await;
         }
-        self.on_files(shell, format!("rm -rf {}", marked.join(" ")), Bytes::new()).await.map(drop)
+        Ok(())
+    }
+
+    /// Marks each `version-2`, which must be empty or missing.
+    async fn reserve(&self) -> Result<(), SplitError> {
+        let mut script = Vec::new();
+        for store in self.stores() {
+            script.push(format!("mkdir -p -m 700 {store}"));
+            script.push(format!("names=$(ls -A {store}/)"));
+            script.push(format!(
+                r#"[ -z "$names" ] || {{ echo {store} is not empty >&2; exit 1; }}"#
+            ));
+        }
+        script.extend(self.stores().map(|store| format!("mkdir {}", self.mark_in(&store))));
+        self.run_script("mkdir", &script).await.map_err(SplitError::Refused)
+    }
+
+    /// Returns where the snapshot of `zxid` is until the server starts.
+    fn upload_path(&self, zxid: i64) -> String {
+        let mark = self.mark_in(&format!("{}/version-2", self.commands.data_dir));
+        format!("{mark}/snapshot.{zxid:x}")
+    }
+
+    /// Runs the command that starts the server, on the snapshot of `zxid`.
+    async fn start(&self, zxid: i64) -> Result<(), SplitError> {
+        let mut script: Vec<_> = self.stores().map(|store| self.require_mark(&store)).collect();
+        script.push(format!("mv {} {}/version-2/", self.upload_path(zxid), self.commands.data_dir));
+        // The server would inherit the lock. A late start destroys nothing.
+        script.push("exec 9<&-".into());
+        script.push(in_own_shell(&self.commands.start));
+        self.run_script(&self.commands.start, &script).await.map_err(SplitError::Refused)
     }
 
     /// Waits until the server serves clients. `state` tells why it does not yet.
@@ -315,6 +431,7 @@ impl NewServers {
         config: CellConfig,
         commands: &ServerCommands,
         shell: Arc<dyn Shell>,
+        run: &RunId,
     ) -> Result<NewServers, SplitError> {
         let mut servers = Vec::new();
         let mut places = HashSet::new();
@@ -326,91 +443,75 @@ impl NewServers {
                 ));
             }
             let askers = askers_of(address, &config).await.map_err(|why| refused(address, why))?;
-            servers.push(NewServer { address: address.clone(), commands, askers });
+            servers.push(NewServer {
+                address: address.clone(),
+                commands,
+                askers,
+                shell: shell.clone(),
+                run: run.clone(),
+            });
         }
-        Ok(NewServers { servers, config, shell })
+        Ok(NewServers { servers, config })
     }
 
     /// Checks that the servers have room for a snapshot of `bytes`, and nothing but leftovers of this split.
     /// Returns whether they have those.
-    pub(super) async fn check(&self, claim: &Claim, bytes: usize) -> Result<bool, SplitError> {
+    pub(super) async fn check(&self, paths: &SplitPaths, bytes: usize) -> Result<bool, SplitError> {
         let check = async |server: &NewServer| {
-            server.check_unused(&self.config, claim.paths()).await?;
-            let has_leftovers = !server.leftovers(&*self.shell, &claim.source()).await?.is_empty();
-            server.check_disk(&*self.shell, 2 * bytes as u64 + LOG_BYTES).await?;
+            server.check_unused(&self.config, paths).await?;
+            let has_leftovers = !server.leftovers().await?.is_empty();
+            // The rehearsal's copy stays beside the real one.
+            server.check_disk(2 * (2 * bytes as u64 + LOG_BYTES)).await?;
             Ok::<_, SplitError>(has_leftovers)
         };
         let checks: Vec<_> = self.servers.iter().map(check).collect();
         Ok(try_join_all(checks).await?.contains(&true))
     }
 
-    /// Stops and empties the servers that have a copy of the split `source`.
+    /// Stops and empties the servers that have a copy from this run or an earlier one.
     ///
-    /// The caller must hold the claim, and must have read that the cell is served by the old servers.
-    pub(super) async fn empty(&self, source: &str) -> Result<(), SplitError> {
-        let empty = async |server: &NewServer| {
-            let marked = server.leftovers(&*self.shell, source).await?;
-            if marked.is_empty() { Ok(()) } else { server.empty(&*self.shell, &marked).await }
-        };
-        let all: Vec<_> = self.servers.iter().map(empty).collect();
-        join_all(all).await.into_iter().collect()
+    /// The caller must know that this run has not committed, and no longer can.
+    pub(super) async fn empty(&self) -> Result<(), SplitError> {
+        join_all(self.servers.iter().map(NewServer::empty)).await.into_iter().collect()
     }
 
     /// Empties the servers, and prepares their directories for a copy.
-    pub(super) async fn reserve(&self, claim: &Claim) -> Result<(), SplitError> {
+    pub(super) async fn reserve(&self, paths: &SplitPaths) -> Result<(), SplitError> {
         for server in &self.servers {
-            server.check_unused(&self.config, claim.paths()).await?;
+            server.check_unused(&self.config, paths).await?;
         }
-        self.empty(&claim.source()).await?;
-        let reserve = async |server: &NewServer| {
-            for store in server.stores() {
-                server
-                    .on_files(&*self.shell, format!("mkdir -p -m 700 {store}"), Bytes::new())
-                    .await?;
-                server
-                    .on_files(&*self.shell, format!("dd of={store}/{MARK}"), claim.source().into())
-                    .await?;
-            }
-            Ok::<_, SplitError>(())
-        };
-        let all: Vec<_> = self.servers.iter().map(reserve).collect();
-        try_join_all(all).await.map(drop)
+        self.empty().await?;
+        try_join_all(self.servers.iter().map(NewServer::reserve)).await.map(drop)
     }
 
-    /// Takes the marks away, which no later run would accept anyway: the old ensemble refuses its claim.
+    /// Removes the marks after the commit. No later run could use them, because the old ensemble refuses its claim.
     pub(super) async fn keep(&self) -> Result<(), SplitError> {
-        let unmark = |server: &'_ NewServer| {
-            server.stores().fold("rm -f".into(), |text, store| format!("{text} {store}/{MARK}"))
+        let unmark = async |server: &NewServer| {
+            let marks: Vec<_> = server.stores().map(|store| server.mark_in(&store)).collect();
+            server.output_of(&format!("rmdir {}", marks.join(" "))).await
         };
-        let all: Vec<_> = self
-            .servers
-            .iter()
-            .map(|it| it.on_files(&*self.shell, unmark(it), Bytes::new()))
-            .collect();
+        let all: Vec<_> = self.servers.iter().map(unmark).collect();
         try_join_all(all).await.map(drop)
     }
 
     /// Gives every server the snapshot `bytes` of `zxid`. One that started without it could outvote the others.
     pub(super) async fn fill(&self, zxid: i64, bytes: Bytes) -> Result<(), SplitError> {
-        let command = |server: &NewServer| {
-            format!(
-                "dd of={}/version-2/snapshot.{zxid:x} bs=1048576 conv=fsync",
-                server.commands.data_dir
-            )
+        let fill = async |server: &NewServer| {
+            let words = format!("dd of={} bs=1048576 conv=fsync", server.upload_path(zxid));
+            server.run("dd", &words, bytes.clone()).await.map_err(SplitError::Refused)
         };
-        let all: Vec<_> = self
-            .servers
-            .iter()
-            .map(|it| it.on_files(&*self.shell, command(it), bytes.clone()))
-            .collect();
+        let all: Vec<_> = self.servers.iter().map(fill).collect();
         try_join_all(all).await.map(drop)
     }
 
-    /// Starts the servers, and waits until all serve. Meanwhile, `state` says what is missing.
-    pub(super) async fn start(&self, state: &std::sync::Mutex<String>) -> Result<(), SplitError> {
+    /// Starts the servers on the snapshot of `zxid`, and waits until all serve. Meanwhile, `state` says what is missing.
+    pub(super) async fn start(
+        &self,
+        zxid: i64,
+        state: &std::sync::Mutex<String>,
+    ) -> Result<(), SplitError> {
         let start = async |server: &NewServer| {
-            let started = self.shell.run(server.commands.start.clone(), Bytes::new()).await;
-            started.map_err(|why| refused(&server.address, why))?;
+            server.start(zxid).await?;
             server.until_serving(state).await;
             Ok::<_, SplitError>(())
         };
@@ -501,4 +602,111 @@ pub(super) async fn compare(
     // Otherwise the session expires.
     let _ = session.close().await;
     Ok(unreadable)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::process::{Command, Stdio};
+    use std::sync::Mutex;
+
+    use futures::FutureExt as _;
+    use zkcells::{CellName, Cells};
+
+    use super::*;
+
+    /// Runs commands on this machine, and remembers them.
+    #[derive(Default)]
+    struct Recorder(Mutex<Vec<ShellCommand>>);
+
+    fn execute(command: &ShellCommand) -> Result<String, String> {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &command.line]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        // A command that fails may not read it.
+        let _ = child.stdin.take().unwrap().write_all(&command.input);
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    impl Shell for Recorder {
+        fn run(&self, command: ShellCommand) -> BoxFuture<'static, Result<String, String>> {
+            let result = execute(&command);
+            self.0.lock().unwrap().push(command);
+            std::future::ready(result).boxed()
+        }
+    }
+
+    /// One run on a server whose start and stop only add a line to the file `calls`.
+    struct Run {
+        servers: NewServers,
+        paths: SplitPaths,
+        shell: Arc<Recorder>,
+    }
+
+    impl Run {
+        async fn new(directory: &str, token: i64) -> Run {
+            let cells = Cells::builder().cell("nyc", "127.0.0.1:1").build().unwrap();
+            let config = cells.cell(&CellName::new("nyc").unwrap()).unwrap();
+            let commands = ServerCommands {
+                data_dir: directory.into(),
+                start: format!("echo 'start' >>{directory}/calls"),
+                stop: format!("echo 'stop' >>{directory}/calls"),
+                ..ServerCommands::default()
+            };
+            let paths = SplitPaths::of(&config).unwrap();
+            let shell = Arc::new(Recorder::default());
+            let run = RunId { source: "7-7".into(), token };
+            let to = "127.0.0.1:1".parse().unwrap();
+            let servers = NewServers::new(&to, config, &commands, shell.clone(), &run).await;
+            Run { servers: servers.unwrap(), paths, shell }
+        }
+
+        async fn start_on(&self, snapshot: &'static str) {
+            self.servers.reserve(&self.paths).await.unwrap();
+            self.servers.fill(1, snapshot.into()).await.unwrap();
+            self.servers.servers[0].start(1).await.unwrap();
+        }
+    }
+
+    /// Returns the paths below `directory`, and the content of the files.
+    fn files_in(directory: &str) -> String {
+        let line = format!("find {directory} | sort; grep -r '' {directory} | sort");
+        execute(&ShellCommand { name: String::new(), line, input: Bytes::new() }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn no_late_command_of_an_earlier_run_touches_the_servers() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().to_str().unwrap();
+        Run::new(directory, 9).await.start_on("abandoned").await;
+        let frozen = Run::new(directory, 10).await;
+        frozen.start_on("rehearsed").await;
+        frozen.servers.empty().await.unwrap();
+        frozen.start_on("stale").await;
+        let late_commands = frozen.shell.0.lock().unwrap().clone();
+
+        let later = Run::new(directory, 11).await;
+        later.start_on("live").await;
+        for is_committed in [false, true] {
+            if is_committed {
+                later.servers.keep().await.unwrap();
+            }
+            let before = files_in(directory);
+            for command in &late_commands {
+                // Only reads succeed.
+                let _ = execute(command);
+                assert_eq!(files_in(directory), before, "{command:?}");
+            }
+            assert!(frozen.servers.empty().await.is_err());
+            assert!(frozen.servers.reserve(&frozen.paths).await.is_err());
+            assert_eq!(files_in(directory), before);
+        }
+        let files = files_in(directory);
+        for snapshot in ["abandoned", "rehearsed", "stale", "live"] {
+            assert!(files.contains(&format!("version-2/snapshot.1:{snapshot}")), "{files}");
+        }
+    }
 }

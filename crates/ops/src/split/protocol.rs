@@ -75,6 +75,27 @@ pub struct Gateways {
     pub sessions: BTreeSet<i64>,
 }
 
+/// Identifies one run of `zk split` in the directories of the new servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RunId {
+    /// The same for all splits of one cell from one ensemble.
+    pub(super) source: String,
+    /// The fencing token: a later run has a higher one.
+    pub(super) token: i64,
+}
+
+impl RunId {
+    pub(super) fn file_name(&self) -> String {
+        format!("zkcells-split.{}.{}", self.source, self.token)
+    }
+
+    /// Returns the run with the [`file_name`](Self::file_name) `name`, if it has the same source.
+    pub(super) fn sibling(&self, name: &str) -> Option<RunId> {
+        let token = name.rsplit_once('.')?.1.parse().ok()?;
+        Some(RunId { source: self.source.clone(), token }).filter(|run| run.file_name() == name)
+    }
+}
+
 /// The exclusive right to move one cell. It ends with the session in which it was taken.
 #[derive(Debug)]
 pub struct Claim {
@@ -174,9 +195,11 @@ impl Claim {
         &self.paths
     }
 
-    /// Returns a text that only splits of this cell from this ensemble have.
-    pub fn source(&self) -> String {
-        format!("{} {:#x} {}", self.paths.subtree, self.origin.czxid, self.origin.ctime)
+    pub(super) fn run_id(&self) -> RunId {
+        RunId {
+            source: format!("{:x}-{:x}", self.origin.czxid, self.origin.ctime),
+            token: self.plan,
+        }
     }
 
     /// Commits a transaction that changes nothing of the cell.

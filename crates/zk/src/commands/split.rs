@@ -13,8 +13,8 @@ use zkcells::unstable::split::State;
 use zkcells::{Address, Bytes, CellConfig, Error, ErrorKind, Hosts};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{
-    OldEnsemble, Plan, ServerCommands, Shell, Split, SplitError, SplitOptions, at_servers,
-    check_destination,
+    OldEnsemble, Plan, ServerCommands, Shell, ShellCommand, Split, SplitError, SplitOptions,
+    at_servers, check_destination,
 };
 
 use crate::context::Context;
@@ -58,9 +58,8 @@ The exit code 3 means that the cell has moved, but something needs attention.
 
 Examples:
   zk split kafka --to zk4,zk5,zk6 --gateways 2 --data-dir /var/lib/zookeeper \\
-    --to-dir /var/lib/zookeeper --via 'ssh zookeeper@{host}' \\
-    --start 'ssh {host} sudo systemctl start zookeeper' \\
-    --stop 'ssh {host} sudo systemctl stop zookeeper'
+    --to-dir /var/lib/zookeeper --via 'ssh {host} sudo -u zookeeper' \\
+    --start 'zkServer.sh start' --stop 'zkServer.sh stop'
   zk split kafka --status
   zk split kafka --delete-old --from zk1,zk2,zk3")]
 pub(crate) struct SplitArgs {
@@ -87,13 +86,13 @@ pub(crate) struct SplitArgs {
     /// The dataLogDir of each new server, if it has one
     #[arg(long, value_name = "DIR", requires = "to")]
     to_log_dir: Option<String>,
-    /// What to put before ls, df, dd, cat, mkdir and rm to run them on a new server, as its user
+    /// What to put before a command to run it on a new server, as its user
     #[arg(long, value_name = "COMMAND", requires = "to")]
     via: Option<String>,
-    /// The command that starts a new server in the background
+    /// The command that starts a new server in the background; it runs on that server
     #[arg(long, value_name = "COMMAND", requires = "to")]
     start: Option<String>,
-    /// The command that stops a new server
+    /// The command that stops a new server; it runs on that server
     #[arg(long, value_name = "COMMAND", requires = "to")]
     stop: Option<String>,
     /// The longest time for which the cell may be closed [default: a quarter of the shortest session timeout]
@@ -120,20 +119,19 @@ pub(crate) struct SplitArgs {
 struct SystemShell;
 
 impl Shell for SystemShell {
-    fn run(&self, command: String, input: Bytes) -> BoxFuture<'static, Result<String, String>> {
+    fn run(&self, command: ShellCommand) -> BoxFuture<'static, Result<String, String>> {
         async move {
-            let mut running = std::pin::pin!(run_command(&command, input));
+            let ShellCommand { name, line, input, .. } = command;
+            let mut running = std::pin::pin!(run_command(&line, input));
             let mut ended = tokio::time::timeout(SLOW_COMMAND, &mut running).await;
             if ended.is_err() {
-                print_message(format!(
-                    "still waiting for `{command}`; a server must be started in the background"
-                ));
+                print_message(format!("still waiting for {name}"));
                 ended = tokio::time::timeout(COMMAND_TIMEOUT - SLOW_COMMAND, running).await;
             }
             match ended {
-                Ok(Ok(result)) => result.map_err(|why| format!("`{command}` has failed: {why}")),
-                Ok(Err(err)) => Err(format!("`{command}` cannot be run: {err}")),
-                Err(_) => Err(format!("`{command}` has not exited within 5 minutes")),
+                Ok(Ok(result)) => result.map_err(|why| format!("{name} has failed: {why}")),
+                Ok(Err(err)) => Err(format!("{name} cannot be run: {err}")),
+                Err(_) => Err(format!("{name} has not exited within 5 minutes")),
             }
         }
         .boxed()
