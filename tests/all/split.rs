@@ -12,10 +12,11 @@ use zkcells::{
 };
 use zkcells_server::{Gateway, Server};
 use zkcells_testkit::proxy::FaultProxy;
-use zkcells_testkit::servers::Ensemble;
+use zkcells_testkit::servers::{Ensemble, ask};
+use zkcells_wire::Request;
 
 use crate::support::command::{Outcome, Workdir, outcome, zk};
-use crate::support::raw::{RawClient, get};
+use crate::support::raw::{RawClient, create, get};
 use crate::support::{LIMIT, soon, until};
 
 const STATE: &str = "/zkcells/splits/app/state";
@@ -376,6 +377,18 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     assert!(refused.1.contains(&named), "{refused:?}");
     assert_refused(refused, "without a gateway, by 1 session");
     direct.close().await.unwrap();
+    let mut exited = RawClient::connect(&port).await;
+    exited.call_all([create("/by-exited")]).await;
+    let abandoned = exited.session.clone();
+    drop(exited);
+    let is_disconnected = || async {
+        let connections = ask(split.old.addr(1), "cons").await.unwrap();
+        !connections.contains(&format!("sid={:#x}", abandoned.session_id))
+    };
+    until("the end of its connection", is_disconnected).await;
+    assert_refused(split.run(&[]).await, "1 session without a connection");
+    let mut exited = RawClient::resume(&port, &abandoned).await.unwrap();
+    exited.call_all([Request::CloseSession {}]).await;
     assert_refused(split.run(&["--gateways", "2"]).await, "1 gateway has responded");
     assert_refused(split.run(&["--max-pause", "1ms"]).await, "the limit is 1ms");
     assert!(!split.files().exists());

@@ -411,6 +411,16 @@ def a_gateway_without_may_move_to_stops_the_move_until_it_is_reloaded():
 
 
 @test
+def the_plan_waits_for_the_session_of_a_killed_client():
+    move = started(old=1, new=1)
+    holder = background("zk", "--server", move.cell_ports, "--session-timeout", "15s", "lock", "/held", "--", "sh", "-c", "echo held; exec sleep 20")
+    assert holder.stdout.readline() == "held\n"
+    holder.kill()
+    output = move.split("--rehearse")
+    assert "without a known connection to expire" in output and "without a gateway:" not in output, output
+
+
+@test
 def a_gateway_that_has_exited_since_the_plan_does_not_count():
     move = started(old=1, new=1)
     kill = f"kill -KILL {move.gateways[0].process.pid}"

@@ -51,6 +51,9 @@ const AFTERMATH: Duration = Duration::from_secs(1);
 /// The limit of the pause for a cell without sessions, and the shortest limit of a rehearsal.
 const LONG_WAIT: Duration = Duration::from_secs(60);
 
+/// The longest session timeout for whose expiry the plan waits.
+const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(180);
+
 /// Why a split has stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -96,6 +99,8 @@ pub struct Bypasser {
     pub client: Option<String>,
     /// What it does in the subtree.
     pub uses: SessionUse,
+    /// Its timeout, if it has no connection. Its client may then have exited, and may have used a gateway.
+    pub expires_within: Option<Duration>,
 }
 
 /// What a split would move.
@@ -162,6 +167,8 @@ pub struct Split {
 /// Takes copies of the subtree, and starts the new servers on them.
 struct Copier {
     tree: Arc<Mutex<LiveTree>>,
+    /// The old servers.
+    members: Vec<Asker>,
     servers: NewServers,
     gateways: Gateways,
     /// What the start of the new servers is waiting for.
@@ -351,6 +358,50 @@ impl Copier {
         }
     }
 
+    /// Returns the timeouts of those `sessions` that are open.
+    async fn timeouts_of(&self, sessions: Vec<i64>) -> Result<BTreeMap<i64, Duration>, Error> {
+        self.with_tree(move |tree| {
+            Ok(sessions.into_iter().filter_map(|it| Some((it, tree.timeout(it)?))).collect())
+        })
+        .await
+    }
+
+    /// Like [`find_bypassers`](Self::find_bypassers), but waits for sessions without a known connection to expire.
+    async fn identify_bypassers(
+        &mut self,
+        claim: &Claim,
+        gateways: usize,
+        on_wait: &(dyn Fn(String) + Sync),
+    ) -> Result<Vec<Bypasser>, Error> {
+        let mut found = self.find_bypassers(claim, gateways).await?;
+        let clients = clients_of(&self.members).await;
+        let client_of = |session: &i64| clients.as_ref().and_then(|all| all.get(session)).cloned();
+        let timeouts = self.timeouts_of(found.keys().copied().collect()).await?;
+        let is_connected = found.keys().any(|session| client_of(session).is_some());
+        let wait = timeouts.values().max().filter(|it| **it <= MAX_EXPIRY_WAIT && !is_connected);
+        if let Some(&timeout) = wait {
+            on_wait(format!(
+                "waiting about {} for {} without a known connection to expire",
+                exact(timeout),
+                counted(found.len() as u64, "session")
+            ));
+            // Servers round an expiry up to their tick, which is at most half a timeout.
+            let deadline = Moment::after(timeout * 3 / 2);
+            while !found.is_empty() && !deadline.is_past() {
+                found = self.find_bypassers(claim, gateways).await?;
+            }
+        }
+        // A session that has outlived its timeout has a client.
+        let may_be_dead = clients.is_some() && wait.is_none();
+        let bypasser = |(session, uses)| {
+            let client = client_of(&session);
+            let expires_within =
+                timeouts.get(&session).copied().filter(|_| may_be_dead && client.is_none());
+            Bypasser { session, client, uses, expires_within }
+        };
+        Ok(found.into_iter().map(bypasser).collect())
+    }
+
     /// Fails if a session or a gateway would not follow the cell.
     fn check_clients(
         &self,
@@ -456,6 +507,8 @@ impl Split {
 
     /// Plans the move of the cell `config`, which is one of `cells`. It writes only below `/zkcells/splits`.
     ///
+    /// `on_wait` gets the reason for a long wait.
+    ///
     /// # Errors
     ///
     /// `Invalid` for a cell that cannot be split, or whose `may_move_to` lacks the new servers. `Refused` if the old
@@ -466,6 +519,7 @@ impl Split {
         (cells, config): (&Cells, CellConfig),
         options: SplitOptions,
         shell: Arc<dyn Shell>,
+        on_wait: &(dyn Fn(String) + Sync),
     ) -> Result<Split, SplitError> {
         check_destination(&config, &options.to)?;
         let subtree = paths_of(&config)?.subtree;
@@ -494,6 +548,7 @@ impl Split {
         }
         let mut copier = Copier {
             tree: Arc::new(Mutex::new(tree)),
+            members,
             servers,
             gateways: Gateways::default(),
             awaited: Mutex::default(),
@@ -503,14 +558,9 @@ impl Split {
         if copier.servers.check(claim.paths(), bytes.len()).await? {
             notes.push("the new servers have the copy of an earlier attempt, and will be stopped and emptied".into());
         }
-        let bypassers = copier.find_bypassers(&claim, options.gateways).await?;
-        let clients = clients_of(&members).await;
+        let bypassers = copier.identify_bypassers(&claim, options.gateways, on_wait).await?;
+        let clients = clients_of(&copier.members).await;
         notes.push(describe_readers(clients.as_ref(), &copier.gateways));
-        let bypasser = |(session, uses)| Bypasser {
-            session,
-            client: clients.as_ref().and_then(|all| all.get(&session)).cloned(),
-            uses,
-        };
         let mut plan = Plan {
             subtree,
             nodes,
@@ -519,7 +569,7 @@ impl Split {
             sessions: 0,
             shortest_timeout: None,
             limit: LONG_WAIT,
-            bypassers: bypassers.into_iter().map(bypasser).collect(),
+            bypassers,
             notes,
         };
         plan.count_sessions(&copier, options.max_pause).await?;
@@ -537,8 +587,17 @@ impl Split {
     ///
     /// `Refused`.
     pub fn check(&self) -> Result<(), SplitError> {
-        let bypassers = self.plan.bypassers.iter().map(|it| (it.session, it.uses.clone()));
-        self.copier.check_clients(&bypassers.collect(), &self.options)
+        let alive = self.plan.bypassers.iter().filter(|it| it.expires_within.is_none());
+        let alive = alive.map(|it| (it.session, it.uses.clone())).collect();
+        self.copier.check_clients(&alive, &self.options)?;
+        match self.plan.bypassers.iter().filter_map(|it| it.expires_within).max() {
+            None => Ok(()),
+            Some(timeout) => Err(SplitError::Refused(format!(
+                "the cell was used by {} without a connection; repeat the command after the session timeout of {}",
+                counted(self.plan.bypassers.len() as u64, "session"),
+                exact(timeout)
+            ))),
+        }
     }
 
     /// Starts the new servers on a copy, compares its stats with theirs, and stops and empties them.
@@ -695,13 +754,10 @@ impl Plan {
         copier: &Copier,
         max_pause: Option<Duration>,
     ) -> Result<(), Error> {
-        let named = copier.gateways.sessions.clone();
-        let open = move |tree: &mut LiveTree| {
-            Ok(named.iter().filter_map(|it| tree.timeout(*it)).collect())
-        };
-        let timeouts: Vec<Duration> = copier.with_tree(open).await?;
+        let timeouts =
+            copier.timeouts_of(copier.gateways.sessions.iter().copied().collect()).await?;
         self.sessions = timeouts.len();
-        self.shortest_timeout = timeouts.into_iter().min();
+        self.shortest_timeout = timeouts.values().min().copied();
         // A session ages from its last ping, and its client backs off before it reconnects.
         self.limit =
             max_pause.or(self.shortest_timeout.map(|timeout| timeout / 4)).unwrap_or(LONG_WAIT);

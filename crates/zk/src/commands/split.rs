@@ -339,7 +339,9 @@ async fn move_cell(
     let conn = context.close_at_end("split", Split::connect(&config)?);
     let cells = context.cells.clone();
     print_message(format!("reading {}, and asking the gateways", options.data_dir.display()));
-    let mut split = Split::plan(conn, (&cells, config), options, Arc::new(SystemShell)).await?;
+    let shell = Arc::new(SystemShell);
+    let on_wait = |reason: String| print_message(reason);
+    let mut split = Split::plan(conn, (&cells, config), options, shell, &on_wait).await?;
     print_plan(context, split.summary(), (&from, &to))?;
     split.check()?;
     if args.dry_run {
@@ -467,9 +469,10 @@ fn print_plan(
             1 => format!("owns {example}"),
             nodes => format!("owns {nodes} nodes, such as {example}"),
         };
-        context.out.line(format!("without a gateway: session {session}{client} {uses}"))?;
+        let lacks = if bypasser.expires_within.is_some() { "connection" } else { "gateway" };
+        context.out.line(format!("without a {lacks}: session {session}{client} {uses}"))?;
         let path = &bypasser.uses.example;
-        bypassers.push(serde_json::json!({"session": session, "client": bypasser.client, "nodes": bypasser.uses.nodes, "path": path}));
+        bypassers.push(serde_json::json!({"session": session, "client": bypasser.client, "nodes": bypasser.uses.nodes, "path": path, "expires_within_ms": bypasser.expires_within.map(millis)}));
     }
     context.out.item(|| {
         event("plan")
