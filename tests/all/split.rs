@@ -15,6 +15,7 @@ use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
 use zkcells_wire::Request;
 
+use crate::gateway_operations::fetch;
 use crate::support::command::{Outcome, Workdir, outcome, zk};
 use crate::support::raw::{RawClient, create, get};
 use crate::support::{LIMIT, soon, until};
@@ -183,6 +184,21 @@ async fn through_gateway(cells: Cells) -> (Gateway, WithTimeout<ZkConn>) {
     let options = SessionOptions::default().with_session_timeout(LIMIT);
     let options = options.with_auth(Auth::digest("app", "secret"));
     (gateway, WithTimeout::new(ZkConn::new(&port.to_string(), options).unwrap(), LIMIT))
+}
+
+#[tokio::test]
+async fn a_gateway_stays_ready_during_a_pause() {
+    let pair = Pair::start().await;
+    let to = pair.new.connect_string();
+    let nyc = json!({"addrs": pair.old.connect_string(), "root": "/app", "may_move_to": to});
+    let cells = Cells::builder().config_json(json!({"nyc": nyc}).to_string()).build().unwrap();
+    let (mut gateway, client) = through_gateway(cells).await;
+    let metrics = gateway.bind_metrics("127.0.0.1:0", String::new).await.unwrap().to_string();
+    client.get("/motd").await.unwrap();
+    pair.pause().await;
+    let read_port = gateway.address().to_string();
+    until("the pause", || async { ask(&read_port, "isro").await.unwrap() != "rw" }).await;
+    until("readiness", || async { fetch(&metrics, "/readyz").await.contains(" 200 ") }).await;
 }
 
 #[tokio::test]

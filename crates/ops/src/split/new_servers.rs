@@ -364,7 +364,7 @@ impl NewServer {
                 why = match asker.srvr().await {
                     WordReply::Text(text) if !SrvrReply::parse(&text).is_not_serving => return,
                     WordReply::Text(_) => {
-                        Some("it runs, but has no quorum; check its myid and server lines".into())
+                        Some("it runs, but does not serve yet; its log says whether it is still starting, or has no quorum".into())
                     }
                     WordReply::Refused(reason) => Some(format!("{reason}; check its log")),
                     _ => why,

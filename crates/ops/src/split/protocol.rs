@@ -147,6 +147,12 @@ async fn create_if_missing(conn: &dyn Conn, path: &ZkPath, acl: Vec<Acl>) -> Res
     }
 }
 
+fn pause_has_ended() -> SplitError {
+    let why =
+        "the pause has ended before the commit, at its limit or because a client has deleted it";
+    SplitError::Refused(why.into())
+}
+
 impl Claim {
     /// Claims the cell `config` for a move to the servers `to`. `conn` leads to its ensemble, without a chroot.
     ///
@@ -263,13 +269,18 @@ impl Claim {
         let copy = format!("{:032x}", fastrand::u128(..));
         let preparing = async {
             self.pause(limit).await?;
-            steps.prepare(self, &copy).await
+            let prepared = steps.prepare(self, &copy).await;
+            // Clients may write again after the pause, so they are not to blame.
+            if prepared.is_err() && matches!(self.bound.exists(&self.paths.state).await, Ok(None)) {
+                return Err(pause_has_ended());
+            }
+            prepared
         };
         let failure = match timeout(limit, preparing).await {
             Ok(Ok(())) => match self.commit(&copy).await {
                 Ok(()) => return Outcome::Moved,
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
-                    SplitError::Refused("the pause has ended before the commit".into())
+                    pause_has_ended()
                 }
                 Err(err) => err.into(),
             },

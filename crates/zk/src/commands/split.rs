@@ -360,7 +360,9 @@ async fn move_cell(
     drop(progress);
     let (nodes, unreadable) = rehearsal.nodes;
     let skipped = if unreadable > 0 {
-        format!(", and {unreadable} could not be read")
+        format!(
+            "; {unreadable} more exist, but comparing them needs the clients' credentials in --auth"
+        )
     } else {
         String::new()
     };

@@ -12,15 +12,19 @@ use std::collections::hash_map::Entry;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell};
 use zkcells::unstable::dialer;
 use zkcells::unstable::split::{self, MAX_FORWARDS, SplitPaths};
-use zkcells::{Address, CellConfig, Conn, Hosts};
+use zkcells::{Address, CellConfig, Conn, Hosts, Moment};
 
 /// How many sessions without a link are remembered while a `zk split` runs.
 const MAX_REMEMBERED: usize = 100_000;
+
+/// How long a pause counts as running after it was last seen. The shared link comes up in that time.
+const REOPENING_TIME: Duration = Duration::from_secs(2);
 
 /// Where a cell has moved.
 pub(crate) type Destination = (CellConfig, Arrival);
@@ -40,6 +44,8 @@ pub(crate) struct Fence {
     config: Mutex<CellConfig>,
     /// Why the cell is not served, while its state node exists.
     closed: Mutex<Option<String>>,
+    /// When a pause was last seen, or has led here.
+    last_pause: Mutex<Option<Moment>>,
     /// Whether a `zk split` may be running.
     is_planned: AtomicBool,
     pub(super) plan_changed: Notify,
@@ -56,6 +62,7 @@ impl Fence {
             paths: SplitPaths::if_movable(config)?,
             // A copy is not served until its state has been deleted.
             closed: Mutex::new(arrival.as_ref().map(|_| "the cell has just moved".into())),
+            last_pause: Mutex::new(arrival.as_ref().map(|_| Moment::now())),
             arrival,
             config: Mutex::new(config.clone()),
             is_planned: AtomicBool::new(false),
@@ -95,6 +102,15 @@ impl Fence {
 
     pub(crate) fn why_closed(&self) -> Option<String> {
         self.closed.lock().clone()
+    }
+
+    pub(super) fn on_pause_seen(&self) {
+        *self.last_pause.lock() = Some(Moment::now());
+    }
+
+    /// Whether the cell is paused, or about to reopen after a pause.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.last_pause.lock().is_some_and(|seen| seen.elapsed() < REOPENING_TIME)
     }
 
     pub(crate) fn is_planned(&self) -> bool {

@@ -127,6 +127,7 @@ async fn until_decided(
             }
             Ok(state @ State::Paused { limit_ms }) => {
                 interval = PAUSE_POLL_INTERVAL;
+                fence.on_pause_seen();
                 match pause.filter(|(known, _)| *known == czxid) {
                     // This cannot undo a commit: the node has a child then.
                     Some((_, end)) if end.is_past() => {
