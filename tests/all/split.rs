@@ -2,15 +2,18 @@
 
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
 use zkcells::unstable::split::State;
 use zkcells::{
     Acl, Auth, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind, EventKind,
-    MemoryConn, MetaConn, Mode, Perms, SessionOptions, Version, WithTimeout, ZkConn, null, tree,
+    MemoryConn, MetaConn, Mode, Perms, Secret, SessionOptions, Version, WithTimeout, ZkConn, null,
+    tree,
 };
-use zkcells_server::{Gateway, Server};
+use zkcells_ops::split::{Claim, Gateways};
+use zkcells_server::{Gateway, Server, ServerBuilder};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
 use zkcells_wire::Request;
@@ -250,6 +253,54 @@ async fn a_gateway_fences_its_clients_after_a_reload_and_keeps_their_sessions() 
     pair.commit().await;
     let has_followed = || async { client.get("/motd").await.is_ok_and(|node| node.data == "new") };
     until("the move", has_followed).await;
+}
+
+/// Returns what a gateway with five clients, of which one uses SASL, reports about the server `new`.
+async fn probe(new: &Server) -> Result<usize, String> {
+    let old = with_sasl().with_tree(r#"{"/app": ""}"#).unwrap().with_min_session_timeout(LIMIT);
+    let old = old.with_max_session_timeout(LIMIT).bind("127.0.0.1:0").await.unwrap();
+    let to = new.connect_string();
+    let nyc = json!({"addrs": old.connect_string(), "root": "/app", "may_move_to": to});
+    let cells = Cells::builder().config_json(json!({"nyc": nyc}).to_string()).build().unwrap();
+    let config = cells.cell(&CellName::new("nyc").unwrap()).unwrap();
+    let (gateway, _) = through_gateway(cells).await;
+    let port = gateway.cell_ports()[0].1.to_string();
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(RawClient::connect(&port).await);
+    }
+    let options = SessionOptions::default().with_auth(Auth::new("sasl", Secret::new("ann:pw")));
+    let with_sasl = WithTimeout::new(ZkConn::new(&port, options).unwrap(), LIMIT);
+    with_sasl.get("/").await.unwrap();
+
+    let claim = Claim::take(Arc::new(old.ensemble().connect()), &config, &to).await.unwrap();
+    claim.request_probes().await.unwrap();
+    let report = async {
+        let mut gateways = Gateways::default();
+        while gateways.probes.is_empty() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            claim.collect_answers(&mut gateways).await.unwrap();
+        }
+        gateways.probes.into_values().next().unwrap()
+    };
+    soon("the gateway's report", report).await
+}
+
+fn with_sasl() -> ServerBuilder {
+    Server::memory().with_sasl_user(Secret::new("ann:pw"))
+}
+
+#[tokio::test]
+async fn a_gateway_reports_whether_its_clients_could_use_the_new_servers() {
+    let start = async |builder: ServerBuilder| builder.bind("127.0.0.1:0").await.unwrap();
+    let new = start(with_sasl()).await;
+    assert!(probe(&new).await.unwrap() >= 6);
+    new.stop().await;
+    assert!(probe(&new).await.unwrap_err().contains("cannot be reached"));
+    let full = start(with_sasl().with_max_per_address(4)).await;
+    assert!(probe(&full).await.unwrap_err().contains("maxClientCnxns"));
+    let plain = start(Server::memory()).await;
+    assert!(probe(&plain).await.unwrap_err().contains("has no SASL"));
 }
 
 #[test]

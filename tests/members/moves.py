@@ -76,14 +76,15 @@ class Move:
         self.cell_ports = ",".join(f"127.0.0.1:{it.port}" for it in self.gateways)
         self.read_ports = ",".join(f"127.0.0.1:{it.read_port}" for it in self.gateways)
 
-    def words(self, *more, before_start="true"):
+    def words(self, *more, before_start="true", before_stop="true"):
         server = f"{self.home}/{{n}}"
         if "--gateways" not in more:
             more = ("--gateways", str(len(self.gateways)), *more)
         return [
             "zk", "--config", str(self.config), "split", "nyc", "--yes", "--to", self.new.address,
             "--data-dir", str(self.old.servers[0].data), "--to-dir", f"{server}/data",
-            "--start", f"{before_start}; sh {server}/start", "--stop", f"kill -KILL $(cat {server}/pid) && rm {server}/pid", *more,
+            "--start", f"{before_start}; sh {server}/start",
+            "--stop", f"{before_stop}; kill -KILL $(cat {server}/pid) && rm {server}/pid", *more,
         ]
 
     def run(self, words, code=0):

@@ -11,7 +11,7 @@ import urllib.request
 from kazoo.exceptions import KazooException
 from kazoo.recipe.lock import Lock
 from kazoo.security import make_digest_acl
-from moves import ROOT, TIMEOUT, Move, client
+from moves import ROOT, SETTINGS, TIMEOUT, Move, client
 from servers import REPOSITORY, WORK, until
 from support import background, cleanups, main
 
@@ -360,6 +360,69 @@ def bad_input_leaves_the_cell_where_it_was():
 
 
 @test
+def the_rehearsal_refuses_servers_that_the_clients_could_not_use():
+    jaas = WORK / "jaas.conf"
+    jaas.write_text('Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_app="secret"; };\n')
+    sasl = [f"-Djava.security.auth.login.config={jaas}", "-Dzookeeper.authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider"]
+    move = started(old=1, new=1, properties=sasl)
+    new = move.new.servers[0]
+    # Each gateway alone would fit below the limit of 10.
+    clients = [client(f"127.0.0.1:{gateway.port}") for gateway in move.gateways for _ in range(6)]
+    secret = WORK / "sasl-secret"
+    secret.write_text("app:secret")
+    move.run(["zk", "--server", move.cell_ports, "--auth", f"sasl:{secret}", "ls", "/"])
+
+    def rehearse(code, **settings):
+        new.settings |= {**SETTINGS, **settings}
+        new.configure([])
+        move.write_scripts()
+        return move.split("--rehearse", code=code)
+
+    assert "check maxClientCnxns" in rehearse(1, maxClientCnxns=10)
+    assert "raise its maxSessionTimeout" in rehearse(1, maxSessionTimeout=10000)
+    assert "has maxClientCnxns=60, and the old servers have 0" in rehearse(0, maxClientCnxns=60)
+    new.properties = []
+    assert "has no SASL" in rehearse(1)
+    assert all(it.connected for it in clients)
+
+
+@test
+def a_forgotten_log_directory_is_found_before_it_expires_the_sessions():
+    move = started(old=1, new=1)
+    writer = Writer(move.cell_ports)
+    new = move.new.servers[0]
+    logs = new.directory / "logs"
+    logs.mkdir()
+    new.settings["dataLogDir"] = logs
+    new.configure([])
+    assert f"name its dataLogDir, {logs}," in move.split(code=1)
+    assert "is not empty" in move.split("--to-log-dir", str(logs), code=1)
+    shutil.rmtree(logs / "version-2")
+    move.split("--to-log-dir", str(logs))
+    writer.check(move.new.address)
+
+
+@test
+def ephemeral_nodes_that_are_lost_at_the_real_start_stop_the_move():
+    move = started(old=1, new=1)
+    writer = Writer(move.cell_ports)
+    new = move.new.servers[0]
+
+    def leave_a_log():
+        # As if the server had run on this copy before, and the session had ended there.
+        new.start()
+        until("the server serves", new.mode)
+        ended = client(new.address, client_id=session)
+        ended.stop()
+        new.kill()
+
+    session = writer.kazoo.client_id
+    output = move.split(before_start=move.in_the_pause(leave_a_log), code=1)
+    assert f"have lost the ephemeral node {ROOT}/alive-" in output, output
+    writer.check(move.old.address)
+
+
+@test
 def only_copies_that_were_not_committed_are_ever_moved_away():
     move = started(old=1, new=1)
     new, old_files = move.new.servers[0], move.old.servers[0].data
@@ -423,8 +486,9 @@ def the_plan_waits_for_the_session_of_a_killed_client():
 @test
 def a_gateway_that_has_exited_since_the_plan_does_not_count():
     move = started(old=1, new=1)
-    kill = f"kill -KILL {move.gateways[0].process.pid}"
-    assert "1 gateway has responded" in move.split(before_start=kill, code=1)
+    first, second = (f"kill -KILL {gateway.process.pid}" for gateway in move.gateways)
+    assert "1 gateway has responded" in move.split(before_stop=first, code=1)
+    assert "has not reported in the rehearsal" in move.split("--gateways", "1", before_start=second, code=1)
 
 
 @test

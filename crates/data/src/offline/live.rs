@@ -70,6 +70,8 @@ pub struct SubtreeCopy {
     pub nodes: usize,
     /// The TTL node that expires last, if there is any.
     pub ttl_node: Option<CopiedNode>,
+    /// The ephemeral nodes.
+    pub ephemerals: Vec<CopiedNode>,
 }
 
 /// The tree and the sessions of a running server, with attention to one subtree. All methods block.
@@ -338,7 +340,13 @@ impl LiveTree {
         for start in roots.iter().copied().chain([parent]).chain(self.store.find(QUOTAS)) {
             single.extend(std::iter::successors(Some(start), |id| self.store.parent(*id)));
         }
-        let mut copy = SubtreeCopy { zxid: self.zxid, bytes: Vec::new(), nodes: 0, ttl_node: None };
+        let mut copy = SubtreeCopy {
+            zxid: self.zxid,
+            bytes: Vec::new(),
+            nodes: 0,
+            ttl_node: None,
+            ephemerals: Vec::new(),
+        };
         let mut last_expiry = i64::MIN;
         let prefix = format!("{}/", self.subtree);
         let mut write = || {
@@ -361,6 +369,9 @@ impl LiveTree {
                 {
                     last_expiry = expiry;
                     copy.ttl_node = Some(self.describe(id, path));
+                }
+                if meta.session().is_some() {
+                    copy.ephemerals.push(self.describe(id, path));
                 }
                 copy.nodes += usize::from(id == top || path.starts_with(&prefix));
                 let acl =

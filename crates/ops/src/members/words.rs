@@ -86,6 +86,11 @@ impl Asker {
         self.word("cons", LIST_BYTES).await
     }
 
+    /// Returns the settings as lines of `name=value`, if the server allows that word.
+    pub(crate) async fn conf(&self) -> Option<String> {
+        self.word("conf", SHORT_BYTES).await
+    }
+
     async fn ask(&self, word: &str, limit: usize) -> WordReply {
         let asking = async {
             match self.server.connect().await {

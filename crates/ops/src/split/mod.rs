@@ -6,7 +6,7 @@
 //! | step | what it does | clients |
 //! |---|---|---|
 //! | [`plan`](Split::plan) | reads a member's files, and asks the gateways for their sessions | served |
-//! | [`rehearse`](Split::rehearse) | starts the new servers on a copy, compares it, and empties them | served |
+//! | [`rehearse`](Split::rehearse) | starts the new servers on a copy, checks them with the gateways, and empties them | served |
 //! | [`switch`](Split::switch) | pauses the cell, starts the new servers on another copy, and commits | disconnected |
 
 mod new_servers;
@@ -26,7 +26,7 @@ use zkcells::unstable::split::{SplitPaths, State, is_allowed};
 use zkcells::{Address, CellConfig, Cells, Conn, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath};
 use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
-use self::new_servers::{NewServers, askers_of, compare};
+use self::new_servers::{NewServers, Started, askers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{OldCopy, OldEnsemble, SplitStatus};
 pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
@@ -41,6 +41,10 @@ const LATELY: Duration = Duration::from_secs(600);
 
 /// How long gateways get to answer: at least the first time, and the second while a session is not accounted for.
 const ANSWER_WAIT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+
+/// How long gateways get to report their probes of the new servers. They give up after 30 s.
+const PROBE_WAIT: Duration = Duration::from_secs(45);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the subtree must be without a write before it is copied. Writes that were on their way end by then.
 const QUIET: Duration = Duration::from_millis(40);
@@ -82,7 +86,7 @@ pub struct SplitOptions {
     pub commands: ServerCommands,
     /// The longest pause. Default: a quarter of the shortest session timeout.
     pub max_pause: Option<Duration>,
-    /// How many gateways serve the cell. All of them must respond.
+    /// How many gateways serve the cell. All of them must respond, and there must be at least one.
     ///
     /// Too low a number can lose writes. A gateway without `may_move_to` is invisible until its clients write. The pause
     /// sends the clients of other gateways there, and it confirms their writes on the old copy even after the commit.
@@ -119,6 +123,8 @@ pub struct Plan {
     pub sessions: usize,
     /// The shortest timeout of those sessions.
     pub shortest_timeout: Option<Duration>,
+    /// Their longest timeout.
+    pub longest_timeout: Option<Duration>,
     /// The longest pause.
     pub limit: Duration,
     /// The sessions that stand in the way.
@@ -128,7 +134,7 @@ pub struct Plan {
 }
 
 /// The result of a rehearsal.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Rehearsal {
     /// How long the cell would have been closed.
@@ -137,6 +143,10 @@ pub struct Rehearsal {
     pub start: Duration,
     /// How many nodes were compared, and how many of them could not be read.
     pub nodes: (usize, usize),
+    /// How many connections the gateways have held to the new servers.
+    pub connections: usize,
+    /// What the operator should know or check.
+    pub notes: Vec<String>,
 }
 
 /// A split that is committed.
@@ -420,6 +430,11 @@ impl Copier {
                 if responded == 1 { "has" } else { "have" }
             )));
         }
+        if responded == 0 {
+            let why =
+                "no gateway has responded, so nothing shows that clients can follow; start one";
+            return Err(SplitError::Refused(why.into()));
+        }
         if self.gateways.refusing.is_empty() {
             return Ok(());
         }
@@ -430,19 +445,71 @@ impl Copier {
         )))
     }
 
-    /// Starts the new servers on a copy of the tree as it is. Returns a session there.
+    /// Lets the gateways connect to the new servers. Returns how many connections they have held at once.
+    async fn probe(&mut self, claim: &Claim) -> Result<usize, SplitError> {
+        claim.request_probes().await?;
+        let deadline = Moment::after(PROBE_WAIT);
+        while self.unprobed().is_some() && !deadline.is_past() {
+            sleep(PROBE_POLL_INTERVAL).await;
+            claim.collect_answers(&mut self.gateways).await?;
+        }
+        claim.ask_gateways().await?;
+        self.check_probes()
+    }
+
+    /// Returns a gateway that has reported no probe.
+    fn unprobed(&self) -> Option<&String> {
+        self.gateways.names.iter().find(|name| !self.gateways.probes.contains_key(*name))
+    }
+
+    /// Fails unless each gateway has used the new servers. Returns the number of their connections.
+    fn check_probes(&self) -> Result<usize, SplitError> {
+        let mut connections = 0;
+        for (name, probe) in &self.gateways.probes {
+            connections += probe.as_ref().map_err(|why| {
+                SplitError::Refused(format!(
+                    "the gateway on {name} cannot use the new servers: {why}"
+                ))
+            })?;
+        }
+        match self.unprobed() {
+            None => Ok(connections),
+            Some(name) => Err(SplitError::Refused(format!(
+                "the gateway on {name} has not reported in the rehearsal that it can use the new servers; check that \
+                 it runs this version, and repeat the command"
+            ))),
+        }
+    }
+
+    /// Fails if a session that no gateway has named uses the subtree, or if anyone has written it since the copy.
+    async fn check_writers(&mut self, claim: &Claim) -> Result<(), SplitError> {
+        let unknown = self.unknown_users(claim).await?;
+        if !unknown.is_empty() {
+            return Err(SplitError::Refused(describe_bypassers(&unknown)));
+        }
+        match self.catch_up(claim).await?.first() {
+            None => Ok(()),
+            Some(SubtreeWrite { session, path, .. }) => Err(SplitError::Refused(format!(
+                "the session {session:#x} has written {} during the pause; it bypasses the gateways, or its gateway was \
+                 stalled",
+                printable(path.as_str())
+            ))),
+        }
+    }
+
+    /// Starts the new servers on a copy of the tree as it is.
     async fn start_on_copy(
         &mut self,
         paths: &SplitPaths,
         name: &str,
-    ) -> Result<ServerSession, SplitError> {
-        let SubtreeCopy { zxid, bytes, ttl_node, .. } = self.copy(paths, name).await?;
+    ) -> Result<Started, SplitError> {
+        let SubtreeCopy { zxid, bytes, ttl_node, ephemerals, .. } = self.copy(paths, name).await?;
         self.servers.fill(zxid, bytes.into()).await?;
         let started = Instant::now();
         self.servers.start(zxid, &self.awaited).await?;
         self.start = started.elapsed();
         self.take_awaited();
-        self.servers.verify(paths, name, ttl_node.as_ref()).await
+        self.servers.verify(paths, name, ttl_node.as_ref(), ephemerals).await
     }
 
     /// Returns what an unfinished start was waiting for, to end a message.
@@ -464,21 +531,13 @@ impl Steps for Copier {
                 break;
             }
         }
-        let session = self.start_on_copy(claim.paths(), copy).await?;
+        let started = self.start_on_copy(claim.paths(), copy).await?;
+        // They use different ensembles, so the pause needs only the time of the slower one.
+        let (deletions, writers) =
+            tokio::join!(started.check_deletions(), self.check_writers(claim));
         // Otherwise it expires.
-        tokio::spawn(session.close());
-        let unknown = self.unknown_users(claim).await?;
-        if !unknown.is_empty() {
-            return Err(SplitError::Refused(describe_bypassers(&unknown)));
-        }
-        match self.catch_up(claim).await?.first() {
-            None => Ok(()),
-            Some(SubtreeWrite { session, path, .. }) => Err(SplitError::Refused(format!(
-                "the session {session:#x} has written {} during the pause; it bypasses the gateways, or its gateway was \
-                 stalled",
-                printable(path.as_str())
-            ))),
-        }
+        tokio::spawn(started.session.close());
+        deletions.and(writers)
     }
 }
 
@@ -568,6 +627,7 @@ impl Split {
             gateways: copier.gateways.names.iter().cloned().collect(),
             sessions: 0,
             shortest_timeout: None,
+            longest_timeout: None,
             limit: LONG_WAIT,
             bypassers,
             notes,
@@ -600,14 +660,14 @@ impl Split {
         }
     }
 
-    /// Starts the new servers on a copy, compares its stats with theirs, and stops and empties them.
+    /// Starts the new servers on a copy, checks that they and the gateways could serve it, and stops and empties them.
     ///
     /// `progress` gets the number of nodes that were compared.
     ///
     /// # Errors
     ///
-    /// `Refused` if a command fails, if the servers do not come up as one ensemble with that copy, or if the pause
-    /// would exceed its limit.
+    /// `Refused` if a command fails, if the servers do not come up as one ensemble with that copy, if a gateway cannot
+    /// use them, or if the pause would exceed its limit.
     pub async fn rehearse(
         &mut self,
         progress: &(dyn Fn(usize) + Sync),
@@ -637,7 +697,7 @@ impl Split {
         let name = format!("{:032x}", fastrand::u128(..));
         let began = Instant::now();
         let wait = self.plan.limit.max(LONG_WAIT);
-        let Ok(session) = timeout(wait, copier.start_on_copy(self.claim.paths(), &name)).await
+        let Ok(started) = timeout(wait, copier.start_on_copy(self.claim.paths(), &name)).await
         else {
             let why = format!(
                 "the new servers were not ready after {}{}",
@@ -646,10 +706,23 @@ impl Split {
             );
             return Err(SplitError::Refused(why));
         };
+        let started = started?;
+        let deletions = started.check_deletions().await;
         let pause = began.elapsed() + 2 * QUIET;
+        // A log in another directory is the better explanation of missing nodes.
+        copier.servers.check_logs().await?;
+        deletions?;
         let nodes = copier.with_tree(|tree| Ok(tree.nodes())).await?;
-        let unreadable = compare(session?, &nodes, progress).await?;
-        Ok(Rehearsal { pause, start: copier.start, nodes: (nodes.len(), unreadable) })
+        let unreadable = started.check_stats(&nodes, progress).await?;
+        // Otherwise the session expires.
+        let _ = started.session.close().await;
+        if let Some(longest) = self.plan.longest_timeout {
+            copier.servers.check_session_timeout(longest).await?;
+        }
+        let notes = copier.servers.compare_settings(&copier.members).await;
+        let connections = copier.probe(&self.claim).await?;
+        let nodes = (nodes.len(), unreadable);
+        Ok(Rehearsal { pause, start: copier.start, nodes, connections, notes })
     }
 
     async fn reserve(&self) -> Result<(), SplitError> {
@@ -674,10 +747,11 @@ impl Split {
         let bypassers = self.copier.find_bypassers(&claim, self.options.gateways).await?;
         self.plan.count_sessions(&self.copier, self.options.max_pause).await?;
         let checked = self.copier.check_clients(&bypassers, &self.options);
+        let checked = checked.and_then(|()| self.copier.check_probes());
         self.copier.catch_up(&claim).await?;
         let began = Instant::now();
         let outcome = match checked {
-            Ok(()) => claim.switch(self.plan.limit, &mut self.copier).await,
+            Ok(_) => claim.switch(self.plan.limit, &mut self.copier).await,
             Err(why) => Outcome::Reopened(why),
         };
         match outcome {
@@ -758,6 +832,7 @@ impl Plan {
             copier.timeouts_of(copier.gateways.sessions.iter().copied().collect()).await?;
         self.sessions = timeouts.len();
         self.shortest_timeout = timeouts.values().min().copied();
+        self.longest_timeout = timeouts.values().max().copied();
         // A session ages from its last ping, and its client backs off before it reconnects.
         self.limit =
             max_pause.or(self.shortest_timeout.map(|timeout| timeout / 4)).unwrap_or(LONG_WAIT);

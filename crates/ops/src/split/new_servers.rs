@@ -35,7 +35,7 @@ use zkcells_wire::SrvrReply;
 use super::SplitError;
 use super::protocol::RunId;
 use crate::members::words::{Asker, WordReply};
-use crate::model::text::printable;
+use crate::model::text::{exact, printable};
 
 /// What a server needs for one copy besides two snapshots: two logs, which it allocates in advance.
 const LOG_BYTES: u64 = 128 << 20;
@@ -45,6 +45,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a server may keep its port open after the command that stops it.
 const STOP_WAIT: Duration = Duration::from_secs(30);
+
+/// How long a server may take to log its first transaction, and how often its directory is listed meanwhile.
+const LOG_WAIT: Duration = Duration::from_secs(10);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The settings in `conf` that clients notice.
+const CLIENT_SETTINGS: [&str; 4] =
+    ["maxClientCnxns", "minSessionTimeout", "maxSessionTimeout", "tickTime"];
 
 /// How many nodes are compared at once.
 const COMPARISONS: usize = 500;
@@ -106,6 +114,15 @@ pub(super) struct NewServers {
     servers: Vec<NewServer>,
     /// The cell at its new address.
     config: CellConfig,
+}
+
+/// New servers that serve the copy.
+pub(super) struct Started {
+    pub(super) session: ServerSession,
+    /// The ephemeral nodes of the copy.
+    ephemerals: Vec<CopiedNode>,
+    /// A server that has deleted the TTL nodes.
+    without_ttl: Option<String>,
 }
 
 fn refused(address: &str, why: impl std::fmt::Display) -> SplitError {
@@ -356,6 +373,29 @@ impl NewServer {
         self.run_script(&self.commands.start, &script).await.map_err(SplitError::Refused)
     }
 
+    /// Fails unless the server, which has committed a transaction, writes its log where the operator has said.
+    ///
+    /// A log elsewhere would outlive the rehearsal, and be replayed over the real copy.
+    async fn check_log(&self) -> Result<(), SplitError> {
+        let directory = self.commands.log_dir.as_ref().unwrap_or(&self.commands.data_dir);
+        let store = format!("{directory}/version-2");
+        let deadline = Moment::after(LOG_WAIT);
+        while !self.list(&store).await?.iter().any(|name| name.starts_with("log.")) {
+            if deadline.is_past() {
+                let conf = conf_of(&self.askers).await.unwrap_or_default();
+                let real = setting(&conf, "dataLogDir").map(|it| it.trim_end_matches("/version-2"));
+                let real = real.map(|it| format!(", {},", it.escape_debug())).unwrap_or_default();
+                let why = format!(
+                    "it writes no transaction log to {store}; name its dataLogDir{real} with --to-log-dir, and move \
+                     the version-2 there away, because this rehearsal's log would expire the cell's sessions"
+                );
+                return Err(refused(&self.address, why));
+            }
+            sleep(LOG_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Waits until the server serves clients. `state` tells why it does not yet.
     async fn until_serving(&self, state: &std::sync::Mutex<String>) {
         loop {
@@ -409,6 +449,15 @@ impl NewServer {
         }
         Err(refused(&self.address, "it opens no session"))
     }
+}
+
+/// Returns the reply to `conf` from the first of `askers` that allows that word.
+async fn conf_of(askers: &[Asker]) -> Option<String> {
+    join_all(askers.iter().map(Asker::conf)).await.into_iter().flatten().next()
+}
+
+fn setting<'a>(conf: &'a str, name: &str) -> Option<&'a str> {
+    conf.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Returns a way to ask each address of the server `address`.
@@ -522,14 +571,67 @@ impl NewServers {
         try_join_all(all).await.map(drop)
     }
 
-    /// Checks that the servers are one ensemble, and have the copy with the name `copy`. Returns a session there.
+    /// Fails unless each server writes its transaction log where the operator has said.
+    pub(super) async fn check_logs(&self) -> Result<(), SplitError> {
+        try_join_all(self.servers.iter().map(NewServer::check_log)).await.map(drop)
+    }
+
+    /// Fails if a server would shorten a session timeout of `longest`.
+    pub(super) async fn check_session_timeout(&self, longest: Duration) -> Result<(), SplitError> {
+        let mut config = self.config.clone();
+        config.session_timeout = Some(longest);
+        for server in &self.servers {
+            let session = server.connect(&config, None).await?;
+            // Otherwise the session expires.
+            let _ = session.close().await;
+            if session.timeout() < longest {
+                let why = format!(
+                    "it grants a session timeout of at most {}, and the cell has sessions of {}; raise its maxSessionTimeout",
+                    exact(session.timeout()),
+                    exact(longest)
+                );
+                return Err(refused(&server.address, why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a note for each setting in which a server differs from the old `members`.
+    pub(super) async fn compare_settings(&self, members: &[Asker]) -> Vec<String> {
+        let old = conf_of(members).await;
+        let mut notes = Vec::new();
+        for server in &self.servers {
+            let (Some(old), Some(new)) = (&old, conf_of(&server.askers).await) else {
+                let why = "the settings were not compared; add conf to 4lw.commands.whitelist on both ensembles";
+                notes.push(why.into());
+                break;
+            };
+            for name in CLIENT_SETTINGS {
+                if let (Some(old), Some(new)) = (setting(old, name), setting(&new, name))
+                    && old != new
+                {
+                    notes.push(format!(
+                        "{} has {name}={}, and the old servers have {}",
+                        server.address,
+                        printable(new),
+                        printable(old)
+                    ));
+                }
+            }
+        }
+        notes
+    }
+
+    /// Checks that the servers are one ensemble, and have the copy with the name `copy`.
     pub(super) async fn verify(
         &self,
         paths: &SplitPaths,
         copy: &str,
         ttl_node: Option<&CopiedNode>,
-    ) -> Result<ServerSession, SplitError> {
+        ephemerals: Vec<CopiedNode>,
+    ) -> Result<Started, SplitError> {
         let mut session = None;
+        let mut without_ttl = None;
         for server in &self.servers {
             let next = server.connect(&self.config, session.as_ref()).await?;
             let state = if_exists(next.get(&paths.state).await)?
@@ -544,13 +646,42 @@ impl NewServers {
             if let Some(node) = ttl_node.filter(|node| !may_be_gone(node))
                 && matches!(next.exists(&node.path).await, Ok(None))
             {
-                let why =
-                    "it has deleted the cell's TTL nodes; set extendedTypesEnabled=true there";
-                return Err(refused(&server.address, why));
+                without_ttl = Some(server.address.clone());
             }
             session = Some(next);
         }
-        session.ok_or_else(|| SplitError::Invalid("there are no new servers".into()))
+        let session =
+            session.ok_or_else(|| SplitError::Invalid("there are no new servers".into()))?;
+        Ok(Started { session, ephemerals, without_ttl })
+    }
+}
+
+impl Started {
+    /// Fails if the servers have deleted ephemeral or TTL nodes at their start.
+    pub(super) async fn check_deletions(&self) -> Result<(), SplitError> {
+        let comparison = compare(&self.session, &self.ephemerals, |_| false, &|_| {}).await?;
+        if let Comparison::Differs(path) = comparison {
+            return Err(SplitError::Refused(format!(
+                "the new servers have lost the ephemeral node {path}; they have replayed an old transaction log, \
+                 or needed longer than its session timeout to start"
+            )));
+        }
+        let why = "it has deleted the cell's TTL nodes; set extendedTypesEnabled=true there";
+        self.without_ttl.as_ref().map_or(Ok(()), |address| Err(refused(address, why)))
+    }
+
+    /// Fails unless the servers have `nodes`, with their stats. Returns how many of them exist, but may not be read.
+    pub(super) async fn check_stats(
+        &self,
+        nodes: &[CopiedNode],
+        progress: &(dyn Fn(usize) + Sync),
+    ) -> Result<usize, SplitError> {
+        match compare(&self.session, nodes, may_be_gone, progress).await? {
+            Comparison::Equal { unreadable } => Ok(unreadable),
+            Comparison::Differs(path) => {
+                Err(SplitError::Refused(format!("{path} differs on the new servers")))
+            }
+        }
     }
 }
 
@@ -565,12 +696,21 @@ fn may_be_gone(node: &CopiedNode) -> bool {
     }
 }
 
-/// Compares the stats of `nodes` with the nodes of `session`, and closes it. Returns how many could not be read.
-pub(super) async fn compare(
-    session: ServerSession,
+enum Comparison {
+    Equal {
+        unreadable: usize,
+    },
+    /// With the first path that differs, made printable.
+    Differs(String),
+}
+
+/// Compares the stats of `nodes` with the nodes of `session`.
+async fn compare(
+    session: &ServerSession,
     nodes: &[CopiedNode],
+    may_be_gone: fn(&CopiedNode) -> bool,
     progress: &(dyn Fn(usize) + Sync),
-) -> Result<usize, SplitError> {
+) -> Result<Comparison, SplitError> {
     let mut unreadable = 0;
     let read = |index: usize| session.exists(nodes.get(index).map_or("/", |node| &node.path));
     let mut replies = stream::iter(0..nodes.len()).map(read).buffered(COMPARISONS);
@@ -592,16 +732,10 @@ pub(super) async fn compare(
             Err(err) => return Err(err.into()),
         };
         if !is_same {
-            return Err(SplitError::Refused(format!(
-                "{} differs on the new servers",
-                printable(&node.path)
-            )));
+            return Ok(Comparison::Differs(printable(&node.path)));
         }
     }
-    drop(replies);
-    // Otherwise the session expires.
-    let _ = session.close().await;
-    Ok(unreadable)
+    Ok(Comparison::Equal { unreadable })
 }
 
 #[cfg(test)]

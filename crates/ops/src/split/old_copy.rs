@@ -72,7 +72,7 @@ impl OldEnsemble {
         let state = read_state(&*self.conn, &self.paths).await?;
         let plan = if_exists(self.conn.get(&self.paths.plan).await)?;
         let mover = plan.and_then(|node| serde_json::from_slice::<Question>(&node.data).ok());
-        let mover = mover.map(|it| Question { to: printable(&it.to), by: printable(&it.by) });
+        let mover = mover.map(|it| Question { to: printable(&it.to), by: printable(&it.by), ..it });
         let has_subtree = match self.conn.exists(&self.paths.subtree).await {
             Err(err) if err.kind() == ErrorKind::NoAuth => true,
             found => found?.is_some(),

@@ -10,7 +10,7 @@
 //!
 //! The commit deletes the pause, so only one of them wins. It gives the new node a child, so no later delete can win.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
@@ -42,6 +42,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The most answers that are read. Anyone may add one.
 const MAX_ANSWERS: usize = 2000;
 
+/// How many characters of a gateway's error are kept.
+const MAX_ERROR_CHARS: usize = 500;
+
 /// The data of the node `plan`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
@@ -49,6 +52,9 @@ pub struct Question {
     pub to: String,
     /// The process of the mover, such as `host (pid 7)`.
     pub by: String,
+    /// Whether the gateways must open their connections to the new servers, and keep them until this changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_probe: bool,
 }
 
 /// What a gateway tells a mover. It answers each change of `plan`, and the pause.
@@ -62,6 +68,9 @@ pub struct GatewayAnswer {
     pub sessions: Vec<i64>,
     /// Whether its `may_move_to` has the new servers.
     pub follows: bool,
+    /// How many connections it holds to the new servers, or why it cannot use them; `None` unless that was requested.
+    #[serde(default)]
+    pub probe: Option<Result<usize, String>>,
 }
 
 /// The sum of the gateways' answers.
@@ -73,6 +82,8 @@ pub struct Gateways {
     pub refusing: BTreeSet<String>,
     /// The sessions of their clients, and their own.
     pub sessions: BTreeSet<i64>,
+    /// The [probe](GatewayAnswer::probe) of each gateway that has reported one.
+    pub probes: BTreeMap<String, Result<usize, String>>,
 }
 
 /// Identifies one run of `zk split` in the directories of the new servers.
@@ -183,7 +194,8 @@ impl Claim {
             }
         }
         let Owner { hostname, pid, .. } = Owner::here("");
-        let question = Question { to: to.into(), by: format!("{hostname} (pid {pid})") };
+        let question =
+            Question { to: to.into(), by: format!("{hostname} (pid {pid})"), wants_probe: false };
         let plan = create_plan(&bound, &paths, &question, acl(Perms::READ)).await?;
         if let Some(state) = read_state(&bound, &paths).await? {
             return Err(SplitError::Refused(state.explain()));
@@ -225,7 +237,20 @@ impl Claim {
     ///
     /// As for [`mark`](Self::mark).
     pub async fn ask_gateways(&self) -> Result<(), Error> {
-        let data = serde_json::to_vec(&self.question).unwrap_or_default();
+        self.ask(&self.question).await
+    }
+
+    /// Makes the gateways connect to the new servers and report, until the next [`ask_gateways`](Self::ask_gateways).
+    ///
+    /// # Errors
+    ///
+    /// As for [`mark`](Self::mark).
+    pub async fn request_probes(&self) -> Result<(), Error> {
+        self.ask(&Question { wants_probe: true, ..self.question.clone() }).await
+    }
+
+    async fn ask(&self, question: &Question) -> Result<(), Error> {
+        let data = serde_json::to_vec(question).unwrap_or_default();
         self.bound.set(&self.paths.plan, data, Version::Any).await.map(drop)
     }
 
@@ -252,6 +277,12 @@ impl Claim {
                 gateways.refusing.remove(&name);
             } else {
                 gateways.refusing.insert(name.clone());
+            }
+            if let Some(probe) = answer.probe {
+                let one_line = |why: String| {
+                    why.chars().filter(|it| !it.is_control()).take(MAX_ERROR_CHARS).collect()
+                };
+                gateways.probes.insert(name.clone(), probe.map_err(one_line));
             }
             gateways.names.insert(name);
             gateways.sessions.extend(answer.sessions);

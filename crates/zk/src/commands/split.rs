@@ -368,10 +368,15 @@ async fn move_cell(
     };
     let item =
         timed(event("rehearsed"), rehearsal.pause, rehearsal.start).with("unreadable", unreadable);
+    let item = item.with("connections", rehearsal.connections).with("notes", &rehearsal.notes);
+    for note in &rehearsal.notes {
+        context.out.line(format!("note: {note}"))?;
+    }
     let text = format!(
-        "rehearsal: the cell would be closed for {:.1?}, of which the servers need {:.1?} to start; the stats of {} match{skipped}",
+        "rehearsal: the cell would be closed for {:.1?}, of which the servers need {:.1?} to start; the gateways have opened {} to them; the stats of {} match{skipped}",
         rehearsal.pause,
         rehearsal.start,
+        counted(rehearsal.connections, "connection"),
         counted(nodes - unreadable, "node"),
     );
     say(context, item, text)?;
@@ -439,7 +444,7 @@ fn print_plan(
         plan.bytes as f64 / 1e6
     )];
     lines.push(match &plan.gateways[..] {
-        [] => "no gateway has answered".into(),
+        [] => "no gateway has responded".into(),
         names => format!(
             "keep {} through {}, with their own: {}",
             counted(plan.sessions, "session"),

@@ -178,6 +178,11 @@ impl<T> Relay<T> {
         let op = request.op();
         let xid = next_xid(&mut self.last_xid, op);
         self.guard_before(op);
+        if op == OpCode::Sasl
+            && let Some(fence) = &self.upstream.fence
+        {
+            fence.on_sasl();
+        }
         let before = self.output.len();
         if let Some(auditor) = &mut self.auditor {
             auditor.on_request(xid, &request, &paths);

@@ -49,6 +49,8 @@ pub(crate) struct Fence {
     /// Whether a `zk split` may be running.
     is_planned: AtomicBool,
     pub(super) plan_changed: Notify,
+    /// Whether a client has used SASL.
+    has_seen_sasl: AtomicBool,
     /// The number of links of each session. While a `zk split` runs, sessions stay when their last link closes.
     sessions: Mutex<HashMap<i64, usize>>,
     /// A connection with the configured credentials, for a cell that enforces authentication.
@@ -67,6 +69,7 @@ impl Fence {
             config: Mutex::new(config.clone()),
             is_planned: AtomicBool::new(false),
             plan_changed: Notify::new(),
+            has_seen_sasl: AtomicBool::new(false),
             sessions: Mutex::default(),
             authenticated: OnceCell::new(),
         }))
@@ -148,6 +151,19 @@ impl Fence {
         let mut sessions: Vec<i64> = self.sessions.lock().keys().copied().collect();
         sessions.sort_unstable();
         sessions
+    }
+
+    /// Returns the number of links that belong to one client.
+    pub(super) fn links(&self) -> usize {
+        self.sessions.lock().values().sum()
+    }
+
+    pub(crate) fn on_sasl(&self) {
+        self.has_seen_sasl.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_seen_sasl(&self) -> bool {
+        self.has_seen_sasl.load(Ordering::Relaxed)
     }
 
     /// Lists a session that has no link, until the running `zk split` ends.

@@ -9,8 +9,8 @@ use zkcells::recipes::Owner;
 use zkcells::unstable::if_exists;
 use zkcells::unstable::split::{self, State};
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, Hosts, Mode, Moment,
-    Perms, Version, ZkPath,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, Mode, Moment, Perms,
+    Version, ZkPath,
 };
 use zkcells_ops::split::{GatewayAnswer, Question};
 use zkcells_wire::raw::RawReply;
@@ -20,6 +20,7 @@ use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 use super::cell::{Unavailable, Upstream};
 use super::fence::{Destination, Fence};
 use super::link::{Refusal, ServerLink};
+use super::probe::{Needs, Probe};
 
 /// How often the state is read during a pause. The cell reopens that much later.
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -136,7 +137,7 @@ async fn until_decided(
                     Some(_) => {}
                     None => {
                         pause = Some((czxid, Moment::after(Duration::from_millis(limit_ms))));
-                        answer(fence, upstream, access).await?;
+                        answer(fence, upstream, access, &mut None).await?;
                     }
                 }
                 state.explain()
@@ -154,11 +155,15 @@ async fn until_decided(
 }
 
 /// Tells the running `zk split`, if there is one, which sessions go through this gateway.
+///
+/// `probe` keeps the connections to the new servers for as long as `zk split` wants them.
 async fn answer(
     fence: &Fence,
     upstream: &Upstream,
     access: &mut Access<'_>,
+    probe: &mut Option<Probe>,
 ) -> Result<(), Unavailable> {
+    let earlier = probe.take();
     let plan = access.read(&fence.paths.plan).await?;
     fence.set_planned(plan.is_some());
     let Some((data, czxid)) = plan else { return Ok(()) };
@@ -168,8 +173,17 @@ async fn answer(
     }
     let sessions = fence.sessions();
     let Owner { hostname, pid, .. } = Owner::here("");
-    let config = fence.config();
-    let is_allowed = question.to.parse().is_ok_and(|to: Hosts| split::is_allowed(&config, &to));
+    let moved = split::forwarded(&fence.config(), &question.to).ok();
+    *probe = earlier.filter(|earlier| question.wants_probe && earlier.plan == czxid);
+    if let Some(moved) = moved.as_ref().filter(|_| question.wants_probe && probe.is_none()) {
+        let needs = Needs {
+            // With the shared link.
+            links: fence.links() + 1,
+            uses_sasl: fence.has_seen_sasl(),
+            is_enforcing: upstream.is_enforcing(),
+        };
+        *probe = Some(Box::pin(Probe::run(czxid, moved, needs, &upstream.settings.files)).await);
+    }
     let mut rest = &sessions[..];
     loop {
         let (listed, later) = rest.split_at(rest.len().min(SESSIONS_PER_ANSWER));
@@ -177,7 +191,8 @@ async fn answer(
             plan: czxid,
             name: format!("{hostname} (pid {pid})"),
             sessions: listed.to_vec(),
-            follows: is_allowed,
+            follows: moved.is_some(),
+            probe: probe.as_ref().map(Probe::report),
         };
         // Strings and numbers always convert.
         let data = serde_json::to_vec(&answer).unwrap_or_default();
@@ -253,14 +268,16 @@ pub(crate) async fn pass_with_credentials(
 pub(crate) async fn attend(upstream: &Upstream) -> Infallible {
     let Some(fence) = &upstream.fence else { return std::future::pending().await };
     let mut access = Access::Shared(upstream);
+    let mut probe = None;
     loop {
         let watch = Request::Exists { path: fence.paths.plan.to_string(), watch: true };
         let answered = match access.call(watch).await {
             Ok(reply) if reply.code == ErrorCode::NO_NODE => {
                 fence.set_planned(false);
+                probe = None;
                 Ok(())
             }
-            Ok(_) => answer(fence, upstream, &mut access).await,
+            Ok(_) => answer(fence, upstream, &mut access, &mut probe).await,
             Err(err) => Err(err),
         };
         match answered {
@@ -276,6 +293,7 @@ pub(crate) async fn attend_with_credentials(upstream: &Upstream) {
     let Some(conn) = fence.authenticated().await else {
         return std::future::pending().await;
     };
+    let mut probe = None;
     loop {
         let watches = futures::try_join!(
             conn.exists_watch(&fence.paths.state),
@@ -293,7 +311,7 @@ pub(crate) async fn attend_with_credentials(upstream: &Upstream) {
             return;
         }
         // Without an answer, `zk split` names the sessions of this gateway, and refuses.
-        let _ = answer(fence, upstream, &mut Access::Credentials(conn)).await;
+        let _ = answer(fence, upstream, &mut Access::Credentials(conn), &mut probe).await;
         tokio::select! {
             _ = state_changed => {}
             _ = plan_changed => {}
