@@ -1,5 +1,6 @@
 //! `zk split` on real servers, and how the library and the gateway obey its nodes. `tests/long split` has the drills.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -8,11 +9,11 @@ use std::time::Duration;
 use serde_json::json;
 use zkcells::unstable::split::State;
 use zkcells::{
-    Acl, Auth, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind, EventKind,
-    MemoryConn, MetaConn, Mode, Perms, Secret, SessionOptions, Version, WithTimeout, ZkConn, null,
-    tree,
+    Acl, Auth, CellConfig, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
+    EventKind, MemoryConn, MetaConn, Mode, Perms, Secret, SessionOptions, Version, WithTimeout,
+    ZkConn, null, tree,
 };
-use zkcells_ops::split::{Claim, Gateways};
+use zkcells_ops::split::{Claim, Gateways, SplitError, Steps};
 use zkcells_server::{Gateway, Server, ServerBuilder};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
@@ -24,6 +25,34 @@ use crate::support::raw::{RawClient, create, get};
 use crate::support::{LIMIT, soon, until};
 
 const STATE: &str = "/zkcells/splits/app/state";
+
+const AUTH: [&str; 2] = ["--auth", "digest:split.secret"];
+
+fn nyc() -> CellName {
+    CellName::new("nyc").unwrap()
+}
+
+/// Returns the credentials of `zk split`.
+fn credentials() -> Auth {
+    Auth::digest("split", "secret")
+}
+
+/// Returns a directory with the cell `nyc`, and with the file that [`AUTH`] names.
+fn workdir_for(nyc: serde_json::Value) -> Workdir {
+    let workdir = Workdir::new(&json!({"nyc": nyc}).to_string());
+    let secret = workdir.dir.join("split.secret");
+    std::fs::write(&secret, "split:secret").unwrap();
+    std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    workdir
+}
+
+/// Claims the cell `config` on `server`, for a move to `to`. Also returns the connection that ends the claim.
+async fn claim(server: &Server, mut config: CellConfig, to: &str) -> (Claim, Arc<MemoryConn>) {
+    config.auth.push(credentials());
+    let options = SessionOptions::default().with_auth(credentials());
+    let conn = Arc::new(server.ensemble().connect_with(options));
+    (Claim::take(conn.clone(), &config, to).await.unwrap(), conn)
+}
 
 /// Two test servers: one with the cell `/app`, and one with a copy of it.
 struct Pair {
@@ -273,7 +302,7 @@ async fn probe(new: &Server) -> Result<usize, String> {
     let with_sasl = WithTimeout::new(ZkConn::new(&port, options).unwrap(), LIMIT);
     with_sasl.get("/").await.unwrap();
 
-    let claim = Claim::take(Arc::new(old.ensemble().connect()), &config, &to).await.unwrap();
+    let (claim, _) = claim(&old, config, &to).await;
     claim.request_probes().await.unwrap();
     let report = async {
         let mut gateways = Gateways::default();
@@ -323,6 +352,39 @@ fn zk_split_needs_the_number_of_gateways() {
     assert!(code == Some(2) && stderr.contains("--gateways"), "{stderr}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_needs_an_identity() {
+    let pair = Pair::start().await;
+    let to = pair.new.connect_string();
+    let workdir = workdir_for(json!({"addrs": pair.old.connect_string(), "may_move_to": to}));
+    let words =
+        format!("split nyc --to {to} --gateways 1 --data-dir a --to-dir /b --start c --stop d");
+    assert_refused(workdir.run(&words.split(' ').collect::<Vec<_>>()), "needs an identity");
+}
+
+/// Ends the pause as a stranger, and then fails as if a client had written.
+struct Stranger(MemoryConn);
+
+impl Steps for Stranger {
+    async fn prepare(&mut self, _: &Claim, _: &str) -> Result<(), SplitError> {
+        self.0.delete(STATE, Version::Any).await.unwrap();
+        Err(SplitError::Refused("an innocent client has written".into()))
+    }
+}
+
+#[tokio::test]
+async fn a_stranger_can_end_a_pause_but_cannot_write_the_state() {
+    let pair = Pair::start().await;
+    let config = pair.cells(pair.old.connect_string(), json!({})).cell(&nyc()).unwrap();
+    let (claim, _) = claim(&pair.old, config, &pair.new.connect_string()).await;
+    let outcome = claim.switch(LIMIT, &mut Stranger(pair.old.ensemble().connect())).await;
+    assert!(format!("{outcome:?}").contains("the pause has ended"), "{outcome:?}");
+    let forged = pair.on_old.create(STATE, "closed", Mode::Persistent).await;
+    assert_eq!(forged.unwrap_err().kind(), ErrorKind::NoAuth);
+    let unclaimed = pair.on_old.delete("/zkcells/splits/app/plan", Version::Any).await;
+    assert_eq!(unclaimed.unwrap_err().kind(), ErrorKind::NoAuth);
+}
+
 #[test]
 fn the_status_of_a_cell_without_may_move_to_points_to_from() {
     let workdir = Workdir::new(r#"{"nyc": "127.0.0.1:1"}"#);
@@ -335,10 +397,10 @@ async fn a_forged_move_to_the_same_servers_does_not_make_the_cell_an_old_copy() 
     let address = pair.old.connect_string();
     let forged = State::Moved { to: address.clone(), copy: "1".into() };
     pair.on_old.create(STATE, forged.to_json(), Mode::Persistent).await.unwrap();
-    let workdir = Workdir::new(&json!({"nyc": {"addrs": address, "root": "/app"}}).to_string());
+    let workdir = workdir_for(json!({"addrs": address, "root": "/app"}));
     let alias = address.replace("127.0.0.1", "localhost");
     let words = ["split", "nyc", "--delete-old", "--yes", "--force", "--from", &alias];
-    assert_refused(workdir.run(&words), "the same servers");
+    assert_refused(workdir.run(&[&words[..], &AUTH].concat()), "the same servers");
     assert!(pair.on_old.exists("/app/motd").await.unwrap().is_some());
 }
 
@@ -360,8 +422,7 @@ impl Move {
         let (old, new) = tokio::try_join!(start(), start()).unwrap();
         new.kill(1);
         let nyc = json!({"addrs": old.addrs(), "root": "/apps/nyc", "may_move_to": new.addrs()});
-        let workdir = Workdir::new(&json!({"nyc": nyc}).to_string());
-        Move { old, new, workdir }
+        Move { old, new, workdir: workdir_for(nyc) }
     }
 
     fn files(&self) -> PathBuf {
@@ -377,7 +438,7 @@ impl Move {
             .arg(self.old.data_dir(1))
             .arg("--to-dir")
             .arg(self.new.data_dir(1));
-        command.args(["--start", &ask("start"), "--stop", &ask("stop")]).args(more);
+        command.args(["--start", &ask("start"), "--stop", &ask("stop")]).args(AUTH).args(more);
         if !more.contains(&"--gateways") {
             command.args(["--gateways", "1"]);
         }
@@ -501,11 +562,11 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
         assert!(split.workdir.run(&[subcommand]).1.contains(&split.new.addrs()));
     }
     neighbour.set("/apps/nyc/ttl", "lost", Version::Any).await.unwrap();
-    assert_refused(
-        split.workdir.run(&["split", "nyc", "--delete-old", "--yes"]),
-        "1 change that the new servers lack",
-    );
-    assert_eq!(split.workdir.run(&["split", "nyc", "--delete-old", "--yes", "--force"]).0, Some(0));
+    let delete_old = |more: &[&str]| {
+        split.workdir.run(&[&["split", "nyc", "--delete-old", "--yes"], &AUTH[..], more].concat())
+    };
+    assert_refused(delete_old(&[]), "1 change that the new servers lack");
+    assert_eq!(delete_old(&["--force"]).0, Some(0));
     assert_eq!(neighbour.children("/apps").await.unwrap().names, ["other"]);
     assert_eq!(split.workdir.run(&["cat", "/zk/nyc/ttl"]).1, "changed");
 }

@@ -49,6 +49,10 @@ class Move:
         self.config = WORK / f"cells-{free_port()}.json"
         self.cell = {"addrs": self.old.address, "root": ROOT, "may_move_to": self.new.address, **dict(cell)}
         self.write_config()
+        self.secret = WORK / "split.secret"
+        self.secret.write_text("split:secret")
+        self.secret.chmod(0o600)
+        self.identity = ["--auth", f"digest:{self.secret}"]
         self.home = WORK / f"new-{free_port()}"
         self.home.mkdir()
         for number, server in enumerate(self.new.servers, 1):
@@ -81,7 +85,7 @@ class Move:
         if "--gateways" not in more:
             more = ("--gateways", str(len(self.gateways)), *more)
         return [
-            "zk", "--config", str(self.config), "split", "nyc", "--yes", "--to", self.new.address,
+            "zk", "--config", str(self.config), "split", "nyc", *self.identity, "--yes", "--to", self.new.address,
             "--data-dir", str(self.old.servers[0].data), "--to-dir", f"{server}/data",
             "--start", f"{before_start}; sh {server}/start",
             "--stop", f"{before_stop}; kill -KILL $(cat {server}/pid) && rm {server}/pid", *more,
@@ -99,6 +103,10 @@ class Move:
 
     def zk(self, *words, code=0):
         return self.run(["zk", "--config", str(self.config), *words], code)
+
+    def amend(self, *words, code=0):
+        """Runs `zk split` with an action for a cell that has moved."""
+        return self.zk("split", "nyc", *self.identity, "--yes", *words, code=code)
 
     def state(self):
         return json.loads(self.zk("split", "nyc", "--status", "--json"))["state"]

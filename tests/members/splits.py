@@ -294,7 +294,7 @@ def move_with_a_frozen_gateway():
     frozen.process.send_signal(signal.SIGCONT)
     writer.check(move.new.address)
     is_relayed = old.exists(f"{ROOT}/writes").numChildren > before
-    output = move.zk("split", "nyc", "--delete-old", "--yes", code=1 if is_relayed else 0)
+    output = move.amend("--delete-old", code=1 if is_relayed else 0)
     assert ("written after the move" in output) == is_relayed, output
     return is_relayed
 
@@ -451,7 +451,7 @@ def the_old_subtree_stays_if_the_new_servers_have_lost_the_cell():
     shutil.rmtree(move.new.servers[0].data / "version-2")
     move.new.start()
     client(move.new.address).ensure_path(ROOT)
-    assert "lost its data" in move.zk("split", "nyc", "--delete-old", "--yes", code=1)
+    assert "lost its data" in move.amend("--delete-old", code=1)
 
 
 @test
@@ -523,7 +523,7 @@ def a_cell_that_demands_authentication_moves_where_its_configuration_allows():
     writer.until_it_writes()
     for gateway in move.gateways:
         gateway.process.send_signal(signal.SIGHUP)
-    move.zk("split", "nyc", "--delete-old", "--yes", "--from", move.old.address)
+    move.amend("--delete-old", "--from", move.old.address)
     writer.check(move.new.address)
     assert writer.states == ["SUSPENDED", "CONNECTED"], writer.states
     watcher.check(move.new.address)

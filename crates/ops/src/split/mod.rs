@@ -33,7 +33,7 @@ pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Step
 use crate::members::words::Asker;
 use crate::model::text::{counted, exact, listed, printable};
 
-/// The session timeout of a mover. If it is killed during the pause, the cell reopens after this time at the latest.
+/// The session timeout of `zk split`. If it is killed during the pause, the cell reopens after this time at the latest.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How far back the logs are searched for writers.
@@ -555,9 +555,10 @@ impl Split {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
+    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to` or credentials.
     pub fn connect(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
         paths_of(config)?;
+        protocol::own_credentials(config)?;
         let mut config = config.clone();
         config.session_timeout = Some(SESSION_TIMEOUT);
         config.allow_read_only = false;

@@ -1,14 +1,17 @@
-//! The writes with which a mover pauses a cell, and commits its move. `zkcells::unstable::split` has the nodes.
+//! The writes with which `zk split` pauses a cell, and commits its move. `zkcells::unstable::split` has the nodes.
 //!
 //! ```text
 //!              pause: an ephemeral node              commit: one transaction
 //!   serving ───────────────────────────▶ paused ─────────────────────────────▶ moved
 //!      ▲                                    │
 //!      └────────────────────────────────────┘
-//!        the node is deleted: by the mover, with its session, or by a gateway at the deadline
+//!        the node is deleted: by `zk split`, with its session, or by a gateway at the deadline
 //! ```
 //!
 //! The commit deletes the pause, so only one of them wins. It gives the new node a child, so no later delete can win.
+//!
+//! Only the identity of `zk split`, the *owner*, may create or change the state. Gateways have no identity, so anyone
+//! may delete nodes of the directory for the length of a pause. That can only abort the move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +25,8 @@ use zkcells::recipes::Owner;
 use zkcells::unstable::if_exists;
 use zkcells::unstable::split::{SPLITS, SplitPaths, State, read_state};
 use zkcells::{
-    Acl, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Moment, Multi,
-    Perms, Stat, Version, ZkPath,
+    Acl, Auth, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Moment,
+    Multi, Perms, Stat, Version, ZkPath,
 };
 use zkcells_data::offline::Marker;
 
@@ -31,10 +34,10 @@ use super::SplitError;
 use crate::model::text::{exact, printable};
 use crate::reservation::directory_acl;
 
-/// How long the node of another mover may take to expire.
+/// How long the node of another run may take to expire.
 const CLAIM_WAIT: Duration = Duration::from_secs(15);
 
-/// How long the mover tries to learn whether its commit has happened.
+/// How long a run tries to learn whether its commit has happened.
 const DECISION_WAIT: Duration = Duration::from_secs(30);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -50,14 +53,14 @@ const MAX_ERROR_CHARS: usize = 500;
 pub struct Question {
     /// The new servers.
     pub to: String,
-    /// The process of the mover, such as `host (pid 7)`.
+    /// The process of `zk split`, such as `host (pid 7)`.
     pub by: String,
     /// Whether the gateways must open their connections to the new servers, and keep them until this changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_probe: bool,
 }
 
-/// What a gateway tells a mover. It answers each change of `plan`, and the pause.
+/// What a gateway reports to `zk split`. It answers each change of `plan`, and the pause.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GatewayAnswer {
     /// The `czxid` of the node `plan`.
@@ -119,8 +122,8 @@ pub struct Claim {
     plan: i64,
     /// The stat of the node `gateways`. No copy has that node, so it tells this ensemble from any other.
     origin: Stat,
-    /// The ACL entry that gives the mover all permissions; `None` if it has no credentials.
-    owner: Option<Acl>,
+    /// The ACL entry that gives the identity of `zk split` all permissions.
+    owner: Acl,
     /// The version of the node `gateways` after the last marker.
     markers: AtomicI32,
 }
@@ -158,6 +161,28 @@ async fn create_if_missing(conn: &dyn Conn, path: &ZkPath, acl: Vec<Acl>) -> Res
     }
 }
 
+/// Returns the credentials whose identity owns the nodes of a split: the last ones, because `--auth` comes after the
+/// configuration. Any others may be those of the cell's clients.
+pub(super) fn own_credentials(config: &CellConfig) -> Result<&Auth, SplitError> {
+    let why = "it needs an identity, which will own the cell's forwarding address; write USER:PASSWORD to a file, \
+               keep that file, and add --auth digest:FILE";
+    config.auth.last().ok_or_else(|| SplitError::Invalid(why.into()))
+}
+
+/// Returns the ACL entry for `credentials`, as the servers spell it. It replaces the ACL of `path` to find out.
+async fn entry_of(conn: &dyn Conn, path: &ZkPath, credentials: &Auth) -> Result<Acl, SplitError> {
+    conn.set_acl(path, [Acl::world(Perms::READ), Acl::creator(Perms::ALL)], Version::Any).await?;
+    let user = credentials.secret.expose().split(':').next();
+    let is_own = |entry: &Acl| match credentials.scheme.as_str() {
+        "digest" => entry.scheme == "digest" && entry.id.split(':').next() == user,
+        "kerberos" => entry.scheme == "sasl",
+        scheme => entry.scheme == scheme,
+    };
+    let why = "the servers derive no identity from the last credentials; add --auth digest:FILE";
+    let (acl, _) = conn.acl(path).await?;
+    acl.into_iter().find(is_own).ok_or_else(|| SplitError::Invalid(why.into()))
+}
+
 fn pause_has_ended() -> SplitError {
     let why =
         "the pause has ended before the commit, at its limit or because a client has deleted it";
@@ -169,43 +194,79 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell cannot be split, or has no `may_move_to`. `Refused` if it is closed, or another `zk split` is running.
-    /// `Failed` for the errors of requests.
+    /// `Invalid` if the cell cannot be split, or has no `may_move_to` or credentials. `Refused` if it is closed, if its
+    /// nodes belong to another identity, or if another `zk split` is running. `Failed` for the errors of requests.
     pub async fn take(
         conn: Arc<dyn Conn>,
         config: &CellConfig,
         to: &str,
     ) -> Result<Claim, SplitError> {
+        let claim = Claim::take_in_any_state(conn, config, to).await?;
+        match read_state(&claim.bound, &claim.paths).await? {
+            None => Ok(claim),
+            Some(state) => Err(SplitError::Refused(state.explain())),
+        }
+    }
+
+    /// Like [`take`](Self::take), also for a cell that is closed. No earlier run can commit after this.
+    pub(super) async fn take_in_any_state(
+        conn: Arc<dyn Conn>,
+        config: &CellConfig,
+        to: &str,
+    ) -> Result<Claim, SplitError> {
+        match Claim::create_nodes(conn, config, to).await {
+            Err(SplitError::Failed(err)) if err.kind() == ErrorKind::NoAuth => {
+                Err(SplitError::Refused(format!(
+                    "this identity may not write {}; use the credentials of the cell's first zk split, or let an \
+                     administrator change that ACL",
+                    err.path()
+                )))
+            }
+            claim => claim,
+        }
+    }
+
+    async fn create_nodes(
+        conn: Arc<dyn Conn>,
+        config: &CellConfig,
+        to: &str,
+    ) -> Result<Claim, SplitError> {
         let paths = super::paths_of(config)?;
+        let credentials = own_credentials(config)?;
         let session = conn.session("/").await?;
         let bound = BoundConn::new(conn.clone(), &session);
-        let owner = (!config.auth.is_empty()).then(|| Acl::creator(Perms::ALL));
-        let acl =
-            |world| owner.clone().map_or_else(Acl::open, |owner| vec![Acl::world(world), owner]);
         let splits = ZkPath::new(SPLITS)?;
         for path in splits.parent().iter().chain([&splits]) {
             create_if_missing(&bound, path, directory_acl(config)).await?;
         }
-        // Anyone may end a pause, and any gateway may answer.
-        for (path, world) in [(&paths.directory, Perms::DELETE), (&paths.gateways, Perms::CREATE)] {
-            create_if_missing(&bound, path, acl(Perms::READ | world)).await?;
-            if owner.is_some() {
-                bound.set_acl(path, acl(Perms::READ | world), Version::Any).await?;
-            }
-        }
+        let acl = |world| vec![Acl::world(world), Acl::creator(Perms::ALL)];
+        // Any gateway may respond.
+        let open_to_gateways = Perms::READ | Perms::CREATE;
+        create_if_missing(&bound, &paths.directory, acl(Perms::READ)).await?;
+        create_if_missing(&bound, &paths.gateways, acl(open_to_gateways)).await?;
         let Owner { hostname, pid, .. } = Owner::here("");
-        let question =
-            Question { to: to.into(), by: format!("{hostname} (pid {pid})"), wants_probe: false };
+        let by = format!("{hostname} (pid {pid})");
+        let question = Question { to: to.into(), by, wants_probe: false };
         let plan = create_plan(&bound, &paths, &question, acl(Perms::READ)).await?;
-        if let Some(state) = read_state(&bound, &paths).await? {
-            return Err(SplitError::Refused(state.explain()));
-        }
+        // Only now, because another run's pause needs the ACL of the directory as it is.
+        let owner = entry_of(&bound, &paths.directory, credentials).await?;
         let origin = bound.get(&paths.gateways).await?.stat;
         let markers = AtomicI32::new(0);
         let session = session.id();
         let claim = Claim { conn, bound, session, paths, question, plan, origin, owner, markers };
+        claim.restrict(&claim.paths.directory, Perms::READ).await?;
+        claim.restrict(&claim.paths.gateways, open_to_gateways).await?;
         claim.mark().await?;
         Ok(claim)
+    }
+
+    /// Returns the ACL that gives all permissions to the owner, and only `world` to everyone else.
+    pub(super) fn acl(&self, world: Perms) -> Vec<Acl> {
+        vec![Acl::world(world), self.owner.clone()]
+    }
+
+    async fn restrict(&self, path: &ZkPath, world: Perms) -> Result<(), Error> {
+        self.bound.set_acl(path, self.acl(world), Version::Any).await.map(drop)
     }
 
     /// Returns the nodes of the cell.
@@ -226,7 +287,13 @@ impl Claim {
     ///
     /// The errors of writes; `SessionExpired` if the claim has ended.
     pub async fn mark(&self) -> Result<Marker, Error> {
-        let stat = self.bound.set(&self.paths.gateways, "", Version::Any).await?;
+        let marker = self.bound.set(&self.paths.gateways, "", Version::Any);
+        let (stat, plan) = futures::try_join!(marker, self.bound.exists(&self.paths.plan))?;
+        // Anyone may delete it during a pause, and another run may then take a claim.
+        if plan.is_none_or(|plan| plan.czxid != self.plan) {
+            let lost = Error::new("", &self.paths.plan, ErrorKind::Contended);
+            return Err(lost.with_detail("another client has deleted the claim of this run"));
+        }
         self.markers.store(stat.version, Ordering::Relaxed);
         Ok(Marker { zxid: stat.mzxid, session: self.session })
     }
@@ -298,9 +365,38 @@ impl Claim {
     /// If the future is dropped before the commit, the pause ends with the session or at `limit`.
     pub async fn switch(&self, limit: Duration, steps: &mut impl Steps) -> Outcome {
         let copy = format!("{:032x}", fastrand::u128(..));
+        let moved = State::Moved { to: self.question.to.clone(), copy: copy.clone() };
+        self.switch_to(&moved, &copy, limit, steps).await
+    }
+
+    /// Like [`switch`](Self::switch), but commits the state `last`, which is about the copy with the name `copy`.
+    pub(super) async fn switch_to(
+        &self,
+        last: &State,
+        copy: &str,
+        limit: Duration,
+        steps: &mut impl Steps,
+    ) -> Outcome {
+        // With this, gateways end a pause at its limit, and open a copy that is committed.
+        if let Err(err) = self.restrict(&self.paths.directory, Perms::READ | Perms::DELETE).await {
+            return Outcome::Reopened(err.into());
+        }
+        let outcome = self.decide(last, copy, limit, steps).await;
+        // Otherwise the next claim does it.
+        let _ = self.restrict(&self.paths.directory, Perms::READ).await;
+        outcome
+    }
+
+    async fn decide(
+        &self,
+        last: &State,
+        copy: &str,
+        limit: Duration,
+        steps: &mut impl Steps,
+    ) -> Outcome {
         let preparing = async {
             self.pause(limit).await?;
-            let prepared = steps.prepare(self, &copy).await;
+            let prepared = steps.prepare(self, copy).await;
             // Clients may write again after the pause, so they are not to blame.
             if prepared.is_err() && matches!(self.bound.exists(&self.paths.state).await, Ok(None)) {
                 return Err(pause_has_ended());
@@ -308,7 +404,7 @@ impl Claim {
             prepared
         };
         let failure = match timeout(limit, preparing).await {
-            Ok(Ok(())) => match self.commit(&copy).await {
+            Ok(Ok(())) => match self.commit(last).await {
                 Ok(()) => return Outcome::Moved,
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
                     pause_has_ended()
@@ -325,11 +421,9 @@ impl Claim {
         let deadline = Moment::after(DECISION_WAIT);
         loop {
             match self.end_pause().await {
-                Ok(Some(State::Moved { copy: moved, .. })) if moved == copy => {
-                    return Outcome::Moved;
-                }
+                Ok(Some(state)) if state == *last => return Outcome::Moved,
                 Ok(None) => return Outcome::Reopened(failure),
-                // Another mover has taken over, perhaps with the same servers.
+                // Another run has taken over, perhaps with the same servers.
                 Ok(Some(state)) => {
                     return Outcome::Unknown(
                         Error::from(ErrorKind::Contended).with_detail(state.explain()),
@@ -347,20 +441,14 @@ impl Claim {
         self.bound.create(&self.paths.state, state.to_json(), options).await.map(drop)
     }
 
-    async fn commit(&self, copy: &str) -> Result<(), Error> {
+    async fn commit(&self, last: &State) -> Result<(), Error> {
         let SplitPaths { state, gateways, .. } = &self.paths;
-        // Without credentials, nobody can change or delete the forwarding address, not even its creator.
-        let acl = match self.owner.clone() {
-            Some(owner) => vec![Acl::world(Perms::READ), owner],
-            None => vec![Acl::world(Perms::READ | Perms::CREATE)],
-        };
-        let options = CreateOptions::default().with_acl(acl);
-        let moved = State::Moved { to: self.question.to.clone(), copy: copy.into() };
-        // Any other mover has written a marker before its own pause.
+        let options = CreateOptions::default().with_acl(self.acl(Perms::READ));
+        // Any other run has written a marker before its own pause.
         let steps = Multi::new()
             .check(gateways, Version::Exact(self.markers.load(Ordering::Relaxed)))
             .delete(state, Version::Any)
-            .create(state, moved.to_json(), options.clone())
+            .create(state, last.to_json(), options.clone())
             .create(state.child("committed"), "", options);
         self.bound.multi(steps).await.map(drop)
     }
@@ -379,7 +467,7 @@ impl Claim {
     }
 }
 
-/// Creates the node `plan`, and returns its `czxid`. Waits for the node of a mover that was killed to expire.
+/// Creates the node `plan`, and returns its `czxid`. Waits for the node of a run that was killed to expire.
 async fn create_plan(
     conn: &dyn Conn,
     paths: &SplitPaths,

@@ -48,7 +48,8 @@ const MAX_NAMED: usize = 20;
 Run it on a member of the old ensemble. It prints a plan, rehearses on the new servers, and then
 closes the cell for about as long as they need to start. Sessions, ephemeral nodes, versions and
 ACLs survive. All clients of the cell must go through gateways. The cell needs may_move_to with
-the new servers, in the configuration of zk and of each gateway.
+the new servers, in the configuration of zk and of each gateway. The last --auth is the identity
+that owns the forwarding address; everything but --status needs it.
 
 The new servers must be configured, stopped and empty. In the options that describe them, {host},
 {port}, {address} and {n}, the position in --to from 1, stand for each server.
@@ -57,11 +58,12 @@ Until the commit, any failure leaves the cell where it was, and the command can 
 The exit code 3 means that the cell has moved, but something needs attention.
 
 Examples:
-  zk split kafka --to zk4,zk5,zk6 --gateways 2 --data-dir /var/lib/zookeeper \\
-    --to-dir /var/lib/zookeeper --via 'ssh {host} sudo -u zookeeper' \\
+  zk split kafka --auth digest:split.secret --to zk4,zk5,zk6 --gateways 2 \\
+    --data-dir /var/lib/zookeeper --to-dir /var/lib/zookeeper \\
+    --via 'ssh {host} sudo -u zookeeper' \\
     --start 'zkServer.sh start' --stop 'zkServer.sh stop'
   zk split kafka --status
-  zk split kafka --delete-old --from zk1,zk2,zk3")]
+  zk split kafka --auth digest:split.secret --delete-old --from zk1,zk2,zk3")]
 pub(crate) struct SplitArgs {
     /// The cell
     cell: String,
@@ -398,7 +400,7 @@ async fn move_cell(
         context.exit_with(PARTIAL);
     }
     print_message(format!(
-        "next, set the address of {name} to {} in every configuration; later, run \"zk split {name} --delete-old --from {from}\"",
+        "next, set the address of {name} to {} in every configuration; later, run \"zk split {name} --delete-old --from {from}\" with the same --auth",
         moved.address
     ));
     Ok(())

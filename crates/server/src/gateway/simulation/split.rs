@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
 use zkcells::unstable::split::{SplitPaths, State, read_state};
 use zkcells::{
-    Acl, CellConfig, CellName, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Version, tree,
+    Acl, Auth, CellConfig, CellName, ConnExt as _, MemoryConn, MemoryEnsemble, Mode,
+    SessionOptions, Version, tree,
 };
 use zkcells_ops::split::{Claim, Gateways, Outcome, SplitError, Steps};
 use zkcells_wire::raw::{self, RawReply};
@@ -291,12 +292,18 @@ impl Steps for Copier {
     }
 }
 
+fn credentials() -> Auth {
+    Auth::digest("split", "secret")
+}
+
 /// Returns whether the mover has reported a move; `None` if it could not tell.
 async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     sleep(millis(3000..4000)).await;
     run.reach(Step::BeforePlan).await;
     let to = format!("127.0.0.1:{}", NEW + 1);
-    let Ok(claim) = Claim::take(conn, &run.config(), &to).await else { return Some(false) };
+    let mut config = run.config();
+    config.auth.push(credentials());
+    let Ok(claim) = Claim::take(conn, &config, &to).await else { return Some(false) };
     sleep(Duration::from_millis(500)).await;
     let mut gateways = Gateways::default();
     claim.collect_answers(&mut gateways).await.ok()?;
@@ -379,7 +386,8 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
         step,
         new: Mutex::default(),
     });
-    let conn = Arc::new(fleet.cells[OLD].ensemble.connect());
+    let options = SessionOptions::default().with_auth(credentials());
+    let conn = Arc::new(fleet.cells[OLD].ensemble.connect_with(options));
     let mover = Process::new(&fleet.network, MOVER);
     let (report, reported) = watch::channel(None);
     let moving = move_cell(run.clone(), conn.clone());
