@@ -10,8 +10,8 @@ use serde_json::json;
 use zkcells::unstable::split::State;
 use zkcells::{
     Acl, Auth, CellConfig, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
-    EventKind, MemoryConn, MetaConn, Mode, Perms, Secret, SessionOptions, Version, WithTimeout,
-    ZkConn, null, tree,
+    EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, Secret, SessionOptions, Version,
+    WithTimeout, ZkConn, null, tree,
 };
 use zkcells_ops::split::{Claim, Gateways, SplitError, Steps};
 use zkcells_server::{Gateway, Server, ServerBuilder};
@@ -490,6 +490,8 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     let read_only = CreateOptions::default().with_acl(vec![Acl::world(Perms::READ)]);
     client.create("/lock", "", Mode::Ephemeral).await.unwrap();
     client.create("/null", null::data(), read_only).await.unwrap();
+    let no_admin = vec![Acl::world(Perms::READ | Perms::WRITE)];
+    client.create("/unowned", "", CreateOptions::default().with_acl(no_admin)).await.unwrap();
     client.create("/ttl", "", Mode::Ttl(Duration::from_secs(3600))).await.unwrap();
     client.create("/container", "", Mode::Container).await.unwrap();
     let (item, _) = client.create("/container/n-", "", Mode::PersistentSequential).await.unwrap();
@@ -528,6 +530,10 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     let before = scan().await;
     let moved = split.run(&[]).await;
     assert_eq!(moved.0, Some(0), "{moved:?}");
+    let listed: Vec<_> =
+        moved.1.lines().filter_map(|it| it.strip_prefix("cannot be closed: ")).collect();
+    assert_eq!(listed, ["/apps/nyc/null", "/apps/nyc/unowned"]);
+    assert_eq!(neighbour.children("/apps/nyc").await.unwrap_err().kind(), ErrorKind::NoAuth);
     assert_eq!(scan().await, before);
     assert_eq!(client.session("/").await.unwrap().id(), session);
     assert!(split.run(&[]).await.1.contains("has already moved"));
@@ -561,7 +567,7 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     for subcommand in ["status", "cells"] {
         assert!(split.workdir.run(&[subcommand]).1.contains(&split.new.addrs()));
     }
-    neighbour.set("/apps/nyc/ttl", "lost", Version::Any).await.unwrap();
+    neighbour.set("/apps/nyc/unowned", "lost", Version::Any).await.unwrap();
     let delete_old = |more: &[&str]| {
         split.workdir.run(&[&["split", "nyc", "--delete-old", "--yes"], &AUTH[..], more].concat())
     };
@@ -569,4 +575,103 @@ async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     assert_eq!(delete_old(&["--force"]).0, Some(0));
     assert_eq!(neighbour.children("/apps").await.unwrap().names, ["other"]);
     assert_eq!(split.workdir.run(&["cat", "/zk/nyc/ttl"]).1, "changed");
+}
+
+/// Copies the old ensemble, as `zk split` does with its files.
+struct Copier {
+    old: MemoryEnsemble,
+    new: Option<MemoryEnsemble>,
+}
+
+impl Steps for Copier {
+    async fn prepare(&mut self, claim: &Claim, copy: &str) -> Result<(), SplitError> {
+        let new = self.old.copy_with_sessions();
+        let conn = new.connect_as_superuser();
+        conn.delete(&claim.paths().plan, Version::Any).await?;
+        conn.delete(STATE, Version::Any).await?;
+        conn.create(STATE, State::Arriving { copy: copy.into() }.to_json(), Mode::Persistent)
+            .await?;
+        self.new = Some(new);
+        Ok(())
+    }
+}
+
+/// Two test servers, between which the cell `/app` has moved.
+struct Moved {
+    pair: Pair,
+    workdir: Workdir,
+}
+
+async fn serve(builder: ServerBuilder) -> Server {
+    let builder = builder.with_min_session_timeout(LIMIT).with_max_session_timeout(LIMIT);
+    builder.bind("127.0.0.1:0").await.unwrap()
+}
+
+impl Moved {
+    async fn start() -> Moved {
+        let tree = json!({"/app/motd": "hello", "/app/locks": "", "/other": ""});
+        Moved::away_from(serve(Server::memory().with_tree(tree.to_string()).unwrap()).await).await
+    }
+
+    /// Commits a move as a run that is killed right afterwards, and then repeats the command.
+    async fn away_from(old: Server) -> Moved {
+        let mut cell = json!({"addrs": old.connect_string(), "root": "/app", "may_move_to": "a:1"});
+        let cells = Cells::builder().config_json(json!({"nyc": cell}).to_string()).build().unwrap();
+        let (claim, conn) = claim(&old, cells.cell(&nyc()).unwrap(), "a:1").await;
+        let mut copier = Copier { old: old.ensemble().clone(), new: None };
+        claim.switch(LIMIT, &mut copier).await;
+        let new = serve(Server::builder(copier.new.unwrap())).await;
+        // The port was not known before.
+        let to = new.connect_string();
+        let state = String::from_utf8(conn.get(STATE).await.unwrap().data.into()).unwrap();
+        conn.set(STATE, state.replace("a:1", &to), Version::Any).await.unwrap();
+        conn.close().await.unwrap();
+        cell["may_move_to"] = to.clone().into();
+        let pair =
+            Pair { on_old: old.ensemble().connect(), on_new: new.ensemble().connect(), old, new };
+        let moved = Moved { pair, workdir: workdir_for(cell) };
+        moved.succeed(&format!(
+            "--to {to} --gateways 1 --data-dir a --to-dir /b --start c --stop d"
+        ));
+        moved
+    }
+
+    fn command(&self, words: &str) -> std::process::Command {
+        let mut command = self.workdir.zk(&["split", "nyc", "--yes"]);
+        command.args(AUTH).args(words.split(' ')).env("ZK_TIMEOUT", "60s");
+        command
+    }
+
+    fn run(&self, words: &str) -> Outcome {
+        tokio::task::block_in_place(|| outcome(self.command(words).output().unwrap()))
+    }
+
+    fn succeed(&self, words: &str) {
+        let outcome = self.run(words);
+        assert_eq!(outcome.0, Some(0), "{outcome:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stray_client_gets_an_error_from_the_old_copy() {
+    let moved = Moved::start().await;
+    let Pair { on_old, on_new, .. } = &moved.pair;
+    let lock = on_old.create("/app/locks/mine", "", Mode::Ephemeral).await;
+    assert_eq!(lock.unwrap_err().kind(), ErrorKind::NoAuth);
+    assert_eq!(on_old.children("/app/locks").await.unwrap_err().kind(), ErrorKind::NoAuth);
+    on_new.create("/app/locks/mine", "", Mode::Ephemeral).await.unwrap();
+
+    moved.succeed("--delete-old");
+    assert!(on_old.exists("/app").await.unwrap().is_none());
+    assert_eq!(
+        on_old
+            .children(STATE)
+            .await
+            .unwrap()
+            .names
+            .iter()
+            .filter(|it| it.starts_with("acls"))
+            .count(),
+        0
+    );
 }

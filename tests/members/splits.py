@@ -10,7 +10,7 @@ import urllib.request
 
 from kazoo.exceptions import KazooException
 from kazoo.recipe.lock import Lock
-from kazoo.security import make_digest_acl
+from kazoo.security import make_acl, make_digest_acl
 from moves import ROOT, SETTINGS, TIMEOUT, Move, client
 from servers import REPOSITORY, WORK, until
 from support import background, cleanups, main
@@ -282,6 +282,8 @@ def move_with_a_frozen_gateway():
     move = started(old=1, new=1)
     frozen = move.gateways[0]
     writer = Writer(f"127.0.0.1:{frozen.port}")
+    # Without ADMIN, the node stays open in the old copy. So a late write leaves a trace there.
+    writer.kazoo.set_acls("/writes", [make_acl("world", "anyone", read=True, create=True, delete=True)])
     # The gateway is frozen before the last count, so only the other one answers.
     mover = background(*move.words("--gateways", "1"))
     while "rehearsal:" not in mover.stdout.readline():

@@ -8,7 +8,10 @@
 //! | [`plan`](Split::plan) | reads a member's files, and asks the gateways for their sessions | served |
 //! | [`rehearse`](Split::rehearse) | starts the new servers on a copy, checks them with the gateways, and empties them | served |
 //! | [`switch`](Split::switch) | pauses the cell, starts the new servers on another copy, and commits | disconnected |
+//!
+//! A [`CommittedMove`] then looks after the old copy.
 
+mod acls;
 mod new_servers;
 mod old_copy;
 mod protocol;
@@ -20,15 +23,19 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
+use zkcells::conn::plumbing::BoundConn;
 use zkcells::unstable::dialer;
 use zkcells::unstable::servers::ServerSession;
 use zkcells::unstable::split::{SplitPaths, State, is_allowed};
-use zkcells::{Address, CellConfig, Cells, Conn, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath};
+use zkcells::{
+    Address, CellConfig, Cells, Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath,
+};
 use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
+use self::acls::{Closed, Saving};
 use self::new_servers::{NewServers, Started, askers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
-pub use self::old_copy::{OldCopy, OldEnsemble, SplitStatus};
+pub use self::old_copy::{CommittedMove, OldCopy, SplitStatus, connect_for_status};
 pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
 use crate::members::words::Asker;
 use crate::model::text::{counted, exact, listed, printable};
@@ -145,6 +152,8 @@ pub struct Rehearsal {
     pub nodes: (usize, usize),
     /// How many connections the gateways have held to the new servers.
     pub connections: usize,
+    /// The nodes whose ACLs cannot be closed on the old servers after the move.
+    pub left_open: Vec<ZkPath>,
     /// What the operator should know or check.
     pub notes: Vec<String>,
 }
@@ -157,6 +166,8 @@ pub struct Moved {
     pub pause: Duration,
     /// The part of it that the new servers needed to start.
     pub start: Duration,
+    /// The nodes of the old copy whose ACLs could not be closed.
+    pub left_open: Vec<ZkPath>,
     /// What has gone wrong after the commit, such as a write to the old subtree.
     pub problems: Vec<String>,
 }
@@ -720,10 +731,30 @@ impl Split {
         if let Some(longest) = self.plan.longest_timeout {
             copier.servers.check_session_timeout(longest).await?;
         }
-        let notes = copier.servers.compare_settings(&copier.members).await;
+        let mut notes = copier.servers.compare_settings(&copier.members).await;
         let connections = copier.probe(&self.claim).await?;
         let nodes = (nodes.len(), unreadable);
-        Ok(Rehearsal { pause, start: copier.start, nodes, connections, notes })
+        let Closed { left_open, names_owner } = self.close_rehearsed_copy().await?;
+        if names_owner {
+            let note = "the cell's ACLs name the identity of zk split, so its clients could still use the old copy; \
+                        give zk split its own identity, as the last --auth";
+            notes.push(note.into());
+        }
+        let left_open = left_open.into_iter().collect();
+        Ok(Rehearsal { pause, start: self.copier.start, nodes, connections, left_open, notes })
+    }
+
+    /// Closes the ACLs on the new servers, which have the same permissions as the old copy will have.
+    async fn close_rehearsed_copy(&self) -> Result<Closed, SplitError> {
+        let moved = at_servers(&self.config, &self.options.to.to_string())?;
+        let (conn, subtree) = dialer::whole_ensemble(&moved, None)?;
+        // This session began while the claim was held, so the live copy of a later run does not have it.
+        let bound = BoundConn::new(conn.clone(), &conn.session("/").await?);
+        self.claim.mark().await?;
+        let closed = acls::close(&bound, &subtree, self.claim.owner(), Saving::Nowhere).await;
+        // Otherwise the session expires.
+        let _ = conn.close().await;
+        Ok(closed?)
     }
 
     async fn reserve(&self) -> Result<(), SplitError> {
@@ -756,10 +787,7 @@ impl Split {
             Err(why) => Outcome::Reopened(why),
         };
         match outcome {
-            Outcome::Moved => {
-                let pause = began.elapsed();
-                Ok(Moved { pause, start: self.copier.start, problems: self.finish().await })
-            }
+            Outcome::Moved => Ok(self.finish(began.elapsed()).await),
             Outcome::Reopened(why) => {
                 let awaited = self.copier.take_awaited();
                 let rest = if self.empty().await.is_ok() {
@@ -777,24 +805,17 @@ impl Split {
         }
     }
 
-    /// Opens the new servers, and looks for writes that the commit has missed. Returns what has gone wrong.
-    async fn finish(&self) -> Vec<String> {
+    /// Opens the new servers, closes the old copy, and looks for writes that the commit has missed.
+    async fn finish(&self, pause: Duration) -> Moved {
         let mut problems = Vec::new();
-        let opening = async {
-            let old = OldEnsemble::new(self.config.clone())?;
-            let opened = match old.status().await.map(|status| status.state) {
-                Ok(Some(State::Moved { to, copy })) => old.open_new_servers(&to, &copy).await,
-                Ok(_) => Err(SplitError::Refused("the forwarding address is gone".into())),
-                Err(err) => Err(err),
-            };
-            // Otherwise the session expires.
-            let _ = old.conn().close().await;
-            opened
+        let completed = match CommittedMove::read(self.claim.clone(), self.config.clone()).await {
+            Ok(committed) => committed.complete().await,
+            Err(err) => Err(err),
         };
-        if let Err(err) = opening.await {
-            problems
-                .push(format!("the new servers could not be opened ({err}); repeat this command"));
-        }
+        let left_open = completed.unwrap_or_else(|err| {
+            problems.push(format!("the old copy could not be closed ({err}); repeat this command"));
+            Vec::new()
+        });
         if let Err(err) = self.copier.servers.keep().await {
             problems.push(format!(
                 "the empty directory zkcells-split.* stays in version-2 of a new server ({err}); delete it"
@@ -802,11 +823,14 @@ impl Split {
         }
         sleep(AFTERMATH).await;
         match self.copier.catch_up(&self.claim).await {
-            Ok(writes) => problems.extend(writes.iter().map(|write| self.describe_late(write))),
+            Ok(writes) => {
+                let late = writes.iter().filter(|write| write.session != self.claim.session());
+                problems.extend(late.map(|write| self.describe_late(write)));
+            }
             Err(err) => problems
                 .push(format!("the old subtree could not be checked for late writes: {err}")),
         }
-        problems
+        Moved { pause, start: self.copier.start, left_open, problems }
     }
 
     fn describe_late(&self, SubtreeWrite { session, path, zxid }: &SubtreeWrite) -> String {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::tree::{self, ScanOptions};
-use zkcells::unstable::split::{SplitPaths, State, read_state};
+use zkcells::unstable::split::{SplitPaths, State, forwarded, read_state};
 use zkcells::unstable::{dialer, if_exists};
-use zkcells::{CellConfig, Conn, ConnExt as _, ErrorKind, Version, ZkPath};
+use zkcells::{CellConfig, Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath};
 
-use super::protocol::Question;
+use super::acls::{self, Saving};
+use super::protocol::{Claim, Question};
 use super::{SplitError, at_servers, paths_of};
 use crate::model::text::printable;
 
@@ -22,14 +23,6 @@ pub struct SplitStatus {
     pub mover: Option<Question>,
     /// Whether the ensemble has the cell's subtree.
     pub has_subtree: bool,
-}
-
-/// The ensemble that a cell is on, or has left.
-#[derive(Debug)]
-pub struct OldEnsemble {
-    config: CellConfig,
-    paths: SplitPaths,
-    conn: Arc<dyn Conn>,
 }
 
 /// The subtree of a cell that has moved.
@@ -46,136 +39,227 @@ pub struct OldCopy {
     pub last_write: i64,
 }
 
-impl OldEnsemble {
-    /// Connects to the ensemble in `config`, without following a forwarding address.
+/// A move that is committed, with the exclusive right to change what it has left at the old ensemble.
+///
+/// Each write is bound to the session of that claim, so a run that wakes up late changes nothing.
+#[derive(Debug)]
+pub struct CommittedMove {
+    /// The cell at the old ensemble.
+    pub(super) config: CellConfig,
+    pub(super) claim: Arc<Claim>,
+    pub(super) to: String,
+    /// The name of the copy at `to`.
+    pub(super) copy: String,
+    /// The zxid of the commit.
+    pub(super) commit: i64,
+}
+
+/// Connects to the ensemble in `config`, without following a forwarding address. The caller should close it.
+///
+/// # Errors
+///
+/// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
+pub fn connect_for_status(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
+    paths_of(config)?;
+    Ok(dialer::whole_ensemble(config, Some(Duration::ZERO))?.0)
+}
+
+pub(super) async fn has_subtree(conn: &dyn Conn, paths: &SplitPaths) -> Result<bool, Error> {
+    match conn.exists(&paths.subtree).await {
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
+        found => Ok(found?.is_some()),
+    }
+}
+
+impl SplitStatus {
+    /// Reads the state of the cell `config` through `conn`, which leads to its ensemble, without a chroot.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
-    pub fn new(config: CellConfig) -> Result<OldEnsemble, SplitError> {
-        let paths = paths_of(&config)?;
-        let (conn, _) = dialer::whole_ensemble(&config, Some(Duration::ZERO))?;
-        Ok(OldEnsemble { config, paths, conn })
-    }
-
-    /// Returns the connection, which the caller should close.
-    pub fn conn(&self) -> Arc<dyn Conn> {
-        self.conn.clone()
-    }
-
-    /// Reads the state of the cell.
-    ///
-    /// # Errors
-    ///
-    /// `Failed` for the errors of reads.
-    pub async fn status(&self) -> Result<SplitStatus, SplitError> {
-        let state = read_state(&*self.conn, &self.paths).await?;
-        let plan = if_exists(self.conn.get(&self.paths.plan).await)?;
+    /// `Invalid` if the cell cannot be split. `Failed` for the errors of reads.
+    pub async fn read(conn: &dyn Conn, config: &CellConfig) -> Result<SplitStatus, SplitError> {
+        let paths = paths_of(config)?;
+        let state = read_state(conn, &paths).await?;
+        let plan = if_exists(conn.get(&paths.plan).await)?;
         let mover = plan.and_then(|node| serde_json::from_slice::<Question>(&node.data).ok());
         let mover = mover.map(|it| Question { to: printable(&it.to), by: printable(&it.by), ..it });
-        let has_subtree = match self.conn.exists(&self.paths.subtree).await {
-            Err(err) if err.kind() == ErrorKind::NoAuth => true,
-            found => found?.is_some(),
-        };
-        Ok(SplitStatus { state, mover, has_subtree })
+        Ok(SplitStatus { state, mover, has_subtree: has_subtree(conn, &paths).await? })
     }
+}
 
-    /// Lets the servers `to` serve the copy `copy`, whose commit the caller has read. Gateways do the same.
+fn has_not_moved(config: &CellConfig) -> SplitError {
+    SplitError::Refused(format!(
+        "the cell has not moved away from {}; after a move, --from must name its old servers",
+        config.address
+    ))
+}
+
+impl CommittedMove {
+    /// Claims the move of the cell `config`. `conn` is from [`Split::connect`](super::Split::connect).
     ///
     /// # Errors
     ///
-    /// `Refused` if those servers lack the cell. `Failed` for the errors of requests.
-    pub async fn open_new_servers(&self, to: &str, copy: &str) -> Result<(), SplitError> {
-        let new = OldEnsemble::new(at_servers(&self.config, to)?)?;
-        let opening = async {
-            let status = new.status().await?;
-            // A copy has this node as it was here. Servers that have lost their data may have a new subtree.
-            let identity = async |conn: &dyn Conn| {
-                let stat = conn.exists(&self.paths.directory).await?;
-                Ok::<_, SplitError>(stat.map(|stat| (stat.czxid, stat.ctime)))
-            };
-            let is_copy = identity(&*new.conn).await? == identity(&*self.conn).await?;
-            match status.state {
-                Some(State::Arriving { copy: there }) if there == copy => {
-                    if_exists(new.conn.delete(&self.paths.state, Version::Any).await)?;
-                    Ok(())
-                }
-                // A real copy was taken before the commit, so it cannot have this node.
-                Some(State::Moved { copy: there, .. }) if there == copy => {
-                    Err(SplitError::Refused(format!(
-                        "{to} and {} lead to the same servers, so the cell has not moved",
-                        self.config.address
-                    )))
-                }
-                // It may have moved on.
-                Some(State::Moved { .. }) if is_copy => Ok(()),
-                Some(State::Arriving { .. }) => {
-                    Err(SplitError::Refused(format!("{to} has another copy of the cell")))
-                }
-                _ if is_copy && status.has_subtree => Ok(()),
-                _ => Err(SplitError::Refused(format!(
-                    "{to} does not have the copy that was moved there; it has lost its data"
-                ))),
-            }
+    /// `Refused` unless the cell has moved away from the servers in `config`, and the errors of [`Claim::take`].
+    pub async fn claim(conn: Arc<dyn Conn>, config: CellConfig) -> Result<Self, SplitError> {
+        // A claim creates nodes, which must not happen on the wrong servers.
+        let Some(State::Moved { to, .. }) = read_state(&*conn, &paths_of(&config)?).await? else {
+            return Err(has_not_moved(&config));
         };
-        let opened = opening.await;
-        // Otherwise the session expires.
-        let _ = new.conn.close().await;
-        opened
+        let claim = Claim::take_in_any_state(conn, &config, &to).await?;
+        CommittedMove::read(Arc::new(claim), config).await
     }
 
-    /// Reads the subtree of a cell that has moved, and checks that the new servers have the cell.
+    pub(super) async fn read(claim: Arc<Claim>, config: CellConfig) -> Result<Self, SplitError> {
+        let node = if_exists(claim.conn().get(&claim.paths().state).await)?;
+        match node.map(|node| (State::parse(&node.data), node.stat.czxid)) {
+            Some((Ok(State::Moved { to, copy }), commit)) => {
+                Ok(CommittedMove { config, claim, to, copy, commit })
+            }
+            _ => Err(has_not_moved(&config)),
+        }
+    }
+
+    /// Returns the forwarding address.
+    pub fn to(&self) -> &str {
+        &self.to
+    }
+
+    /// Returns the cell at its forwarding address, if the configuration allows the credentials to go there.
+    pub(super) fn destination(&self) -> Result<CellConfig, SplitError> {
+        forwarded(&self.config, &self.to).map_err(SplitError::Refused)
+    }
+
+    /// Fails unless `new` leads to another ensemble, with a copy of this cell. Returns its state. `to` names it.
+    ///
+    /// The forwarding address may be forged, and a forger may change it between any two reads. So this relies on the
+    /// node of the claim instead: it exists here before and after the look, and must not exist there.
+    pub(super) async fn identify(
+        &self,
+        new: &dyn Conn,
+        to: &str,
+    ) -> Result<Option<State>, SplitError> {
+        let paths = self.claim.paths();
+        let state = read_state(new, paths).await?;
+        let plan = new.exists(&paths.plan).await?;
+        self.claim.mark().await?;
+        if plan.is_some_and(|plan| plan.ephemeral_owner == self.claim.session()) {
+            return Err(SplitError::Refused(format!(
+                "{to} and {} lead to the same servers, so the cell has not moved",
+                self.config.address
+            )));
+        }
+        // A copy has this node as it was here. Servers that have lost their data may have a new subtree.
+        let here = self.claim.conn().get(&paths.directory).await?.stat;
+        let there = new.exists(&paths.directory).await?;
+        let is_copy = there.is_some_and(|it| (it.czxid, it.ctime) == (here.czxid, here.ctime));
+        let has_moved_on = matches!(state, Some(State::Moved { .. }));
+        if !is_copy || !(has_moved_on || has_subtree(new, paths).await?) {
+            return Err(SplitError::Refused(format!(
+                "{to} does not have the copy that was moved there; it has lost its data"
+            )));
+        }
+        match &state {
+            Some(State::Arriving { copy }) if *copy != self.copy => {
+                Err(SplitError::Refused(format!("{to} has another copy of the cell")))
+            }
+            _ => Ok(state),
+        }
+    }
+
+    /// Like [`identify`](Self::identify), and lets a copy that is arriving be served. Gateways do the same.
+    pub(super) async fn open(&self, new: &dyn Conn, to: &str) -> Result<Option<State>, SplitError> {
+        match self.identify(new, to).await? {
+            Some(State::Arriving { .. }) => {
+                if_exists(new.delete(&self.claim.paths().state, Version::Any).await)?;
+                Ok(None)
+            }
+            state => Ok(state),
+        }
+    }
+
+    /// Checks that the servers `to` have the cell, and lets them serve it.
+    async fn open_at(&self, to: &str) -> Result<(), SplitError> {
+        let new = connect_for_status(&at_servers(&self.config, to)?)?;
+        let opened = self.open(&*new, to).await;
+        // Otherwise the session expires.
+        let _ = new.close().await;
+        opened.map(drop)
+    }
+
+    /// Checks that the new servers have the cell, and lets them serve it.
+    pub(super) async fn open_new_servers(&self) -> Result<(), SplitError> {
+        self.destination()?;
+        self.open_at(&self.to).await
+    }
+
+    /// Opens the new servers, and closes the ACLs of the old copy. Returns the nodes that it may not close.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if the new servers lack the cell. `Failed` for the errors of requests. It can be repeated.
+    pub async fn complete(&self) -> Result<Vec<ZkPath>, SplitError> {
+        self.open_new_servers().await?;
+        let conn = self.claim.conn();
+        let paths = self.claim.paths();
+        if !has_subtree(conn, paths).await? {
+            return Ok(Vec::new());
+        }
+        let saving = Saving::Below(&paths.state);
+        let closed = acls::close(conn, &paths.subtree, self.claim.owner(), saving).await?;
+        Ok(closed.left_open.into_iter().collect())
+    }
+
+    /// Reads the old subtree, and checks that the new servers have the cell.
     ///
     /// Returns `None` if the subtree was deleted. `progress` gets the number of nodes that were read.
     ///
     /// # Errors
     ///
-    /// `Refused` unless the cell has moved. `Failed` for the errors of reads.
+    /// `Refused` if the new servers lack the cell. `Failed` for the errors of reads.
     pub async fn old_copy(
         &self,
         progress: &(dyn Fn(usize) + Sync),
     ) -> Result<Option<OldCopy>, SplitError> {
-        let status = self.status().await?;
-        let Some(State::Moved { to, copy }) = &status.state else {
-            return Err(SplitError::Refused(format!(
-                "the cell has not moved away from {}; after a move, --from must name its old servers",
-                self.config.address
-            )));
-        };
-        if !status.has_subtree {
+        let conn = self.claim.conn();
+        let paths = self.claim.paths();
+        if !has_subtree(conn, paths).await? {
             return Ok(None);
         }
-        // Anyone may have written that address.
-        zkcells::unstable::split::forwarded(&self.config, to).map_err(SplitError::Refused)?;
-        self.open_new_servers(to, copy).await?;
-        let commit = self.conn.get(&self.paths.state).await?.stat.czxid;
+        self.open_new_servers().await?;
         let mut old = OldCopy {
-            subtree: self.paths.subtree.clone(),
+            subtree: paths.subtree.clone(),
             nodes: 0,
             changed: Vec::new(),
             last_write: 0,
         };
-        let mut entries = tree::scan(&*self.conn, &self.paths.subtree, ScanOptions::default());
+        let mut entries = tree::scan(conn, &paths.subtree, ScanOptions::default());
         while let Some(entry) = entries.next().await {
             let entry = entry?;
             old.nodes += 1;
             old.last_write = old.last_write.max(entry.stat.mzxid);
             progress(1);
-            if entry.stat.mzxid > commit {
+            if entry.stat.mzxid > self.commit {
                 old.changed.push(entry.path);
             }
         }
         Ok(Some(old))
     }
 
-    /// Deletes `old` and its quotas. The forwarding address stays. Returns the number of deleted nodes.
+    /// Deletes `old`, its quotas and its saved ACLs. The forwarding address stays. Returns the number of deleted nodes.
     ///
     /// # Errors
     ///
     /// The errors of [`tree::remove_all`]. A part of the subtree may be deleted then.
     pub async fn delete(&self, old: &OldCopy) -> Result<usize, SplitError> {
-        let deleted = tree::remove_all(&*self.conn, &old.subtree).await?;
-        if_exists(tree::remove_all(&*self.conn, format!("/zookeeper/quota{}", old.subtree)).await)?;
+        let conn = self.claim.conn();
+        let state = &self.claim.paths().state;
+        let deleted = tree::remove_all(conn, &old.subtree).await?;
+        if_exists(tree::remove_all(conn, format!("/zookeeper/quota{}", old.subtree)).await)?;
+        for name in conn.children(state).await?.names {
+            if name.starts_with(acls::PREFIX) {
+                conn.delete(state.child(&name), Version::Any).await?;
+            }
+        }
         Ok(deleted)
     }
 }

@@ -274,6 +274,19 @@ impl Claim {
         &self.paths
     }
 
+    /// Returns the connection whose requests fail once the claim's session has ended.
+    pub(super) fn conn(&self) -> &dyn Conn {
+        &self.bound
+    }
+
+    pub(super) fn session(&self) -> i64 {
+        self.session
+    }
+
+    pub(super) fn owner(&self) -> &Acl {
+        &self.owner
+    }
+
     pub(super) fn run_id(&self) -> RunId {
         RunId {
             source: format!("{:x}-{:x}", self.origin.czxid, self.origin.ctime),

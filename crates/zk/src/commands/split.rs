@@ -10,11 +10,11 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::io::AsyncWriteExt as _;
 use zkcells::unstable::split::State;
-use zkcells::{Address, Bytes, CellConfig, Error, ErrorKind, Hosts};
+use zkcells::{Address, Bytes, CellConfig, Conn, Error, ErrorKind, Hosts, ZkPath};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{
-    OldEnsemble, Plan, ServerCommands, Shell, ShellCommand, Split, SplitError, SplitOptions,
-    at_servers, check_destination,
+    CommittedMove, Plan, ServerCommands, Shell, ShellCommand, Split, SplitError, SplitOptions,
+    SplitStatus, at_servers, check_destination, connect_for_status,
 };
 
 use crate::context::Context;
@@ -38,7 +38,7 @@ const MAX_ERROR_LINES: usize = 4;
 /// After this time, the operator is told that a command still runs.
 const SLOW_COMMAND: Duration = Duration::from_secs(10);
 
-/// How many changed nodes of an old subtree are named.
+/// How many nodes of an old subtree are named in one list.
 const MAX_NAMED: usize = 20;
 
 /// The arguments of `zk split`.
@@ -225,13 +225,16 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
     if let Some(to) = &args.to {
         check_destination(&config, to)?;
     }
-    let old = OldEnsemble::new(config.clone())?;
-    context.close_at_end("old servers", old.conn());
-    match &args.to {
-        Some(to) => move_cell(context, args, (&old, config), to).await,
-        None if args.delete_old => delete_old(context, args, &old).await,
-        None => show_status(context, &old, &config).await,
+    if args.status {
+        let conn = context.close_at_end("old servers", connect_for_status(&config)?);
+        return show_status(context, &*conn, &config).await;
     }
+    let conn = context.close_at_end("split", Split::connect(&config)?);
+    if let Some(to) = &args.to {
+        return move_cell(context, args, (conn, config), to).await;
+    }
+    let moved = CommittedMove::claim(conn, config).await?;
+    delete_old(context, args, &moved).await
 }
 
 /// Prints one step, as text or as JSON.
@@ -247,10 +250,10 @@ fn event(name: &str) -> Item {
 
 async fn show_status(
     context: &mut Context,
-    old: &OldEnsemble,
+    conn: &dyn Conn,
     config: &CellConfig,
 ) -> Result<(), Halt> {
-    let status = old.status().await?;
+    let status = SplitStatus::read(conn, config).await?;
     let CellConfig { name, address, .. } = config;
     let (state, mut text) = match &status.state {
         None => ("serving", format!("{name} is served by {address}")),
@@ -285,22 +288,23 @@ async fn show_status(
 async fn move_cell(
     context: &mut Context,
     args: &SplitArgs,
-    (old, config): (&OldEnsemble, CellConfig),
+    (conn, config): (Arc<dyn Conn>, CellConfig),
     to: &Hosts,
 ) -> Result<(), Halt> {
     let name = config.name.clone();
     let moved = at_servers(&config, &to.to_string())?;
     let to = to.without_chroot();
-    let state = old.status().await?.state;
-    if let Some(State::Moved { to: there, copy }) = &state
+    let state = SplitStatus::read(&*conn, &config).await?.state;
+    if let Some(State::Moved { to: there, .. }) = &state
         && there.parse().is_ok_and(|there| is_same_list(&there, &to))
     {
-        old.open_new_servers(there, copy).await?;
-        return Ok(say(
-            context,
-            event("moved").with("to", there),
-            format!("{name} has already moved to {to}"),
-        )?);
+        let mut left_open = Vec::new();
+        if !args.dry_run && !args.rehearse {
+            left_open = CommittedMove::claim(conn, config).await?.complete().await?;
+        }
+        let item = event("moved").with("to", there).with("left_open", &left_open);
+        say(context, item, format!("{name} has already moved to {to}"))?;
+        return Ok(print_left_open(context, &left_open)?);
     }
     if state.is_none() && matches!(&config.address, Address::Zk(now) if is_same_list(now, &to)) {
         let why =
@@ -338,7 +342,6 @@ async fn move_cell(
         );
     }
     let from = config.address.clone();
-    let conn = context.close_at_end("split", Split::connect(&config)?);
     let cells = context.cells.clone();
     print_message(format!("reading {}, and asking the gateways", options.data_dir.display()));
     let shell = Arc::new(SystemShell);
@@ -371,6 +374,8 @@ async fn move_cell(
     let item =
         timed(event("rehearsed"), rehearsal.pause, rehearsal.start).with("unreadable", unreadable);
     let item = item.with("connections", rehearsal.connections).with("notes", &rehearsal.notes);
+    let item = item.with("left_open", &rehearsal.left_open);
+    print_left_open(context, &rehearsal.left_open)?;
     for note in &rehearsal.notes {
         context.out.line(format!("note: {note}"))?;
     }
@@ -394,7 +399,14 @@ async fn move_cell(
     let result = explaining_interrupts(advice, split.switch()).await?;
     let item = timed(event("moved"), result.pause, result.start).with("to", to.to_string());
     let text = format!("{name} has moved to {to}; it was closed for {:.1?}", result.pause);
-    say(context, item.with("problems", &result.problems), text)?;
+    say(
+        context,
+        item.with("left_open", &result.left_open).with("problems", &result.problems),
+        text,
+    )?;
+    if result.left_open != rehearsal.left_open {
+        print_left_open(context, &result.left_open)?;
+    }
     result.problems.iter().for_each(print_message);
     if !result.problems.is_empty() {
         context.exit_with(PARTIAL);
@@ -404,6 +416,20 @@ async fn move_cell(
         moved.address
     ));
     Ok(())
+}
+
+/// Names the nodes of the old copy whose ACLs stay as they are.
+fn print_left_open(context: &mut Context, paths: &[ZkPath]) -> Result<(), Stop> {
+    for path in paths.iter().take(MAX_NAMED) {
+        context.out.line(format!("cannot be closed: {}", printable(path.as_str())))?;
+    }
+    if !paths.is_empty() {
+        context.out.line(format!(
+            "note: stray clients can still use {} of the old copy; closing a node needs credentials with READ and ADMIN there",
+            counted(paths.len(), "node")
+        ))?;
+    }
+    context.out.flush()
 }
 
 /// Runs `step`. Prints `advice` if a signal ends it early.
@@ -500,7 +526,7 @@ fn print_plan(
 async fn delete_old(
     context: &mut Context,
     args: &SplitArgs,
-    old: &OldEnsemble,
+    old: &CommittedMove,
 ) -> Result<(), Halt> {
     let progress = Progress::new("nodes read");
     let copy = old.old_copy(&|nodes| progress.add(nodes)).await?;
