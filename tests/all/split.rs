@@ -13,7 +13,7 @@ use zkcells::{
     EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, Secret, SessionOptions, Version,
     WithTimeout, ZkConn, null, tree,
 };
-use zkcells_ops::split::{Claim, Gateways, SplitError, Steps};
+use zkcells_ops::split::{Claim, CommittedMove, Gateways, RevertBasis, Split, SplitError, Steps};
 use zkcells_server::{Gateway, Server, ServerBuilder};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
@@ -21,7 +21,7 @@ use zkcells_wire::Request;
 
 use crate::gateway_operations::fetch;
 use crate::support::command::{Outcome, Workdir, outcome, zk};
-use crate::support::raw::{RawClient, create, get};
+use crate::support::raw::{self, RawClient, Refusal, create, get};
 use crate::support::{LIMIT, soon, until};
 
 const STATE: &str = "/zkcells/splits/app/state";
@@ -603,7 +603,7 @@ struct Moved {
 }
 
 async fn serve(builder: ServerBuilder) -> Server {
-    let builder = builder.with_min_session_timeout(LIMIT).with_max_session_timeout(LIMIT);
+    let builder = builder.with_min_session_timeout(LIMIT * 10).with_max_session_timeout(LIMIT * 10);
     builder.bind("127.0.0.1:0").await.unwrap()
 }
 
@@ -674,4 +674,108 @@ async fn a_stray_client_gets_an_error_from_the_old_copy() {
             .count(),
         0
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_brings_clients_back_to_the_old_copy_with_its_acls() {
+    for words in ["--revert", "--revert --new-servers-are-off"] {
+        let old = serve(Server::memory().with_tree(r#"{"/app/motd": "hello"}"#).unwrap()).await;
+        let acl =
+            vec![Acl::world(Perms::READ | Perms::ADMIN), Acl::digest(Perms::ALL, "app", "secret")];
+        old.ensemble().connect().set_acl("/app/motd", acl.clone(), Version::Any).await.unwrap();
+        let moved = Moved::away_from(old).await;
+        let Pair { on_old, on_new, old, new } = &moved.pair;
+        let conn = moved.pair.conn();
+        conn.get("/zk/nyc/motd").await.unwrap();
+        let (gateway, _) = through_gateway(moved.pair.cells(old.connect_string(), json!({}))).await;
+        let port = gateway.cell_ports()[0].1.to_string();
+        // The zxids of the new servers get ahead, as after an election.
+        for _ in 0..500 {
+            on_new.set("/", "", Version::Any).await.unwrap();
+        }
+        let first = WithTimeout::new(ZkConn::new(&port, SessionOptions::default()).unwrap(), LIMIT);
+        first.get("/motd").await.unwrap();
+        let mut client = RawClient::connect(&port).await;
+        client.call_all([get("/motd")]).await;
+
+        if words.contains("off") {
+            assert_refused(moved.run(words), "is not off");
+            new.stop().await;
+        }
+        moved.succeed(words);
+        assert_eq!(on_old.acl("/app/motd").await.unwrap().0, acl);
+        on_old.create("/app/back", "", Mode::Persistent).await.unwrap();
+        until("the library", || async { conn.get("/zk/nyc/back").await.is_ok() }).await;
+        until("the gateway's client", || async { first.get("/back").await.is_ok() }).await;
+        assert_eq!(RawClient::resume(&port, &client.session).await.err(), Some(Refusal::Expired));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_is_refused_after_any_change_on_the_new_servers() {
+    for change in ["set", "create", "delete", "ACL", "lock", "old copy"] {
+        let moved = Moved::start().await;
+        let Pair { on_old, on_new, .. } = &moved.pair;
+        match change {
+            "set" => drop(on_new.set("/app/motd", "hello", Version::Any).await.unwrap()),
+            "create" => drop(on_new.create("/app/new", "", Mode::Persistent).await.unwrap()),
+            "delete" => on_new.delete("/app/motd", Version::Any).await.unwrap(),
+            "ACL" => drop(on_new.set_acl("/app/motd", Acl::open(), Version::Any).await.unwrap()),
+            "lock" => {
+                on_new.create("/app/locks/mine", "", Mode::Ephemeral).await.unwrap();
+                on_new.delete("/app/locks/mine", Version::Any).await.unwrap();
+            }
+            _ => moved.succeed("--delete-old"),
+        }
+        let reason =
+            if change == "old copy" { "was deleted" } else { "has changed since the move" };
+        assert_refused(moved.run("--revert"), reason);
+        assert!(on_new.exists(STATE).await.unwrap().is_none());
+        assert!(on_old.exists(STATE).await.unwrap().is_some());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_just_before_the_pause_of_a_revert_keeps_the_cell_on_the_new_servers() {
+    let moved = Moved::start().await;
+    let Pair { on_new, old, .. } = &moved.pair;
+    let mut config = moved.pair.cells(old.connect_string(), json!({})).cell(&nyc()).unwrap();
+    config.auth.push(credentials());
+    let committed = CommittedMove::claim(Split::connect(&config).unwrap(), config).await.unwrap();
+    committed.check_revert(RevertBasis::Proof).await.unwrap();
+    on_new.set("/app/motd", "late", Version::Any).await.unwrap();
+    let refused = committed.revert(RevertBasis::Proof, &|_| {}).await.unwrap_err();
+    assert!(refused.to_string().contains("/app/motd has changed"), "{refused}");
+    assert_eq!(moved.pair.conn().get("/zk/nyc/motd").await.unwrap().data, "late");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_reopens_the_old_copy_only_after_the_locks_have_expired() {
+    let old = serve(Server::memory().with_tree(r#"{"/app": ""}"#).unwrap()).await;
+    let mut holder = RawClient::connect(&old.connect_string()).await;
+    let acl = raw::acl("world", "anyone");
+    holder
+        .call_all([Request::Create { path: "/app/lock".into(), data: None, acl, flags: 1 }])
+        .await;
+    let session = holder.session.session_id;
+    let moved = Moved::away_from(old).await;
+    let Pair { on_old, on_new, old, new } = &moved.pair;
+    old.expire(session);
+
+    // This run is killed while it waits, so the next one must go on from there.
+    let mut first =
+        moved.command("--revert").stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let is_closed =
+        || async { on_new.exists(format!("{STATE}/committed")).await.unwrap().is_some() };
+    until("the end of the new copy", is_closed).await;
+    let err = moved.pair.conn().get("/zk/nyc").await.unwrap_err();
+    assert!(err.to_string().contains("reverted"), "{err}");
+    assert!(first.try_wait().unwrap().is_none() && on_old.exists(STATE).await.unwrap().is_some());
+    first.kill().unwrap();
+    first.wait().unwrap();
+    old.expire(on_old.get("/zkcells/splits/app/plan").await.unwrap().stat.ephemeral_owner);
+    assert_refused(moved.run("--delete-old"), "finish it with --revert");
+    new.expire(session);
+    moved.succeed("--revert");
+    on_old.create("/app/lock", "", Mode::Ephemeral).await.unwrap();
 }

@@ -1,5 +1,6 @@
 """Moves a cell with `zk split` between real ensembles, while Curator, Kazoo and `zk` write, watch and hold locks."""
 
+import contextlib
 import os
 import shutil
 import signal
@@ -8,7 +9,7 @@ import threading
 import time
 import urllib.request
 
-from kazoo.exceptions import KazooException
+from kazoo.exceptions import KazooException, NoAuthError
 from kazoo.recipe.lock import Lock
 from kazoo.security import make_acl, make_digest_acl
 from moves import ROOT, SETTINGS, TIMEOUT, Move, client
@@ -443,6 +444,53 @@ def only_copies_that_were_not_committed_are_ever_moved_away():
     move.write_config()
     assert "in use" in move.run([str(new.data) if word == str(old_files) else word for word in move.words()], code=1)
     assert new.mode() and any((new.data / "version-2").glob("snapshot.*"))
+
+
+@test
+def a_revert_ends_the_sessions_and_never_gives_a_lock_twice():
+    # The new ensemble starts a new epoch, so its clients see zxids that the old server refuses.
+    move = started(old=1, new=3, settings={"maxSessionTimeout": 20000})
+    kazoo = client(move.cell_ports)
+    kazoo.create("/member", ephemeral=True)
+    watcher = Watcher(move)
+    beats = WORK / "beats"
+    lock = ["zk", "--server", move.cell_ports, "--session-timeout", "20s", "lock", "/held", "--", "sh", "-c"]
+    holder = background(*lock, f"echo held; while sleep 0.1; do date +%s.%N >>{beats}; done")
+    assert holder.stdout.readline() == "held\n"
+    move.split("--max-pause", "15s")
+    states = []
+    kazoo.add_listener(states.append)
+    assert kazoo.retry(kazoo.exists, "/member").ephemeralOwner == kazoo.client_id[0]
+    with contextlib.suppress(NoAuthError):
+        client(move.old.address).get_children(ROOT)
+        raise AssertionError("the old copy is open")
+
+    move.amend("--revert")
+    granted = float(move.run([*lock, "date +%s.%N"]).split()[0])
+    assert holder.wait(60) != 0 and float(beats.read_text().split()[-1]) < granted
+    until("a new session", lambda: "LOST" in states and kazoo.connected)
+    assert move.state() == "serving" and not kazoo.exists("/member")
+    watcher.check(move.old.address)
+    # That check has written without a gateway.
+    cleanups.pop()()
+
+    move.kill_new()
+    for server in move.new.servers:
+        shutil.rmtree(server.data / "version-2")
+    writer = Writer(move.cell_ports)
+    move.split("--max-pause", "15s")
+    writer.check(move.new.address)
+    assert "has changed since the move" in move.amend("--revert", code=1)
+
+
+@test
+def a_revert_without_the_new_servers_needs_a_promise():
+    move = started(old=1, new=1, settings={"maxSessionTimeout": 20000})
+    move.split("--max-pause", "15s")
+    move.kill_new()
+    assert "add --new-servers-are-off" in move.amend("--revert", code=1)
+    move.amend("--revert", "--new-servers-are-off")
+    Writer(move.cell_ports).check(move.old.address)
 
 
 @test

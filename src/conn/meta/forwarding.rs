@@ -12,6 +12,8 @@
 //! The first reads are sent together with the first check, so only a first write costs a round trip. The session does
 //! not move with the cell: it ends, with its watches.
 //!
+//! While the new servers fail, the old ones are asked whether the move was reverted.
+//!
 //! Only a cell with `may_move_to` has this wrapper. If a reload removes that key, the wrapper stays for the sake of the
 //! session, but checks nothing.
 
@@ -66,12 +68,14 @@ struct Cell {
 struct Place {
     config: CellConfig,
     conn: ZkConn,
-    /// How many forwarding addresses have led here.
+    /// How often the connection has changed its ensemble.
     forwards: usize,
     /// The value of `forwards` at the last write.
     last_write: LastDestination<usize>,
-    /// The copy that the last forwarding address has named.
-    copy: Option<String>,
+    /// The forwarding addresses that have led here.
+    trail: Vec<Hop>,
+    /// Whether the previous ensemble is being asked about a revert.
+    is_looking_back: bool,
     /// The watch on the missing state node, until it fires.
     watch: Option<Watch>,
     /// Whether a state node was seen, and not its end.
@@ -82,6 +86,14 @@ struct Place {
     checks: u64,
     waiting: VecDeque<Waiting>,
     is_closed: bool,
+}
+
+/// A forwarding address that was followed.
+struct Hop {
+    /// The servers that had it.
+    from: Address,
+    /// The copy that it has named.
+    copy: String,
 }
 
 /// The task that reads the state, and then waits for the watch.
@@ -142,7 +154,8 @@ impl Forwarding {
             config: config.clone(),
             forwards: 0,
             last_write: LastDestination::default(),
-            copy: None,
+            trail: Vec::new(),
+            is_looking_back: false,
             watch: None,
             has_seen_state: false,
             was_checked: false,
@@ -181,7 +194,7 @@ impl AddressHandle {
     /// Returns the configuration with the address to which the cell has moved, if a request has been forwarded.
     pub(super) fn destination(&self) -> Option<CellConfig> {
         let place = self.0.place.lock();
-        (place.forwards > 0).then(|| place.config.clone())
+        (!place.trail.is_empty()).then(|| place.config.clone())
     }
 
     /// Whether a forwarding address has led to the servers of `config`.
@@ -193,14 +206,14 @@ impl AddressHandle {
             }
             _ => false,
         };
-        place.forwards > 0 && is_there
+        !place.trail.is_empty() && is_there
     }
 
     /// Moves the session to other servers of the configured ensemble. Returns `false` if that is not possible.
     pub(super) fn move_to(&self, config: &CellConfig) -> bool {
         let mut place = self.0.place.lock();
         let Address::Zk(hosts) = &config.address else { return false };
-        let has_moved = place.forwards == 0 && place.conn.move_to(hosts.clone());
+        let has_moved = place.trail.is_empty() && place.conn.move_to(hosts.clone());
         if has_moved {
             place.config = config.clone();
         }
@@ -264,6 +277,7 @@ impl Cell {
         Pending::new(async move {
             let reply = reply.await;
             if says_nothing(&reply) {
+                cell.look_back(&mut cell.place.lock());
                 return reply;
             }
             let Some(checked) = cell.vouch(forwards, &request) else { return reply };
@@ -357,7 +371,7 @@ impl Cell {
         found: Result<Found>,
         deadline: Moment,
     ) {
-        let expected = self.place.lock().copy.clone();
+        let expected = self.place.lock().trail.last().map(|hop| hop.copy.clone());
         let failure = match found {
             Ok(Found::Serving(watch)) => {
                 self.if_current(number, |place| self.serve(place, Some(watch)));
@@ -381,6 +395,7 @@ impl Cell {
             Err(err) => Some(err),
         };
         if let Some(err) = &failure {
+            self.look_back(&mut self.place.lock());
             let is_idle = self.if_current(number, |place| self.fail(place, err, deadline));
             if is_idle == Some(true) {
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -446,19 +461,59 @@ impl Cell {
         if place.is_closed {
             return Err(ErrorKind::Closed.into());
         }
-        if place.forwards >= MAX_FORWARDS {
+        if place.trail.len() >= MAX_FORWARDS {
             return Err(not_sent(
                 "its forwarding addresses form a loop; correct its address".into(),
             ));
         }
         let config = split::forwarded(&place.config, to).map_err(not_sent)?;
-        let old = std::mem::replace(&mut place.conn, (self.dial)(&config)?);
-        // Closing continues in the background.
-        drop(old.close());
+        let conn = (self.dial)(&config)?;
         split::warn_of_move(&config);
-        place.config = config;
+        place.trail.push(Hop { from: place.config.address.clone(), copy });
+        Self::switch(place, config.address, conn);
+        Ok(())
+    }
+
+    /// Asks the previous ensemble in the background whether the move was reverted, and returns there if so.
+    fn look_back(self: &Arc<Self>, place: &mut Place) {
+        let Some(hop) = place.trail.last() else { return };
+        if place.is_looking_back || place.is_closed || place.config.may_move_to.is_none() {
+            return;
+        }
+        let previous = CellConfig { address: hop.from.clone(), ..place.config.clone() };
+        let record = self.paths.revert_of(&hop.copy);
+        let Ok(conn) = (self.dial)(&previous) else { return };
+        place.is_looking_back = true;
+        let forwards = place.forwards;
+        let cell = self.clone();
+        // Cannot fail: the session has started that thread.
+        let _ = SESSION_IO.spawn(async move {
+            let found = conn.without_chroot().exists(&record).await;
+            let is_reverted = matches!(found, Ok(Some(_)));
+            if !is_reverted {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            let place = &mut *cell.place.lock();
+            place.is_looking_back = false;
+            if !is_reverted || place.forwards != forwards || place.is_closed {
+                // Closing continues in the background.
+                return drop(conn.close());
+            }
+            place.trail.pop();
+            Self::switch(place, previous.address, conn);
+            place.watch = None;
+            place.has_seen_state = true;
+            let earliest = place.waiting.iter().map(Waiting::deadline).min();
+            cell.start_check(place, earliest.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT)));
+        });
+    }
+
+    /// Replaces the connection by `conn`, which leads to `address`.
+    fn switch(place: &mut Place, address: Address, conn: ZkConn) {
+        // Closing continues in the background.
+        drop(std::mem::replace(&mut place.conn, conn).close());
+        place.config.address = address;
         place.forwards += 1;
-        place.copy = Some(copy);
         place.was_checked = false;
         for waiting in std::mem::take(&mut place.waiting) {
             match waiting {
@@ -471,7 +526,6 @@ impl Cell {
                 close @ Waiting::Close(..) => place.waiting.push_back(close),
             }
         }
-        Ok(())
     }
 
     /// Fails what cannot wait for another check, after one that had `deadline`. Returns whether nothing is left.

@@ -5,6 +5,7 @@
 //!     plan                      ephemeral: a `zk split` is running, and asks the gateways for their sessions
 //!     gateways/…                their answers
 //!     state                     missing while the cell is served here; otherwise a `State`
+//!     reverted/<copy>           the move to that copy was reverted, so clients that have followed it return
 //! ```
 //!
 //! Anyone may be able to write these nodes. So they are read only for a cell with `may_move_to`, and lead only to the
@@ -44,6 +45,8 @@ pub struct SplitPaths {
     pub plan: ZkPath,
     /// The parent of the gateways' answers.
     pub gateways: ZkPath,
+    /// The parent of the records of reverted moves.
+    pub reverted: ZkPath,
 }
 
 impl SplitPaths {
@@ -65,9 +68,18 @@ impl SplitPaths {
             state: directory.child("state"),
             plan: directory.child("plan"),
             gateways: directory.child("gateways"),
+            reverted: directory.child("reverted"),
             directory,
             subtree,
         })
+    }
+
+    /// Returns the node which records that the move to `copy` was reverted.
+    ///
+    /// A missing forwarding address does not show that, because it may have been retired.
+    pub fn revert_of(&self, copy: &str) -> ZkPath {
+        let name: String = copy.chars().filter(char::is_ascii_alphanumeric).collect();
+        self.reverted.child(&format!("copy-{name}"))
     }
 }
 
@@ -80,7 +92,7 @@ pub enum State {
         /// How long the pause may last, in milliseconds.
         limit_ms: u64,
     },
-    /// The cell is on other servers, for good.
+    /// The cell is on other servers.
     Moved {
         /// Their connect string, without a chroot.
         to: String,
@@ -89,6 +101,11 @@ pub enum State {
     },
     /// This is a copy. Only a client that has read `Moved` with the same name may delete this node.
     Arriving {
+        /// The random name of the copy.
+        copy: String,
+    },
+    /// This copy is closed for good, because the move to it was reverted.
+    Reverted {
         /// The random name of the copy.
         copy: String,
     },
@@ -119,6 +136,9 @@ impl State {
             State::Arriving { .. } => {
                 "these servers have a copy from zk split that is not committed; use the old address"
                     .into()
+            }
+            State::Reverted { .. } => {
+                "zk split has reverted the move to these servers; use the old address".into()
             }
         }
     }

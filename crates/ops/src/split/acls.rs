@@ -108,6 +108,32 @@ pub(super) async fn close(
     Ok(closed)
 }
 
+/// Reads the ACLs that [`close`] has saved below `parent`.
+pub(super) async fn load(conn: &dyn Conn, parent: &ZkPath) -> Result<SavedAcls, Error> {
+    let mut saved = SavedAcls::new();
+    for name in conn.children(parent).await?.names.iter().filter(|it| it.starts_with(PREFIX)) {
+        let path = parent.child(name);
+        let damaged =
+            || Error::new("get", &path, ErrorKind::BadData).with_detail("it holds no ACLs");
+        let chunk: Chunk =
+            serde_json::from_slice(&conn.get(&path).await?.data).map_err(|_| damaged())?;
+        for (node, version, position) in chunk.nodes {
+            let entries = chunk.acls.get(position).ok_or_else(damaged)?.iter();
+            let acl =
+                entries.map(|(scheme, id, bits)| Acl::new(Perms::from_bits(*bits), scheme, id));
+            saved.insert(node, SavedAcl { acl: acl.collect(), version });
+        }
+    }
+    Ok(saved)
+}
+
+/// Gives each node of `saved` that is still closed its ACL back. It can be repeated after an interruption.
+pub(super) async fn restore(conn: &dyn Conn, saved: SavedAcls) -> Result<(), Error> {
+    let changes = saved.into_iter().map(|(path, it)| (path, it.acl, it.version.wrapping_add(1)));
+    // The owner may change each closed node. So the others were never closed, or are restored.
+    set_all(conn, changes.collect()).await.map(drop)
+}
+
 fn chunks(saved: &SavedAcls) -> Vec<Chunk> {
     let mut chunks = Vec::new();
     let mut chunk = Chunk::default();

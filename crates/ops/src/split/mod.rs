@@ -9,12 +9,13 @@
 //! | [`rehearse`](Split::rehearse) | starts the new servers on a copy, checks them with the gateways, and empties them | served |
 //! | [`switch`](Split::switch) | pauses the cell, starts the new servers on another copy, and commits | disconnected |
 //!
-//! A [`CommittedMove`] then looks after the old copy.
+//! A [`CommittedMove`] then looks after the old copy, and can revert the move.
 
 mod acls;
 mod new_servers;
 mod old_copy;
 mod protocol;
+mod revert;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -37,6 +38,7 @@ use self::new_servers::{NewServers, Started, askers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{CommittedMove, OldCopy, SplitStatus, connect_for_status};
 pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
+pub use self::revert::RevertBasis;
 use crate::members::words::Asker;
 use crate::model::text::{counted, exact, listed, printable};
 
@@ -780,6 +782,7 @@ impl Split {
         self.plan.count_sessions(&self.copier, self.options.max_pause).await?;
         let checked = self.copier.check_clients(&bypassers, &self.options);
         let checked = checked.and_then(|()| self.copier.check_probes());
+        claim.record_session_timeout(self.plan.longest_timeout.unwrap_or_default()).await?;
         self.copier.catch_up(&claim).await?;
         let began = Instant::now();
         let outcome = match checked {

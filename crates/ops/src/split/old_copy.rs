@@ -6,10 +6,10 @@ use std::time::Duration;
 use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::split::{SplitPaths, State, forwarded, read_state};
 use zkcells::unstable::{dialer, if_exists};
-use zkcells::{CellConfig, Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath};
+use zkcells::{CellConfig, Conn, ConnExt as _, Error, ErrorKind, Multi, Perms, Version, ZkPath};
 
 use super::acls::{self, Saving};
-use super::protocol::{Claim, Question};
+use super::protocol::{Claim, Question, create_if_missing};
 use super::{SplitError, at_servers, paths_of};
 use crate::model::text::printable;
 
@@ -183,7 +183,16 @@ impl CommittedMove {
         let opened = self.open(&*new, to).await;
         // Otherwise the session expires.
         let _ = new.close().await;
-        opened.map(drop)
+        match opened? {
+            Some(State::Reverted { .. }) => Err(SplitError::Refused(format!(
+                "a revert has closed the copy on {to}; finish it with --revert"
+            ))),
+            // A revert that has lost its claim here may be about to close that copy.
+            Some(state @ State::Paused { .. }) => {
+                Err(SplitError::Refused(format!("on {to}, {}; try again later", state.explain())))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the new servers have the cell, and lets them serve it.
@@ -253,6 +262,7 @@ impl CommittedMove {
     pub async fn delete(&self, old: &OldCopy) -> Result<usize, SplitError> {
         let conn = self.claim.conn();
         let state = &self.claim.paths().state;
+        create_if_missing(conn, &self.deletion_record(), self.claim.acl(Perms::READ)).await?;
         let deleted = tree::remove_all(conn, &old.subtree).await?;
         if_exists(tree::remove_all(conn, format!("/zookeeper/quota{}", old.subtree)).await)?;
         for name in conn.children(state).await?.names {
@@ -261,5 +271,20 @@ impl CommittedMove {
             }
         }
         Ok(deleted)
+    }
+
+    /// Returns the node which says that a part of the old copy may be deleted.
+    pub(super) fn deletion_record(&self) -> ZkPath {
+        self.claim.paths().state.child("deleted")
+    }
+
+    /// Returns the transaction that deletes the forwarding address.
+    pub(super) async fn delete_address(&self) -> Result<Multi, Error> {
+        let state = &self.claim.paths().state;
+        let mut steps = Multi::new();
+        for name in self.claim.conn().children(state).await?.names {
+            steps = steps.delete(state.child(&name), Version::Any);
+        }
+        Ok(steps.delete(state, Version::Any))
     }
 }

@@ -150,7 +150,11 @@ pub enum Outcome {
     Unknown(Error),
 }
 
-async fn create_if_missing(conn: &dyn Conn, path: &ZkPath, acl: Vec<Acl>) -> Result<(), Error> {
+pub(super) async fn create_if_missing(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    acl: Vec<Acl>,
+) -> Result<(), Error> {
     // Servers check permissions first, so a create alone cannot tell whether it is needed.
     if !matches!(conn.exists(path).await, Ok(None)) {
         return Ok(());
@@ -309,6 +313,17 @@ impl Claim {
         }
         self.markers.store(stat.version, Ordering::Relaxed);
         Ok(Marker { zxid: stat.mzxid, session: self.session })
+    }
+
+    /// Stores the longest timeout of the cell's sessions, for which a revert must wait.
+    pub(super) async fn record_session_timeout(&self, longest: Duration) -> Result<(), Error> {
+        let millis = longest.as_millis().to_string();
+        self.bound.set(&self.paths.directory, millis, Version::Any).await.map(drop)
+    }
+
+    pub(super) async fn recorded_session_timeout(&self) -> Result<Duration, Error> {
+        let node = self.bound.get(&self.paths.directory).await?;
+        Ok(Duration::from_millis(serde_json::from_slice::<u32>(&node.data).unwrap_or(0).into()))
     }
 
     /// Makes the gateways answer again.

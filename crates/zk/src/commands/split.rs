@@ -13,8 +13,8 @@ use zkcells::unstable::split::State;
 use zkcells::{Address, Bytes, CellConfig, Conn, Error, ErrorKind, Hosts, ZkPath};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{
-    CommittedMove, Plan, ServerCommands, Shell, ShellCommand, Split, SplitError, SplitOptions,
-    SplitStatus, at_servers, check_destination, connect_for_status,
+    CommittedMove, Plan, RevertBasis, ServerCommands, Shell, ShellCommand, Split, SplitError,
+    SplitOptions, SplitStatus, at_servers, check_destination, connect_for_status,
 };
 
 use crate::context::Context;
@@ -63,6 +63,7 @@ Examples:
     --via 'ssh {host} sudo -u zookeeper' \\
     --start 'zkServer.sh start' --stop 'zkServer.sh stop'
   zk split kafka --status
+  zk split kafka --auth digest:split.secret --revert
   zk split kafka --auth digest:split.secret --delete-old --from zk1,zk2,zk3")]
 pub(crate) struct SplitArgs {
     /// The cell
@@ -76,6 +77,12 @@ pub(crate) struct SplitArgs {
     /// Delete the subtree that a move has left on the old servers
     #[arg(long, group = "action")]
     delete_old: bool,
+    /// Roll the move back, unless a client has changed the cell since; the cell's sessions expire
+    #[arg(long, group = "action")]
+    revert: bool,
+    /// Revert without the new servers; you promise that they stay off, and lose any writes there
+    #[arg(long, requires = "revert")]
+    new_servers_are_off: bool,
     /// The old servers, if the configuration already has the new ones
     #[arg(long, value_name = "SERVERS", conflicts_with = "to")]
     from: Option<String>,
@@ -234,6 +241,9 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
         return move_cell(context, args, (conn, config), to).await;
     }
     let moved = CommittedMove::claim(conn, config).await?;
+    if args.revert {
+        return revert(context, args, &moved).await;
+    }
     delete_old(context, args, &moved).await
 }
 
@@ -260,6 +270,9 @@ async fn show_status(
         Some(State::Paused { .. }) => ("paused", format!("{name} is paused on {address}")),
         Some(State::Arriving { .. }) => {
             ("arriving", format!("{address} has a copy of {name} that is not committed"))
+        }
+        Some(State::Reverted { .. }) => {
+            ("reverted", format!("{address} has a closed copy of {name}, whose move was reverted"))
         }
         Some(State::Moved { to, .. }) => {
             let rest = if status.has_subtree {
@@ -521,6 +534,46 @@ fn print_plan(
             .with("notes", &plan.notes)
     })?;
     context.out.flush()
+}
+
+/// Prints `plan`, and asks about it. Returns whether to apply it.
+async fn approve(context: &mut Context, args: &SplitArgs, plan: String) -> Result<bool, Halt> {
+    say(context, event("plan").with("action", &plan), format!("plan: {plan}"))?;
+    if !args.dry_run && !args.yes {
+        prompt::confirm_plan("apply this plan?").await?;
+    }
+    Ok(!args.dry_run)
+}
+
+async fn revert(
+    context: &mut Context,
+    args: &SplitArgs,
+    moved: &CommittedMove,
+) -> Result<(), Halt> {
+    let name = &args.cell;
+    let to = printable(moved.to());
+    let (basis, first) = if args.new_servers_are_off {
+        (RevertBasis::Promise, format!("give up {name} on {to}, with any writes there"))
+    } else {
+        (RevertBasis::Proof, format!("close {name} on {to}, where it is unchanged"))
+    };
+    moved.check_revert(basis).await?;
+    let plan = format!("{first}; let its sessions expire; reopen the old copy");
+    if !approve(context, args, plan).await? {
+        return Ok(());
+    }
+    let advice = format!("{name} may be closed until you repeat this command");
+    let on_wait = |reason: String| print_message(reason);
+    let reverted = explaining_interrupts(advice.clone(), moved.revert(basis, &on_wait)).await;
+    if matches!(reverted, Err(SplitError::Failed(_))) {
+        print_message(advice);
+    }
+    reverted?;
+    say(context, event("reverted"), format!("{name} is back on its old servers"))?;
+    print_message(format!(
+        "next, stop {to} and move their version-2 away; a configuration with that address needs the old one again"
+    ));
+    Ok(())
 }
 
 async fn delete_old(

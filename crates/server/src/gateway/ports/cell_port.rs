@@ -106,7 +106,16 @@ pub(super) async fn serve(
     if has_left(&socket) {
         return;
     }
-    let (link, permit) = match Box::pin(upstream.open(&request, deadline)).await {
+    let mut opened = Box::pin(upstream.open(&request, deadline)).await;
+    if opened.is_err() && Box::pin(upstream.is_from_reverted_move(request.last_zxid_seen)).await {
+        if request.session_id != 0 {
+            socket.put(&ConnectResponse::expired(&request).encode());
+            return Box::pin(socket.close()).await;
+        }
+        request.last_zxid_seen = 0;
+        opened = Box::pin(upstream.open(&request, deadline)).await;
+    }
+    let (link, permit) = match opened {
         Ok(opened) => opened,
         Err(refusal) => {
             let reason = format!("no connection to {}: {}", upstream.name(), refusal.why);

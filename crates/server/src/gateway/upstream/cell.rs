@@ -369,6 +369,15 @@ impl Upstream {
         if is_open { Ok(()) } else { Err(Refusal::new("zk split may have closed the cell")) }
     }
 
+    /// Whether a client has seen `zxid` on the servers of a move that was reverted. These servers refuse it forever.
+    pub(crate) async fn is_from_reverted_move(&self, zxid: i64) -> bool {
+        let Some(fence) = self.fence.as_ref().filter(|_| zxid > 0) else { return false };
+        let exists = Request::Exists { path: fence.paths.reverted.to_string(), watch: false };
+        let replies = self.call(&[Request::Sync { path: "/".into() }, exists], Moment::now()).await;
+        let last = replies.ok().and_then(|mut all| all.pop());
+        last.is_some_and(|it| it.reply.code == ErrorCode::OK && it.reply.zxid < zxid)
+    }
+
     pub(crate) async fn dial(
         &self,
         request: &ConnectRequest,

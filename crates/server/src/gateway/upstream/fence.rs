@@ -5,6 +5,7 @@
 //! | Each link watches the state node, and closes at its event. This alone keeps writes safe. | `relay`, `shared_link` |
 //! | The shared link does not come up while that node exists. It leads to the new servers. | `fence_task::pass` |
 //! | The reply to a handshake has no event before it, so the state is read after it. | `Upstream::open` |
+//! | While the new servers are down or closed, the old ones are asked about a revert. | `fence_task::until_reverted` |
 //! | A running `zk split` learns which sessions go through this gateway. | `fence_task::attend` |
 
 use std::collections::HashMap;
@@ -18,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell};
 use zkcells::unstable::dialer;
 use zkcells::unstable::split::{self, MAX_FORWARDS, SplitPaths};
-use zkcells::{Address, CellConfig, Conn, Hosts, Moment};
+use zkcells::{Address, CellConfig, Conn, Hosts, Moment, ZkPath};
 
 /// How many sessions without a link are remembered while a `zk split` runs.
 const MAX_REMEMBERED: usize = 100_000;
@@ -31,6 +32,8 @@ pub(crate) type Destination = (CellConfig, Arrival);
 
 /// How a forwarding address has led to an ensemble.
 pub(crate) struct Arrival {
+    /// The servers that had the address.
+    from: Address,
     /// The copy that the address has named.
     copy: String,
     forwards: usize,
@@ -206,7 +209,16 @@ impl Fence {
         if forwards > MAX_FORWARDS {
             return Err("its forwarding addresses form a loop; correct its address".into());
         }
-        Ok((split::forwarded(&self.config.lock(), to)?, Arrival { copy, forwards }))
+        let config = self.config();
+        Ok((split::forwarded(&config, to)?, Arrival { from: config.address, copy, forwards }))
+    }
+
+    /// Returns the cell at the servers whose forwarding address has led here, and the node that records a revert there.
+    pub(super) fn way_back(&self) -> Option<(CellConfig, ZkPath)> {
+        let arrival = self.arrival.as_ref()?;
+        let mut config = self.config();
+        config.address = arrival.from.clone();
+        Some((config, self.paths.revert_of(&arrival.copy)))
     }
 }
 

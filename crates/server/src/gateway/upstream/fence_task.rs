@@ -1,6 +1,7 @@
 //! What the task of a shared link does for its [`Fence`]: it reads the state of a split, and answers `zk split`.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,9 +18,9 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
-use super::cell::{Unavailable, Upstream};
+use super::cell::{Origin, Unavailable, Upstream};
 use super::fence::{Destination, Fence};
-use super::link::{Refusal, ServerLink};
+use super::link::{Refusal, ServerLink, handshake};
 use super::probe::{Needs, Probe};
 
 /// How often the state is read during a pause. The cell reopens that much later.
@@ -317,4 +318,32 @@ pub(crate) async fn attend_with_credentials(upstream: &Upstream) {
             _ = plan_changed => {}
         }
     }
+}
+
+/// Waits until the move that has led to `upstream` is reverted. Returns the ensemble from which the cell came.
+pub(crate) async fn until_reverted(upstream: &Upstream) -> Arc<Upstream> {
+    while let Some((config, record)) = upstream.fence.as_ref().and_then(|fence| fence.way_back()) {
+        sleep(SLOW_POLL_INTERVAL).await;
+        if !upstream.is_up()
+            && let Ok(previous) = Upstream::new(config, Origin::Configuration, &upstream.settings)
+            && timeout(DEFAULT_TIMEOUT, has_node(&previous, &record)).await == Ok(Some(true))
+        {
+            return previous;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Whether `upstream`, which has no shared link, has the node `path`; `None` if it is unreachable.
+async fn has_node(upstream: &Upstream, path: &ZkPath) -> Option<bool> {
+    let request = handshake(DEFAULT_TIMEOUT, None);
+    let mut link = upstream.dial(&request, Moment::after(DEFAULT_TIMEOUT)).await.ok()?;
+    let reply = link.call(&Request::Exists { path: path.to_string(), watch: false }).await.ok()?;
+    if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH {
+        let conn = upstream.fence.as_ref()?.authenticated().await?;
+        return Some(conn.exists(path).await.ok()?.is_some());
+    }
+    // Otherwise the session expires.
+    let _ = link.call(&Request::CloseSession {}).await;
+    Some(reply.code == ErrorCode::OK)
 }

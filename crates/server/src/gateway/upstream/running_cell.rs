@@ -8,7 +8,7 @@ use zkcells::unstable::{Primary, dialer};
 use zkcells::{Address, CellConfig, Error, GlobalConn, Moment};
 
 use super::cell::{GatewaySettings, Origin, Upstream};
-use super::link_task;
+use super::{fence_task, link_task};
 
 /// A configured cell. Dropping it disconnects the cell's clients.
 pub(crate) struct RunningCell {
@@ -68,10 +68,20 @@ impl Drop for RunningCell {
 async fn follow_splits(current: Arc<Mutex<Arc<Upstream>>>, settings: Arc<GatewaySettings>) {
     loop {
         let old = current.lock().clone();
-        let Some((config, arrival)) = link_task::run(&old).await else { return };
-        let address = config.address.clone();
-        let Ok(new) = Upstream::new(config, Origin::Forwarded(arrival), &settings) else { return };
-        old.warn(format_args!("the cell has moved to {address}; the configuration is out of date"));
+        let new = tokio::select! {
+            biased;
+            moved = link_task::run(&old) => {
+                let Some((config, arrival)) = moved else { return };
+                let Ok(new) = Upstream::new(config, Origin::Forwarded(arrival), &settings) else { return };
+                let address = &new.config.address;
+                old.warn(format_args!("the cell has moved to {address}; the configuration is out of date"));
+                new
+            }
+            previous = fence_task::until_reverted(&old) => {
+                old.warn(format_args!("the move was reverted; the cell is on {} again", previous.config.address));
+                previous
+            }
+        };
         *current.lock() = new;
         old.shared.retire(Moment::now());
     }

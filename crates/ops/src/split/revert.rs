@@ -1,0 +1,305 @@
+//! Reverts a move whose new copy no client has changed.
+//!
+//! | step | where | if the run is killed here |
+//! |---|---|---|
+//! | pause the cell, and compare both copies | new servers | the pause ends, and the new servers serve the cell |
+//! | commit `Reverted`, as a move commits `Moved` | new servers | the cell is closed until the command is repeated |
+//! | wait until the sessions have expired | both | the same |
+//! | restore the ACLs | old servers | the same |
+//! | replace the forwarding address by a record of the revert | old servers | the old servers serve the cell |
+//!
+//! Sessions do not move back: they stopped being renewed on the old servers at the move. The wait keeps a lock whose
+//! holder has a lease from the new servers from being granted again.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::sleep;
+use zkcells::tree::{self, ScanOptions};
+use zkcells::unstable::split::State;
+use zkcells::{
+    Address, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, Stat, ZkPath,
+};
+
+use super::acls::{self, SavedAcls};
+use super::new_servers::askers_of;
+use super::old_copy::{CommittedMove, has_subtree};
+use super::protocol::{Claim, Outcome, Steps, create_if_missing};
+use super::{Split, SplitError};
+use crate::members::words::{Asker, WordReply};
+use crate::model::text::{exact, printable};
+
+/// How long the new servers may be paused for the comparison.
+const MAX_PAUSE: Duration = Duration::from_secs(300);
+
+/// How much longer than the session timeout an ephemeral node may stay, and how often it is looked for.
+const EXPIRY_SLACK: Duration = Duration::from_secs(120);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How a revert knows that nobody uses the new servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RevertBasis {
+    /// It closes the copy there, and proves that it is unchanged.
+    Proof,
+    /// The operator promises that the new servers are off, and stay off. Any writes there are lost.
+    Promise,
+}
+
+/// The stats of a subtree.
+#[derive(Default)]
+struct Stats {
+    nodes: BTreeMap<ZkPath, Stat>,
+    /// A node that may not be read.
+    unreadable: Option<String>,
+}
+
+impl Stats {
+    async fn read(conn: &dyn Conn, subtree: &ZkPath) -> Result<Stats, Error> {
+        conn.sync("/").await?;
+        let mut stats = Stats::default();
+        let mut entries = tree::scan(conn, subtree, ScanOptions::default());
+        while let Some(entry) = entries.next().await {
+            match entry {
+                Ok(entry) => drop(stats.nodes.insert(entry.path, entry.stat)),
+                Err(err) if err.kind() == ErrorKind::NoAuth => {
+                    stats.unreadable = Some(err.path().into())
+                }
+                Err(err) => return Err(err),
+            }
+        }
+        Ok(stats)
+    }
+
+    fn ephemerals(&self) -> impl Iterator<Item = &ZkPath> {
+        self.nodes.iter().filter(|(_, stat)| stat.is_ephemeral()).map(|(path, _)| path)
+    }
+}
+
+/// Returns a node that a client has changed in one of the copies since the zxid `commit`.
+///
+/// Expiries do not count. The sequence counter of its parent shows a node that was created and deleted again.
+fn first_change<'a>(
+    old: &'a Stats,
+    new: &'a Stats,
+    saved: &SavedAcls,
+    commit: i64,
+) -> Option<&'a ZkPath> {
+    // The old servers have removed a container as soon as the sessions of its children had expired there.
+    let mut transient = HashSet::new();
+    for path in new.ephemerals() {
+        transient.extend(std::iter::successors(Some(path.clone()), ZkPath::parent));
+    }
+    let content = |stat: &Stat| (stat.czxid, stat.mzxid, stat.version, stat.next_sequence());
+    for (path, stat) in &new.nodes {
+        let is_unchanged = match old.nodes.get(path) {
+            Some(before) => {
+                let is_closed =
+                    saved.get(path).is_some_and(|it| it.version.wrapping_add(1) == before.aversion);
+                content(stat) == content(before)
+                    && stat.aversion == before.aversion.wrapping_sub(is_closed.into())
+            }
+            None => stat.mzxid <= commit && transient.contains(path),
+        };
+        if !is_unchanged {
+            return Some(path);
+        }
+    }
+    let mut deleted = old.nodes.iter().filter(|(path, _)| !new.nodes.contains_key(*path));
+    deleted.find(|(_, stat)| !stat.is_ephemeral()).map(|(path, _)| path)
+}
+
+/// Compares both copies while the new servers are paused.
+struct Comparison<'a>(&'a CommittedMove);
+
+impl Steps for Comparison<'_> {
+    async fn prepare(&mut self, claim: &Claim, _: &str) -> Result<(), SplitError> {
+        self.0.check_unchanged(claim.conn()).await?;
+        Ok(claim.mark().await.map(drop)?)
+    }
+}
+
+/// Waits until `subtree` has no ephemeral nodes. `servers` says where it is.
+async fn until_expired(
+    conn: &dyn Conn,
+    subtree: &ZkPath,
+    servers: &str,
+    deadline: Moment,
+) -> Result<(), SplitError> {
+    let ephemerals: Vec<_> = Stats::read(conn, subtree).await?.ephemerals().cloned().collect();
+    for path in ephemerals {
+        while let Some(stat) = conn.exists(&path).await? {
+            if deadline.is_past() {
+                return Err(SplitError::Refused(format!(
+                    "the session {:#x} still owns {} on {servers}, without a gateway; stop its client, and repeat \
+                     the command, because the cell is closed until then",
+                    stat.ephemeral_owner,
+                    printable(path.as_str())
+                )));
+            }
+            sleep(EXPIRY_POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+impl CommittedMove {
+    /// Fails if [`revert`](Self::revert) would be refused now. It changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// As for `revert`.
+    pub async fn check_revert(&self, basis: RevertBasis) -> Result<(), SplitError> {
+        self.check_old_copy().await?;
+        if basis == RevertBasis::Promise {
+            return self.check_off().await;
+        }
+        let new = Split::connect(&self.destination()?)?;
+        let checked = match self.identify(&*new, &self.to).await {
+            Ok(Some(State::Reverted { copy })) if copy == self.copy => Ok(()),
+            Ok(None | Some(State::Arriving { .. })) => self.check_unchanged(&*new).await,
+            Ok(Some(state)) => {
+                Err(SplitError::Refused(format!("on {}, {}", self.to, state.explain())))
+            }
+            Err(SplitError::Failed(err)) if err.is_unavailable() => {
+                Err(SplitError::Refused(format!(
+                    "the new servers cannot prove that the cell is unchanged ({err}); start them, or turn them off for \
+                 good and add --new-servers-are-off, which loses any writes there"
+                )))
+            }
+            Err(err) => Err(err),
+        };
+        // Otherwise the session expires.
+        let _ = new.close().await;
+        checked
+    }
+
+    /// Closes the new copy, waits until the cell's sessions have expired, and reopens the old copy.
+    ///
+    /// `on_wait` gets the reason for that wait.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if the old copy is deleted, if the copies differ, or if servers respond that were promised to be off.
+    /// `Failed` for the errors of requests.
+    ///
+    /// # Cancel safety
+    ///
+    /// After an error or a dropped future, the cell may be closed on both ensembles until this is repeated.
+    pub async fn revert(
+        &self,
+        basis: RevertBasis,
+        on_wait: &(dyn Fn(String) + Sync),
+    ) -> Result<(), SplitError> {
+        self.check_old_copy().await?;
+        if basis == RevertBasis::Promise {
+            self.check_off().await?;
+            self.await_sessions(None, on_wait).await?;
+            self.check_off().await?;
+        } else {
+            let new = Split::connect(&self.destination()?)?;
+            let closed = match self.close_new_copy(new.clone()).await {
+                Ok(()) => self.await_sessions(Some(&*new), on_wait).await,
+                Err(err) => Err(err),
+            };
+            // Otherwise the session expires.
+            let _ = new.close().await;
+            closed?;
+        }
+        let conn = self.claim.conn();
+        let paths = self.claim.paths();
+        acls::restore(conn, acls::load(conn, &paths.state).await?).await?;
+        let acl = self.claim.acl(Perms::READ);
+        create_if_missing(conn, &paths.reverted, acl.clone()).await?;
+        let options = CreateOptions::default().with_acl(acl);
+        let steps = self.delete_address().await?.create(paths.revert_of(&self.copy), "", options);
+        Ok(conn.multi(steps).await.map(drop)?)
+    }
+
+    async fn check_old_copy(&self) -> Result<(), SplitError> {
+        let conn = self.claim.conn();
+        if has_subtree(conn, self.claim.paths()).await?
+            && conn.exists(self.deletion_record()).await?.is_none()
+        {
+            return Ok(());
+        }
+        Err(SplitError::Refused("the old copy was deleted, so the move cannot be reverted".into()))
+    }
+
+    /// Fails if one of the new servers responds.
+    async fn check_off(&self) -> Result<(), SplitError> {
+        let config = self.destination()?;
+        let Address::Zk(hosts) = &config.address else { return Ok(()) };
+        for host in hosts.hosts() {
+            let askers = askers_of(host, &config).await.unwrap_or_default();
+            let replies = join_all(askers.iter().map(Asker::srvr)).await;
+            if replies.iter().any(|reply| matches!(reply, WordReply::Text(_))) {
+                return Err(SplitError::Refused(format!(
+                    "{host} is not off; stop it, or leave --new-servers-are-off out"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the copy at `new` is the same as the old one.
+    async fn check_unchanged(&self, new: &dyn Conn) -> Result<(), SplitError> {
+        let conn = self.claim.conn();
+        let paths = self.claim.paths();
+        let (old, new, saved) = tokio::try_join!(
+            Stats::read(conn, &paths.subtree),
+            Stats::read(new, &paths.subtree),
+            acls::load(conn, &paths.state)
+        )?;
+        if let Some(path) = new.unreadable.as_ref().or(old.unreadable.as_ref()) {
+            return Err(SplitError::Refused(format!(
+                "{} may not be read, so it cannot be proved unchanged; add the clients' credentials before the last --auth",
+                printable(path)
+            )));
+        }
+        match first_change(&old, &new, &saved, self.commit) {
+            None => Ok(()),
+            Some(path) => Err(SplitError::Refused(format!(
+                "{} has changed since the move, so the cell stays on {}; if that is a container or a TTL node that \
+                 has expired, try again in a minute",
+                printable(path.as_str()),
+                self.to
+            ))),
+        }
+    }
+
+    /// Closes the copy at `new` for good, if it is unchanged.
+    async fn close_new_copy(&self, new: Arc<dyn Conn>) -> Result<(), SplitError> {
+        let reverted = State::Reverted { copy: self.copy.clone() };
+        if self.open(&*new, &self.to).await?.as_ref() == Some(&reverted) {
+            return Ok(());
+        }
+        let claim =
+            Claim::take(new, &self.destination()?, &self.config.address.to_string()).await?;
+        match claim.switch_to(&reverted, &self.copy, MAX_PAUSE, &mut Comparison(self)).await {
+            Outcome::Moved => Ok(()),
+            Outcome::Reopened(why) => Err(why),
+            Outcome::Unknown(err) => Err(SplitError::Refused(format!(
+                "it is unknown whether the new copy is closed ({err}); repeat this command"
+            ))),
+        }
+    }
+
+    /// Waits until no client can hold a lock from the closed copy at `new`, or from the time before the move.
+    async fn await_sessions(
+        &self,
+        new: Option<&dyn Conn>,
+        on_wait: &(dyn Fn(String) + Sync),
+    ) -> Result<(), SplitError> {
+        let timeout = self.claim.recorded_session_timeout().await?;
+        on_wait(format!("waiting about {} for the cell's sessions to expire", exact(timeout)));
+        sleep(timeout).await;
+        let deadline = Moment::after(timeout + EXPIRY_SLACK);
+        let subtree = &self.claim.paths().subtree;
+        if let Some(new) = new {
+            until_expired(new, subtree, "the new servers", deadline).await?;
+        }
+        until_expired(self.claim.conn(), subtree, "the old servers", deadline).await
+    }
+}
