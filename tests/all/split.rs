@@ -779,3 +779,30 @@ async fn a_revert_reopens_the_old_copy_only_after_the_locks_have_expired() {
     moved.succeed("--revert");
     on_old.create("/app/lock", "", Mode::Ephemeral).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_owner_changes_or_retires_a_forwarding_address() {
+    let moved = Moved::start().await;
+    let Pair { on_old, new, .. } = &moved.pair;
+    let empty = serve(Server::memory()).await;
+    assert_refused(
+        moved.run(&format!("--forward-to {}", empty.address())),
+        "does not have the copy",
+    );
+    let third = serve(Server::builder(new.ensemble().copy_with_sessions())).await;
+    new.stop().await;
+    moved.succeed(&format!("--forward-to {}", third.address()));
+    let cells = moved
+        .pair
+        .cells(moved.pair.old.connect_string(), json!({"may_move_to": third.connect_string()}));
+    assert_eq!(MetaConn::new(cells).get("/zk/nyc/motd").await.unwrap().data, "hello");
+
+    assert_refused(moved.run("--retire"), "the old copy still exists");
+    tree::remove_all(&moved.pair.old.ensemble().connect_as_superuser(), "/app").await.unwrap();
+    let secret = moved.workdir.dir.join("split.secret");
+    std::fs::write(&secret, "stranger:secret").unwrap();
+    assert_refused(moved.run("--retire"), "this identity may not write");
+    std::fs::write(&secret, "split:secret").unwrap();
+    moved.succeed("--retire");
+    assert!(on_old.exists(STATE).await.unwrap().is_none());
+}

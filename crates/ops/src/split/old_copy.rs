@@ -6,7 +6,9 @@ use std::time::Duration;
 use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::split::{SplitPaths, State, forwarded, read_state};
 use zkcells::unstable::{dialer, if_exists};
-use zkcells::{CellConfig, Conn, ConnExt as _, Error, ErrorKind, Multi, Perms, Version, ZkPath};
+use zkcells::{
+    CellConfig, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Version, ZkPath,
+};
 
 use super::acls::{self, Saving};
 use super::protocol::{Claim, Question, create_if_missing};
@@ -271,6 +273,50 @@ impl CommittedMove {
             }
         }
         Ok(deleted)
+    }
+
+    /// Fails unless the servers `to` have the cell, so that the forwarding address may name them.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if they lack it. `Failed` for the errors of requests.
+    pub async fn check_forwarding(&self, to: &Hosts) -> Result<(), SplitError> {
+        self.open_at(&to.without_chroot().to_string()).await
+    }
+
+    /// Changes the forwarding address to `to`, as after a second move.
+    ///
+    /// # Errors
+    ///
+    /// As for [`check_forwarding`](Self::check_forwarding).
+    pub async fn forward_to(&self, to: &Hosts) -> Result<(), SplitError> {
+        self.check_forwarding(to).await?;
+        let state = State::Moved { to: to.without_chroot().to_string(), copy: self.copy.clone() };
+        self.claim.conn().set(&self.claim.paths().state, state.to_json(), Version::Any).await?;
+        Ok(())
+    }
+
+    /// Fails while the old copy exists, which clients would take for the cell without the forwarding address.
+    ///
+    /// # Errors
+    ///
+    /// `Refused`, and `Failed` for the errors of reads.
+    pub async fn check_retirement(&self) -> Result<(), SplitError> {
+        if has_subtree(self.claim.conn(), self.claim.paths()).await? {
+            let why = "the old copy still exists, and would be served again; run --delete-old first, or use --revert";
+            return Err(SplitError::Refused(why.into()));
+        }
+        Ok(())
+    }
+
+    /// Deletes the forwarding address, so that another cell can use the path.
+    ///
+    /// # Errors
+    ///
+    /// As for [`check_retirement`](Self::check_retirement).
+    pub async fn retire(&self) -> Result<(), SplitError> {
+        self.check_retirement().await?;
+        Ok(self.claim.conn().multi(self.delete_address().await?).await.map(drop)?)
     }
 
     /// Returns the node which says that a part of the old copy may be deleted.

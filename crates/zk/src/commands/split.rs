@@ -83,6 +83,12 @@ pub(crate) struct SplitArgs {
     /// Revert without the new servers; you promise that they stay off, and lose any writes there
     #[arg(long, requires = "revert")]
     new_servers_are_off: bool,
+    /// Change the forwarding address to these servers, which must have the cell
+    #[arg(long, value_name = "SERVERS", group = "action")]
+    forward_to: Option<Hosts>,
+    /// Delete the forwarding address, after --delete-old
+    #[arg(long, group = "action")]
+    retire: bool,
     /// The old servers, if the configuration already has the new ones
     #[arg(long, value_name = "SERVERS", conflicts_with = "to")]
     from: Option<String>,
@@ -241,10 +247,12 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
         return move_cell(context, args, (conn, config), to).await;
     }
     let moved = CommittedMove::claim(conn, config).await?;
-    if args.revert {
-        return revert(context, args, &moved).await;
+    match &args.forward_to {
+        Some(to) => forward(context, args, &moved, to).await,
+        None if args.revert => revert(context, args, &moved).await,
+        None if args.retire => retire(context, args, &moved).await,
+        None => delete_old(context, args, &moved).await,
     }
-    delete_old(context, args, &moved).await
 }
 
 /// Prints one step, as text or as JSON.
@@ -573,6 +581,40 @@ async fn revert(
     print_message(format!(
         "next, stop {to} and move their version-2 away; a configuration with that address needs the old one again"
     ));
+    Ok(())
+}
+
+async fn forward(
+    context: &mut Context,
+    args: &SplitArgs,
+    moved: &CommittedMove,
+    to: &Hosts,
+) -> Result<(), Halt> {
+    moved.check_forwarding(to).await?;
+    let plan = format!("forward {} to {to} instead of {}", args.cell, printable(moved.to()));
+    if approve(context, args, plan).await? {
+        moved.forward_to(to).await?;
+        let item = event("forwarded").with("to", to.to_string());
+        say(context, item, format!("the forwarding address is now {to}"))?;
+    }
+    Ok(())
+}
+
+async fn retire(
+    context: &mut Context,
+    args: &SplitArgs,
+    moved: &CommittedMove,
+) -> Result<(), Halt> {
+    moved.check_retirement().await?;
+    let plan = format!(
+        "delete the forwarding address to {}; a configuration with the old servers will no longer find {}",
+        printable(moved.to()),
+        args.cell
+    );
+    if approve(context, args, plan).await? {
+        moved.retire().await?;
+        say(context, event("retired"), "the forwarding address is deleted".into())?;
+    }
     Ok(())
 }
 
