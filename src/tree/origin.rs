@@ -9,6 +9,7 @@ use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use super::diff::{Scope, Source};
+use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
@@ -31,6 +32,8 @@ pub struct Origin {
     pub places: Vec<Place>,
     /// The paths that are the top of a whole ensemble, and not of a chroot.
     pub ensembles: Vec<ZkPath>,
+    /// The nodes with the forwarding addresses that `zk split` has left on those ensembles, parents first.
+    pub forwarding: Vec<Entry>,
 }
 
 /// The servers of one subtree of an [`Origin`].
@@ -69,7 +72,7 @@ pub fn looks_virtual(stat: &Stat) -> bool {
 }
 
 /// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
-pub fn is_above_cells(entry: &super::Entry) -> bool {
+pub fn is_above_cells(entry: &Entry) -> bool {
     (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
 }
 

@@ -806,3 +806,22 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
     moved.succeed("--retire");
     assert!(on_old.exists(STATE).await.unwrap().is_none());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_that_are_restored_from_a_backup_keep_the_forwarding_address() {
+    let moved = Moved::start().await;
+    let address = moved.pair.on_old.get(STATE).await.unwrap().data;
+    let whole = format!("zk://{}/", moved.pair.old.address());
+    let run = |words: &[&str]| {
+        let outcome = tokio::task::block_in_place(|| moved.workdir.run(words));
+        assert_eq!(outcome.0, Some(0), "{outcome:?}");
+        outcome.1
+    };
+    run(&["backup", &whole, "-o", "live.zst"]);
+    run(&["restore", "live.zst", "--data-dir", "first"]);
+    run(&["--offline", "first", "backup", "/", "-o", "offline.zst"]);
+    run(&["restore", "offline.zst", "--data-dir", "second"]);
+    for directory in ["first", "second"] {
+        assert_eq!(run(&["--offline", directory, "cat", STATE]), address);
+    }
+}

@@ -494,6 +494,21 @@ def a_revert_without_the_new_servers_needs_a_promise():
 
 
 @test
+def a_restored_old_ensemble_still_sends_gateways_to_the_new_servers():
+    move = started(old=1, new=1)
+    move.split()
+    old = move.old.servers[0]
+    move.run(["zk", "--server", old.address, "backup", "/", "-o", str(old.directory / "backup")])
+    move.run(["zk", "restore", str(old.directory / "backup"), "--data-dir", str(old.directory / "restored")])
+    old.kill()
+    shutil.rmtree(old.data / "version-2")
+    shutil.move(old.directory / "restored/version-2", old.data)
+    move.old.start()
+    move.start_gateways()
+    Writer(move.cell_ports).check(move.new.address)
+
+
+@test
 def the_old_subtree_stays_if_the_new_servers_have_lost_the_cell():
     move = started(old=1, new=1)
     move.split()

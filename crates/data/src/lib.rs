@@ -4,6 +4,7 @@
 
 pub mod archive;
 pub mod decode;
+mod forwarding;
 pub mod inspect;
 pub mod offline;
 mod snapshot_file;

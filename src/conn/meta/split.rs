@@ -74,6 +74,11 @@ impl SplitPaths {
         })
     }
 
+    /// Returns the subtree whose [`directory`](Self::directory) has the name `name`.
+    pub fn subtree_named(name: &str) -> Option<ZkPath> {
+        ZkPath::new(format!("/{}", name.replace("%2F", "/").replace("%25", "%"))).ok()
+    }
+
     /// Returns the node which records that the move to `copy` was reverted.
     ///
     /// A missing forwarding address does not show that, because it may have been retired.

@@ -11,7 +11,7 @@ use std::{fmt, io};
 use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
-use zkcells::tree::{Consistency, Entries, Origin, Place, ScanOptions, Scope, Source};
+use zkcells::tree::{Consistency, Entries, Entry, Origin, Place, ScanOptions, Scope, Source, scan};
 use zkcells::unstable::tree::{
     CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
     check_root_identity, depth_first, is_large, looks_virtual, root_identity, some_of,
@@ -23,6 +23,7 @@ use super::base::scan_with_base;
 use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
+use crate::forwarding::Forwarding;
 
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;
@@ -166,6 +167,22 @@ async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bo
         let (czxid, _) = now;
         now == *before || (czxid != 0 && czxid == before.0)
     }))
+}
+
+/// Returns the subtrees of `root` that a cut leaves out, and the forwarding addresses among them.
+async fn left_out(conn: &dyn Conn, root: &ZkPath) -> Result<(Reserved, Vec<Entry>), Error> {
+    let mut reserved = Reserved::at(conn, root).await?;
+    if reserved.ensembles.is_empty() {
+        return Ok((reserved, Vec::new()));
+    }
+    let forwarding = Forwarding::read(root, |path, options| scan(conn, path, options)).await?;
+    for subtree in forwarding.subtrees {
+        // A closed copy would make every backup partial. An open one stays, because the address may be forged.
+        if conn.children(&subtree).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
+            reserved.subtrees.push(subtree);
+        }
+    }
+    Ok((reserved, forwarding.nodes))
 }
 
 /// Whether the other roots are still read after this error of one root.
@@ -331,14 +348,15 @@ impl<'a> Cut<'a> {
             self.exclude(Reserved::at(conn, &ZkPath::root()).await?);
         }
         let probes = roots.iter().map(|root| {
-            try_join3(conn.session(root), Reserved::at(conn, root), list.check_root(conn, root))
+            try_join3(conn.session(root), left_out(conn, root), list.check_root(conn, root))
         });
         let probes = join_all(probes).await;
         let mut cells = BTreeMap::<_, Vec<ZkPath>>::new();
         for (root, probe) in roots.into_iter().zip(probes) {
             match probe {
-                Ok((session, reserved, ())) => {
+                Ok((session, (reserved, forwarding), ())) => {
                     self.exclude(reserved);
+                    self.origin.forwarding.extend(forwarding);
                     cells.entry(list.history_of(&root, &session)).or_default().push(root);
                 }
                 Err(err) if makes_partial(&err) => {

@@ -130,6 +130,16 @@ pub async fn write_snapshot(
         }
         report(Ok(&entry));
     }
+    for entry in source.origin().forwarding {
+        // They count only at the top of an ensemble.
+        let path = rebase.apply(&entry.path);
+        if let Some(path) = path.filter(|path| path.components().next() == Some("zkcells")) {
+            let Stat { czxid, mzxid, pzxid, .. } = entry.stat;
+            writer.written.zxid = writer.written.zxid.max(czxid).max(mzxid).max(pzxid);
+            let stat = Stat { cversion: entry.stat.next_sequence().cast_signed(), ..entry.stat };
+            writer.write(path, &entry.data, &entry.acl, stat)?;
+        }
+    }
     writer.finish()
 }
 

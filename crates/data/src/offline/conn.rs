@@ -2,13 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use futures::stream;
+use futures::{FutureExt as _, stream};
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
 use super::store::{NodeId, UNREADABLE};
+use crate::forwarding::Forwarding;
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
@@ -151,7 +152,14 @@ impl Source for OfflineConn {
     }
 
     fn origin(&self) -> Origin {
-        self.0.origin.clone()
+        let mut origin = self.0.origin.clone();
+        if origin.forwarding.is_empty() && origin.ensembles.contains(&ZkPath::root()) {
+            let scan = |path, options| self.entries(vec![path], options);
+            // A tree in memory is always ready, and fails only for nodes that are missing or unreadable.
+            let found = Forwarding::read(&ZkPath::root(), scan).now_or_never().and_then(Result::ok);
+            origin.forwarding = found.unwrap_or_default().nodes;
+        }
+        origin
     }
 
     fn has_stats(&self) -> bool {
