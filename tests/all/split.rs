@@ -825,3 +825,30 @@ async fn servers_that_are_restored_from_a_backup_keep_the_forwarding_address() {
         assert_eq!(run(&["--offline", directory, "cat", STATE]), address);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_doctor_reports_a_paused_closed_or_moved_cell() {
+    let pair = Pair::start().await;
+    let mut cell = json!({"addrs": pair.old.connect_string(), "root": "/app"});
+    let fixed = workdir_for(cell.clone());
+    cell["may_move_to"] = pair.new.connect_string().into();
+    let movable = workdir_for(cell);
+    let expect = |workdir: &Workdir, expected_code, evidence: &str| {
+        let (code, stdout, stderr) =
+            tokio::task::block_in_place(|| workdir.run(&["doctor", "--only", "split"]));
+        assert!(
+            code == Some(expected_code) && stdout.contains(evidence),
+            "{code:?}\n{stdout}{stderr}"
+        );
+    };
+    expect(&movable, 0, "");
+    pair.pause().await;
+    expect(&movable, 3, "has paused the cell");
+    pair.on_old.set(STATE, "no state", Version::Any).await.unwrap();
+    expect(&movable, 1, "the cell is closed");
+    expect(&fixed, 0, "");
+    pair.commit().await;
+    pair.on_new.delete(STATE, Version::Any).await.unwrap();
+    expect(&movable, 3, "the cell has moved from");
+    expect(&fixed, 1, "still leads to the old copy");
+}

@@ -7,6 +7,7 @@ mod nodes;
 mod orphans;
 mod pace;
 mod quotas;
+mod split;
 #[cfg(test)]
 mod tests;
 
@@ -108,6 +109,9 @@ async fn check_group(
     for (index, target) in group {
         exam.report = common.clone().about(target);
         exam.check_limits(target);
+        if let Some(finding) = split::check_address(target) {
+            exam.report.add(finding, options);
+        }
         if let Err(reason) = exam.check_nodes(target, &mut pace).await {
             for checks in [&NEED_NODES[..], &NEED_QUOTAS] {
                 exam.report.leave_unchecked(checks, &reason, options);
@@ -331,6 +335,15 @@ impl<'a> Exam<'a> {
             target.connect(self.options.read_timeout)
         };
         let (conn, root) = connected.map_err(|err| err.to_string())?;
+        if self.surveyed.survey.has_splits && self.options.wants(Check::Split) {
+            match split::check_state(&*conn, target).await {
+                Ok(Some(finding)) => self.report.add(finding, self.options),
+                Ok(None) => {}
+                Err(err) => {
+                    self.report.leave_unchecked(&[Check::Split], &err.to_string(), self.options)
+                }
+            }
+        }
         let checked = self.check_tree(&*conn, root, target, pace).await;
         // A session that cannot be closed expires.
         let _ = conn.close().await;

@@ -18,6 +18,8 @@ pub struct Target {
     /// The path that stands for the root of the cell in findings and in `subtrees`.
     pub(crate) top: ZkPath,
     pub(crate) subtrees: Vec<ZkPath>,
+    /// The configured address, if a forwarding address has led away from it.
+    pub(crate) moved_from: Option<Address>,
 }
 
 impl Target {
@@ -28,7 +30,13 @@ impl Target {
             let mut config = cell.clone();
             config.address = address.clone();
             config.replica = ensemble.map_or(0, |number| number - 1);
-            Target { config, ensemble, top: top.clone(), subtrees: vec![top.clone()] }
+            Target {
+                config,
+                ensemble,
+                top: top.clone(),
+                subtrees: vec![top.clone()],
+                moved_from: None,
+            }
         };
         match &cell.address {
             Address::Replicated(replicas) => replicas
@@ -74,7 +82,9 @@ impl Target {
         if self.ensemble.is_some() {
             return Ok(self.clone());
         }
-        Ok(Target { config: dialer::locate(self.config.clone(), wait).await?, ..self.clone() })
+        let config = dialer::locate(self.config.clone(), wait).await?;
+        let moved_from = Some(self.config.address.clone()).filter(|old| *old != config.address);
+        Ok(Target { config, moved_from, ..self.clone() })
     }
 
     /// Returns the servers; `None` for a cell in memory.
