@@ -70,6 +70,8 @@ pub struct SubtreeCopy {
     pub nodes: usize,
     /// The TTL node that expires last, if there is any.
     pub ttl_node: Option<CopiedNode>,
+    /// The number of all nodes in the file.
+    pub total: u64,
     /// The ephemeral nodes.
     pub ephemerals: Vec<CopiedNode>,
 }
@@ -344,6 +346,7 @@ impl LiveTree {
             zxid: self.zxid,
             bytes: Vec::new(),
             nodes: 0,
+            total: 0,
             ttl_node: None,
             ephemerals: Vec::new(),
         };
@@ -373,6 +376,7 @@ impl LiveTree {
                 if meta.session().is_some() {
                     copy.ephemerals.push(self.describe(id, path));
                 }
+                copy.total += 1;
                 copy.nodes += usize::from(id == top || path.starts_with(&prefix));
                 let acl =
                     self.store.acl(id).ok_or_else(|| io::Error::other("a node has no ACL"))?;
@@ -385,6 +389,7 @@ impl LiveTree {
             let zxid = self.zxid;
             let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ..Stat::default() };
             parts.add_node(new_path.as_str(), new_data, &read_only, &stat)?;
+            copy.total += 2;
             parts.join(&self.sessions, &mut copy.bytes)
         };
         write().map_err(|err| file_error(&self.directory, err))?;

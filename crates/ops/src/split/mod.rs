@@ -516,12 +516,18 @@ impl Copier {
         paths: &SplitPaths,
         name: &str,
     ) -> Result<Started, SplitError> {
-        let SubtreeCopy { zxid, bytes, ttl_node, ephemerals, .. } = self.copy(paths, name).await?;
+        let SubtreeCopy { zxid, bytes, ttl_node, total, mut ephemerals, .. } =
+            self.copy(paths, name).await?;
         self.servers.fill(zxid, bytes.into()).await?;
         let started = Instant::now();
-        self.servers.start(zxid, &self.awaited).await?;
+        let counts = self.servers.start(zxid, &self.awaited).await?;
         self.start = started.elapsed();
         self.take_awaited();
+        // Reading each ephemeral node would lengthen the pause, and is needed only if a node is missing. Servers count
+        // the root twice.
+        if counts.iter().all(|count| *count == Some(total + 1)) {
+            ephemerals.clear();
+        }
         self.servers.verify(paths, name, ttl_node.as_ref(), ephemerals).await
     }
 

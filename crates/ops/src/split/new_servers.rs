@@ -119,7 +119,7 @@ pub(super) struct NewServers {
 /// New servers that serve the copy.
 pub(super) struct Started {
     pub(super) session: ServerSession,
-    /// The ephemeral nodes of the copy.
+    /// The ephemeral nodes of the copy that may be missing.
     ephemerals: Vec<CopiedNode>,
     /// A server that has deleted the TTL nodes.
     without_ttl: Option<String>,
@@ -396,13 +396,13 @@ impl NewServer {
         Ok(())
     }
 
-    /// Waits until the server serves clients. `state` tells why it does not yet.
-    async fn until_serving(&self, state: &std::sync::Mutex<String>) {
+    /// Waits until the server serves clients, and returns its node count. `state` tells why it does not yet.
+    async fn until_serving(&self, state: &std::sync::Mutex<String>) -> Option<u64> {
         loop {
             let mut why = None;
             for asker in &self.askers {
                 why = match asker.srvr().await {
-                    WordReply::Text(text) if !SrvrReply::parse(&text).is_not_serving => return,
+                    WordReply::Text(text) if !SrvrReply::parse(&text).is_not_serving => return SrvrReply::parse(&text).nodes,
                     WordReply::Text(_) => {
                         Some("it runs, but does not serve yet; its log says whether it is still starting, or has no quorum".into())
                     }
@@ -554,21 +554,22 @@ impl NewServers {
     }
 
     /// Starts the servers on the snapshot of `zxid`, and waits until all serve. Meanwhile, `state` says what is missing.
+    ///
+    /// Returns the node count of each.
     pub(super) async fn start(
         &self,
         zxid: i64,
         state: &std::sync::Mutex<String>,
-    ) -> Result<(), SplitError> {
+    ) -> Result<Vec<Option<u64>>, SplitError> {
         let start = async |server: &NewServer| {
             server.start(zxid).await?;
-            server.until_serving(state).await;
-            Ok::<_, SplitError>(())
+            Ok::<_, SplitError>(server.until_serving(state).await)
         };
         if let Ok(mut state) = state.lock() {
             *state = "the command that starts a server has not exited; it must start it in the background".into();
         }
         let all: Vec<_> = self.servers.iter().map(start).collect();
-        try_join_all(all).await.map(drop)
+        try_join_all(all).await
     }
 
     /// Fails unless each server writes its transaction log where the operator has said.
