@@ -149,8 +149,8 @@ impl Session {
         }))
     }
 
-    /// Whether a node keeps its `czxid` for as long as it exists. The promotion of a replicated cell changes it, and the
-    /// read port of a gateway does not show which of its cells are replicated.
+    /// Whether a node keeps its `czxid`. False on a replicated cell, because a promotion changes czxids. Also false on
+    /// a read port, which does not show whether a cell is replicated.
     pub(crate) fn has_stable_czxids(&self) -> bool {
         self.epoch() == 0 && !zkcells_wire::rules::is_gateway_session(self.id())
     }

@@ -11,8 +11,8 @@
 //! stays closed after its owner dies, unless its node is ephemeral.
 //!
 //! A waiter remembers the node's czxid. If the node is gone or has a different czxid, the barrier has been open
-//! in between, so the waiter need not observe that moment. The promotion of a replicated cell changes each czxid, so there,
-//! and through a gateway, the id in the node's data must differ, too.
+//! in between, so the waiter need not observe that moment. On a replicated cell or a read port, the id of the `set` must also
+//! differ, because a promotion changes czxids.
 //!
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this barrier,
 //! because only the existence of the node matters. Their waiters can miss a brief opening.
@@ -266,7 +266,8 @@ impl Barrier {
     /// set a timeout.
     ///
     /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed. The
-    /// wait continues after lost connections and in new sessions.
+    /// wait continues after lost connections and in new sessions. On a replicated cell or a gateway's read port, it can
+    /// miss a brief opening of a barrier that another library has closed.
     ///
     /// # Errors
     ///
@@ -299,7 +300,9 @@ impl Barrier {
                 if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
                     let is_stable = session.has_stable_czxids();
                     let id = if is_stable { None } else { self.read_id(path).await? };
-                    if closed.as_ref().is_some_and(|(_, old)| is_stable || *old != id) {
+                    let is_other =
+                        |old: &Option<String>| old.is_some() && id.is_some() && *old != id;
+                    if closed.as_ref().is_some_and(|(_, old)| is_stable || is_other(old)) {
                         return Ok(true);
                     }
                     closed = Some((stat.czxid, id));

@@ -257,18 +257,23 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
     }
 }
 
-/// On a replicated cell, makes the checks of a lease for a turn that has none, and waits until replicas have its record.
+/// On a replicated cell, waits for the grace period, a term check and the replication of the record.
 async fn confirm_turn(waiter: &Waiter, dir: &ZkPath) -> Result<()> {
     if waiter.session.epoch() == 0 {
         return Ok(());
+    }
+    if waiter.limit.may_wait {
+        waiter.limit.set_wait_reason("the replicated cell has not confirmed the turn");
     }
     for ack in [Ack::CurrentPrimary, Ack::EarlierWrites] {
         while let Err(err) = waiter.conn.clone().with_ack(ack).sync(dir).await {
             if !waiter.limit.may_wait {
                 return Err(err);
             }
-            waiter.limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
-            waiter.pause_after(err).await?;
+            match err.kind() {
+                ErrorKind::NotReplicated => waiter.pause(LONG_PAUSE).await?,
+                _ => waiter.pause_after(err).await?,
+            }
         }
     }
     Ok(())
@@ -286,7 +291,11 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
         return Ok(LockPosition::Missing);
     }
     let record = GrantRecord::from_json(&node.data).filter(|record| !record.released);
-    if record.as_ref().is_some_and(|record| record.belongs_to(waiter)) {
+    if let Some(record) = record.as_ref().filter(|record| record.belongs_to(waiter)) {
+        if record.czxid != waiter.stat.czxid {
+            // The record is from before a promotion, and may be about an earlier node with this name. A write decides.
+            return Ok(LockPosition::First(node));
+        }
         // An earlier wait got the grant, or its reply was lost.
         return Ok(LockPosition::Granted(node));
     }

@@ -59,6 +59,6 @@ impl GrantRecord {
     ///
     /// A promotion deletes ephemeral nodes, and gives persistent ones another czxid.
     pub(crate) fn is_for(&self, stat: &Stat, session: &Session) -> bool {
-        if self.epoch == session.epoch() { self.czxid == stat.czxid } else { !stat.is_ephemeral() }
+        self.czxid == stat.czxid || (self.epoch != session.epoch() && !stat.is_ephemeral())
     }
 }

@@ -197,7 +197,7 @@ async fn an_old_primary_that_returns_serves_no_client() {
 async fn a_waiter_on_the_read_port_does_not_pass_a_barrier_at_a_promotion() {
     let Replicated { servers, admin, read_port, gateway: _gateway } = Replicated::start().await;
     // The ensembles get different zxids.
-    for _ in 0..10 {
+    for _ in 0..1000 {
         servers[1].2.delete("/none", Version::Any).await.unwrap_err();
     }
     let admin = Arc::new(admin);

@@ -173,3 +173,14 @@ async fn promotions_leave_one_directory_of_holders_on_an_ensemble() {
     let names = client.direct(0).children("/zkcells/global").await.unwrap().names;
     assert_eq!(names.iter().filter(|name| name.starts_with("holders-")).count(), 1, "{names:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_without_a_lease_waits_for_the_grace_period_too() {
+    let held = Held::new(Arc::new(TheLock)).await;
+    let conn = &held.operator.conn;
+    tree::create_all(conn, "/queue/me", "", Mode::Persistent).await.unwrap();
+    held.cut(0..3);
+    conn.promote(Promotion::default()).await.unwrap();
+    zkcells::recipes::QueueLock::new(conn.clone(), "/queue/me").turn().await.unwrap();
+    assert!(!held.guard.is_valid());
+}

@@ -89,3 +89,19 @@ async fn a_persistent_node_keeps_its_turn() {
     assert_fails(late.turn().within(MINUTE).await, ErrorKind::Timeout, "z is ahead");
     holder.turn().within(MINUTE).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_the_name_of_an_earlier_holder_gets_a_new_turn() {
+    let client = aged_cell().await;
+    let mut tokens = Vec::new();
+    for round in 0..3 {
+        tree::create_all(&client.conn, "/app/z", "", Mode::Persistent).await.unwrap();
+        tokens.push(QueueLock::new(client.conn.clone(), "/app/z").turn().await.unwrap());
+        client.conn.delete("/app/z", Version::Any).await.unwrap();
+        if round == 0 {
+            promote(&client).await;
+            sleep(MINUTE).await;
+        }
+    }
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
