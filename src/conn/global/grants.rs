@@ -21,7 +21,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join_all, join3, try_join};
+use futures::future::{join_all, join3};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -105,11 +105,11 @@ impl ReplicatedCell {
         // Keeps the renewals going until the lease does that.
         let _waiting = self.grants.waiting.subscribe();
         self.grants.wanted.notify_one();
-        let checked = self.check_term(route, Purpose::Grant, deadline);
-        let both = try_join(checked, self.fresh_limit(route, deadline));
-        self.unless_replaced(route, both).await?;
-        // The limit may have expired during a slow check.
-        let limit = self.unless_replaced(route, self.fresh_limit(route, deadline)).await?;
+        let checked = async {
+            self.check_term(route, Purpose::Grant, deadline).await?;
+            self.fresh_limit(route, deadline).await
+        };
+        let limit = self.unless_replaced(route, checked).await?;
         Ok(match reply {
             Reply::Lease(lease) => Reply::Lease(lease.within(limit)),
             other => other,
@@ -149,7 +149,7 @@ impl ReplicatedCell {
                 "the ensembles have not confirmed the primary in time".into()
             }
             None => format!(
-                "no lock is granted for up to {} after a promotion; if this lasts, run `zk global init {}`",
+                "no lock is granted for up to {} after a promotion; if this lasts, run `zk global follow {}`",
                 humantime::format_duration(route.identity.grace),
                 self.name()
             ),
@@ -162,7 +162,7 @@ impl ReplicatedCell {
 impl ReplicatedCell {
     /// Ends the grace period of each term, and renews and expires the leases of this connection.
     ///
-    /// It also makes the reads of term checks, so that neither waits for a replicator's thread.
+    /// It also reads the replicas for term checks, so that a replicator cannot delay them.
     pub(super) async fn keep_leases(self: Arc<Self>) {
         let reads = join_all((0..self.ensembles.len()).map(|index| self.read_for_checks(index)));
         tokio::select! {

@@ -67,10 +67,13 @@ use self::status::Report;
 use self::witness::Witnesses;
 use super::{Conn, Pending};
 use crate::model::{Error, ErrorKind, LastDestination, Reply, Request, Result, WriteOrder};
-use crate::runtime::background::{BACKGROUND, Background, check_not_forked};
+use crate::runtime::background::{Background, check_not_forked};
 
 /// The thread that all replicated cells share. Copying a large tree must not delay sessions or guards.
 static THREAD: Background = Background::new("zkcells-global", || {}).or_paused_runtime();
+
+/// The thread that renews the leases of all replicated cells. It does no bulk work.
+static LEASE_THREAD: Background = Background::new("zkcells-leases", || {}).or_paused_runtime();
 
 /// A connection to a replicated cell: one tree on several ensembles.
 ///
@@ -151,7 +154,7 @@ impl ReplicatedCell {
         self.started.call_once(|| {
             // Without a thread, calls fail at their deadlines.
             let _ = THREAD.spawn(self.clone().run());
-            let _ = BACKGROUND.spawn(self.clone().keep_leases());
+            let _ = LEASE_THREAD.spawn(self.clone().keep_leases());
         });
     }
 

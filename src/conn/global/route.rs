@@ -28,7 +28,7 @@ use crate::runtime::background::{or_pending, sleep};
 
 /// The maximum number of calls in the `Gate`.
 const MAX_WAITING: usize = 64 * 1024;
-/// How often a call is repeated because its route was out of date. Each retry adds to the stack of its future.
+/// The maximum number of retries of a call whose route was out of date. Each retry adds to the stack of its future.
 const MAX_RETRIES: u8 = 16;
 /// The time after which an ensemble that failed is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ enum Admission {
 
 /// The failed attempts of a call.
 pub(super) struct Retry {
-    /// The route of the last one.
+    /// The route of the last attempt.
     route: Arc<Route>,
     count: u8,
 }

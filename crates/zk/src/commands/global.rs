@@ -85,8 +85,9 @@ Clients switch over automatically, with new sessions: locks and elections restar
 A healthy primary becomes a replica. If the command is interrupted, run it again.
 
 No lock is granted until the holders on the old primary have released, or the cell's
-`max_lease` has passed. The command waits for that, but reads and writes do not. If only
-this wait is interrupted, `init` or any client that runs for that long finishes it.
+`max_lease` has passed. The command waits for that, but reads and writes do not. If
+it is interrupted then, the wait ends once `follow` or another client has been connected
+for `max_lease`.
 
 If the primary is healthy, both trees are compared and repaired, including ACLs.
 This needs read permission on all nodes. Writes are rejected during the final
@@ -165,7 +166,6 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
                 done = conn.init_with(setup) => done?,
                 never = print_progress(&conn, &config) => match never {},
             }
-            wait_for_grants(&conn).await;
             print_status(context, conn.status().await, &config, None)
         }
         GlobalCommand::Status(CellArg { cell }) => {
