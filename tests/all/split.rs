@@ -704,6 +704,10 @@ async fn a_revert_brings_clients_back_to_the_old_copy_with_its_acls() {
         }
         moved.succeed(words);
         assert_eq!(on_old.acl("/app/motd").await.unwrap().0, acl);
+        if !words.contains("off") {
+            let stray = on_new.create("/app/stray", "", Mode::Persistent).await;
+            assert_eq!(stray.unwrap_err().kind(), ErrorKind::NoAuth);
+        }
         on_old.create("/app/back", "", Mode::Persistent).await.unwrap();
         until("the library", || async { conn.get("/zk/nyc/back").await.is_ok() }).await;
         until("the gateway's client", || async { first.get("/back").await.is_ok() }).await;
@@ -781,6 +785,42 @@ async fn a_revert_reopens_the_old_copy_only_after_the_locks_have_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_promised_revert_waits_for_the_longest_timeout_of_the_new_servers() {
+    let moved = Moved::start().await;
+    let Pair { old, new, .. } = &moved.pair;
+    let timeouts = json!({"longest": Duration::ZERO, "maximum": Duration::from_secs(2)});
+    let admin = old.ensemble().connect_as_superuser();
+    admin.set("/zkcells/splits/app", timeouts.to_string(), Version::Any).await.unwrap();
+    new.stop().await;
+    let start = std::time::Instant::now();
+    let outcome = moved.run("--revert --new-servers-are-off");
+    assert!(outcome.0 == Some(0) && start.elapsed() >= Duration::from_secs(2), "{outcome:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_credentials_that_come_last_do_not_take_a_move_over() {
+    let moved = Moved::start().await;
+    let mut config =
+        moved.pair.cells(moved.pair.old.connect_string(), json!({})).cell(&nyc()).unwrap();
+    config.auth.extend([credentials(), Auth::digest("app", "secret")]);
+    let conn = Split::connect(&config).unwrap();
+    let refused = CommittedMove::claim(conn.clone(), config).await.unwrap_err();
+    assert!(refused.to_string().contains("another identity"), "{refused}");
+    conn.close().await.unwrap();
+    moved.succeed("--revert");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_copy_that_cannot_be_deleted_whole_can_still_be_reopened() {
+    let old = serve(Server::memory().with_tree(r#"{"/app/kept/child": ""}"#).unwrap()).await;
+    let read_only = vec![Acl::world(Perms::READ)];
+    old.ensemble().connect().set_acl("/app/kept", read_only, Version::Any).await.unwrap();
+    let moved = Moved::away_from(old).await;
+    assert_refused(moved.run("--delete-old"), "/app/kept may not be deleted");
+    moved.succeed("--revert");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_its_owner_changes_or_retires_a_forwarding_address() {
     let moved = Moved::start().await;
     let Pair { on_old, new, .. } = &moved.pair;
@@ -790,6 +830,10 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
         "does not have the copy",
     );
     let third = serve(Server::builder(new.ensemble().copy_with_sessions())).await;
+    assert_refused(
+        moved.run(&format!("--forward-to {}", third.address())),
+        "still serves the cell",
+    );
     new.stop().await;
     moved.succeed(&format!("--forward-to {}", third.address()));
     let cells = moved

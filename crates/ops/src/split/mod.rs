@@ -37,6 +37,7 @@ use self::acls::{Closed, Saving};
 use self::new_servers::{NewServers, Started, askers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{CommittedMove, OldCopy, SplitStatus, connect_for_status};
+use self::protocol::SessionTimeouts;
 pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
 pub use self::revert::RevertBasis;
 use crate::members::words::Asker;
@@ -185,6 +186,8 @@ pub struct Split {
     claim: Arc<Claim>,
     copier: Copier,
     plan: Plan,
+    /// The longest session timeout that the new servers have granted in the rehearsal.
+    max_timeout: Duration,
 }
 
 /// Takes copies of the subtree, and starts the new servers on them.
@@ -293,7 +296,7 @@ fn check_neighbours(
             }
             if subtree.is_in(&root) {
                 notes.push(format!(
-                    "the cell {} contains {subtree}, and will keep reading and writing the old copy",
+                    "the cell {} contains {subtree}, and will find only the closed old copy there",
                     other.name
                 ));
             }
@@ -653,7 +656,14 @@ impl Split {
             notes,
         };
         plan.count_sessions(&copier, options.max_pause).await?;
-        Ok(Split { config, options, claim: Arc::new(claim), copier, plan })
+        Ok(Split {
+            config,
+            options,
+            claim: Arc::new(claim),
+            copier,
+            plan,
+            max_timeout: Duration::ZERO,
+        })
     }
 
     /// Returns what would move.
@@ -736,9 +746,8 @@ impl Split {
         let unreadable = started.check_stats(&nodes, progress).await?;
         // Otherwise the session expires.
         let _ = started.session.close().await;
-        if let Some(longest) = self.plan.longest_timeout {
-            copier.servers.check_session_timeout(longest).await?;
-        }
+        let longest = self.plan.longest_timeout.unwrap_or_default();
+        self.max_timeout = copier.servers.max_session_timeout(longest).await?;
         let mut notes = copier.servers.compare_settings(&copier.members).await;
         let connections = copier.probe(&self.claim).await?;
         let nodes = (nodes.len(), unreadable);
@@ -788,7 +797,10 @@ impl Split {
         self.plan.count_sessions(&self.copier, self.options.max_pause).await?;
         let checked = self.copier.check_clients(&bypassers, &self.options);
         let checked = checked.and_then(|()| self.copier.check_probes());
-        claim.record_session_timeout(self.plan.longest_timeout.unwrap_or_default()).await?;
+        let longest = self.plan.longest_timeout.unwrap_or_default();
+        claim
+            .record_timeouts(SessionTimeouts { longest, maximum: self.max_timeout.max(longest) })
+            .await?;
         self.copier.catch_up(&claim).await?;
         let began = Instant::now();
         let outcome = match checked {
@@ -817,6 +829,11 @@ impl Split {
     /// Opens the new servers, closes the old copy, and looks for writes that the commit has missed.
     async fn finish(&self, pause: Duration) -> Moved {
         let mut problems = Vec::new();
+        if let Err(err) = self.copier.servers.keep().await {
+            problems.push(format!(
+                "the empty directory zkcells-split.* stays in version-2 of a new server ({err}); delete it"
+            ));
+        }
         let completed = match CommittedMove::read(self.claim.clone(), self.config.clone()).await {
             Ok(committed) => committed.complete().await,
             Err(err) => Err(err),
@@ -825,11 +842,6 @@ impl Split {
             problems.push(format!("the old copy could not be closed ({err}); repeat this command"));
             Vec::new()
         });
-        if let Err(err) = self.copier.servers.keep().await {
-            problems.push(format!(
-                "the empty directory zkcells-split.* stays in version-2 of a new server ({err}); delete it"
-            ));
-        }
         sleep(AFTERMATH).await;
         match self.copier.catch_up(&self.claim).await {
             Ok(writes) => {
@@ -917,8 +929,7 @@ async fn read_tree(
 /// Returns the note about the clients that only read, and so leave no trace in the log.
 fn describe_readers(clients: Option<&BTreeMap<i64, String>>, gateways: &Gateways) -> String {
     const SHOWN: usize = 10;
-    let advice =
-        "a client that only reads the cell without a gateway would keep reading the old copy";
+    let advice = "a client that only reads the cell without a gateway would lose its access";
     let Some(clients) = clients else {
         return format!(
             "{advice}; look for one with ss -tn, or add cons to 4lw.commands.whitelist to have the connections listed here"

@@ -13,7 +13,7 @@
 //! - A script holds `flock` on the data directory from its check of the mark to its end.
 //! - The snapshot is written into the mark, so that write fails without it.
 //! - A run takes over only a mark with a lower fencing token, by renaming it.
-//! - The commit removes the mark, and nobody marks a `version-2` that has files.
+//! - The run removes the mark right after its commit, and nobody marks a `version-2` that has files.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -577,10 +577,14 @@ impl NewServers {
         try_join_all(self.servers.iter().map(NewServer::check_log)).await.map(drop)
     }
 
-    /// Fails if a server would shorten a session timeout of `longest`.
-    pub(super) async fn check_session_timeout(&self, longest: Duration) -> Result<(), SplitError> {
+    /// Returns the longest session timeout that a server grants, up to an hour. Fails if one would shorten `longest`.
+    pub(super) async fn max_session_timeout(
+        &self,
+        longest: Duration,
+    ) -> Result<Duration, SplitError> {
         let mut config = self.config.clone();
-        config.session_timeout = Some(longest);
+        config.session_timeout = Some(longest.max(Duration::from_secs(3600)));
+        let mut maximum = Duration::ZERO;
         for server in &self.servers {
             let session = server.connect(&config, None).await?;
             // Otherwise the session expires.
@@ -593,8 +597,9 @@ impl NewServers {
                 );
                 return Err(refused(&server.address, why));
             }
+            maximum = maximum.max(session.timeout());
         }
-        Ok(())
+        Ok(maximum)
     }
 
     /// Returns a note for each setting in which a server differs from the old `members`.

@@ -260,10 +260,11 @@ impl CommittedMove {
     ///
     /// # Errors
     ///
-    /// The errors of [`tree::remove_all`]. A part of the subtree may be deleted then.
+    /// `Refused` if permissions are missing. The errors of [`tree::remove_all`]; a part of the subtree may be deleted then.
     pub async fn delete(&self, old: &OldCopy) -> Result<usize, SplitError> {
         let conn = self.claim.conn();
         let state = &self.claim.paths().state;
+        self.check_deletable().await?;
         create_if_missing(conn, &self.deletion_record(), self.claim.acl(Perms::READ)).await?;
         let deleted = tree::remove_all(conn, &old.subtree).await?;
         if_exists(tree::remove_all(conn, format!("/zookeeper/quota{}", old.subtree)).await)?;
@@ -275,13 +276,67 @@ impl CommittedMove {
         Ok(deleted)
     }
 
+    /// Fails if a node that could not be closed keeps its children from being deleted.
+    async fn check_deletable(&self) -> Result<(), SplitError> {
+        let conn = self.claim.conn();
+        for path in self.complete().await? {
+            let Some(child) = conn.children(&path).await?.names.pop() else { continue };
+            // Servers check the permission before the version, so this deletes nothing.
+            let probe = conn.delete(path.child(&child), Version::Exact(i32::MAX)).await;
+            if probe.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
+                return Err(SplitError::Refused(format!(
+                    "the children of {} may not be deleted; add the clients' credentials before the last --auth",
+                    printable(path.as_str())
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Fails unless the servers `to` have the cell, so that the forwarding address may name them.
     ///
     /// # Errors
     ///
-    /// `Refused` if they lack it. `Failed` for the errors of requests.
+    /// `Refused` if they lack it, or if the present address still leads to another copy that is served. `Failed` for
+    /// the errors of requests.
     pub async fn check_forwarding(&self, to: &Hosts) -> Result<(), SplitError> {
-        self.open_at(&to.without_chroot().to_string()).await
+        let to = to.without_chroot().to_string();
+        // Credentials may go only to the servers that the configuration allows.
+        if let Ok(present) = self.destination() {
+            let present = connect_for_status(&present)?;
+            let next = connect_for_status(&at_servers(&self.config, &to)?)?;
+            let is_rival = self.serves_another_copy(&*present, &*next).await;
+            // Otherwise the sessions expire.
+            let _ = tokio::join!(present.close(), next.close());
+            if is_rival.or_else(|err| if err.is_unavailable() { Ok(false) } else { Err(err) })? {
+                return Err(SplitError::Refused(format!(
+                    "{} still serves the cell, and {to} does not have the copy that is there; stop one of them",
+                    self.to
+                )));
+            }
+        }
+        self.open_at(&to).await
+    }
+
+    /// Whether `present` serves the cell, and is another ensemble than `next`.
+    async fn serves_another_copy(
+        &self,
+        present: &dyn Conn,
+        next: &dyn Conn,
+    ) -> Result<bool, Error> {
+        let paths = self.claim.paths();
+        let Some(node) = if_exists(present.get(&paths.directory).await)? else { return Ok(false) };
+        if let Some(State::Moved { .. } | State::Reverted { .. }) =
+            read_state(present, paths).await?
+        {
+            return Ok(false);
+        }
+        // No copy has a write that is made now.
+        let written =
+            present.set(&paths.directory, node.data, Version::Exact(node.stat.version)).await?;
+        next.sync("/").await?;
+        let seen = next.exists(&paths.directory).await?;
+        Ok(seen.is_none_or(|seen| (seen.mzxid, seen.mtime) != (written.mzxid, written.mtime)))
     }
 
     /// Changes the forwarding address to `to`, as after a second move.

@@ -11,7 +11,8 @@
 //! The commit deletes the pause, so only one of them wins. It gives the new node a child, so no later delete can win.
 //!
 //! Only the identity of `zk split`, the *owner*, may create or change the state. Gateways have no identity, so anyone
-//! may delete nodes of the directory for the length of a pause. That can only abort the move.
+//! may delete nodes of the directory during a pause, and after a killed run until the next claim. That can only abort
+//! the move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,6 +129,15 @@ pub struct Claim {
     markers: AtomicI32,
 }
 
+/// The session timeouts at the time of a move.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct SessionTimeouts {
+    /// The longest timeout of the cell's sessions.
+    pub(super) longest: Duration,
+    /// The longest timeout that the new servers grant.
+    pub(super) maximum: Duration,
+}
+
 /// What happens while the cell is paused.
 pub trait Steps: Send {
     /// Starts the new servers on a copy of the cell with the state `Arriving`, and makes sure that it lacks no write
@@ -185,6 +195,16 @@ async fn entry_of(conn: &dyn Conn, path: &ZkPath, credentials: &Auth) -> Result<
     let why = "the servers derive no identity from the last credentials; add --auth digest:FILE";
     let (acl, _) = conn.acl(path).await?;
     acl.into_iter().find(is_own).ok_or_else(|| SplitError::Invalid(why.into()))
+}
+
+/// Fails if the cell's state belongs to another identity than `owner`, which would take closed ACLs for open ones.
+async fn check_owner(conn: &dyn Conn, paths: &SplitPaths, owner: &Acl) -> Result<(), SplitError> {
+    let Some((acl, _)) = if_exists(conn.acl(&paths.state).await)? else { return Ok(()) };
+    if acl.contains(owner) || acl.iter().all(|entry| entry.scheme == "world") {
+        return Ok(());
+    }
+    let why = "the forwarding address belongs to another identity; make the credentials of the move the last --auth";
+    Err(SplitError::Refused(why.into()))
 }
 
 fn pause_has_ended() -> SplitError {
@@ -252,12 +272,13 @@ impl Claim {
         let by = format!("{hostname} (pid {pid})");
         let question = Question { to: to.into(), by, wants_probe: false };
         let plan = create_plan(&bound, &paths, &question, acl(Perms::READ)).await?;
-        // Only now, because another run's pause needs the ACL of the directory as it is.
-        let owner = entry_of(&bound, &paths.directory, credentials).await?;
+        let owner = entry_of(&bound, &paths.plan, credentials).await?;
+        check_owner(&bound, &paths, &owner).await?;
         let origin = bound.get(&paths.gateways).await?.stat;
         let markers = AtomicI32::new(0);
         let session = session.id();
         let claim = Claim { conn, bound, session, paths, question, plan, origin, owner, markers };
+        // Only now, because another run's pause needs the ACL of the directory as it is.
         claim.restrict(&claim.paths.directory, Perms::READ).await?;
         claim.restrict(&claim.paths.gateways, open_to_gateways).await?;
         claim.mark().await?;
@@ -315,15 +336,16 @@ impl Claim {
         Ok(Marker { zxid: stat.mzxid, session: self.session })
     }
 
-    /// Stores the longest timeout of the cell's sessions, for which a revert must wait.
-    pub(super) async fn record_session_timeout(&self, longest: Duration) -> Result<(), Error> {
-        let millis = longest.as_millis().to_string();
-        self.bound.set(&self.paths.directory, millis, Version::Any).await.map(drop)
+    /// Stores the session timeouts for which a revert must wait.
+    pub(super) async fn record_timeouts(&self, timeouts: SessionTimeouts) -> Result<(), Error> {
+        // Numbers always convert.
+        let data = serde_json::to_vec(&timeouts).unwrap_or_default();
+        self.bound.set(&self.paths.directory, data, Version::Any).await.map(drop)
     }
 
-    pub(super) async fn recorded_session_timeout(&self) -> Result<Duration, Error> {
+    pub(super) async fn recorded_timeouts(&self) -> Result<SessionTimeouts, Error> {
         let node = self.bound.get(&self.paths.directory).await?;
-        Ok(Duration::from_millis(serde_json::from_slice::<u32>(&node.data).unwrap_or(0).into()))
+        Ok(serde_json::from_slice(&node.data).unwrap_or_default())
     }
 
     /// Makes the gateways answer again.

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | pause the cell, and compare both copies | new servers | the pause ends, and the new servers serve the cell |
 //! | commit `Reverted`, as a move commits `Moved` | new servers | the cell is closed until the command is repeated |
+//! | close the ACLs, and compare again, because direct clients ignore the pause | new servers | the same |
 //! | wait until the sessions have expired | both | the same |
 //! | restore the ACLs | old servers | the same |
 //! | replace the forwarding address by a record of the revert | old servers | the old servers serve the cell |
@@ -16,19 +17,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use zkcells::conn::plumbing::BoundConn;
 use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::split::State;
 use zkcells::{
     Address, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, Stat, ZkPath,
 };
 
-use super::acls::{self, SavedAcls};
+use super::acls::{self, SavedAcls, Saving};
 use super::new_servers::askers_of;
 use super::old_copy::{CommittedMove, has_subtree};
 use super::protocol::{Claim, Outcome, Steps, create_if_missing};
 use super::{Split, SplitError};
-use crate::members::words::{Asker, WordReply};
+use crate::members::words::Asker;
 use crate::model::text::{exact, printable};
 
 /// How long the new servers may be paused for the comparison.
@@ -37,6 +40,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// How much longer than the session timeout an ephemeral node may stay, and how often it is looked for.
 const EXPIRY_SLACK: Duration = Duration::from_secs(120);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a server that is promised to be off gets to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a revert knows that nobody uses the new servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,10 +86,11 @@ impl Stats {
 /// Returns a node that a client has changed in one of the copies since the zxid `commit`.
 ///
 /// Expiries do not count. The sequence counter of its parent shows a node that was created and deleted again.
+/// Without the `saved` ACLs of the old copy, ACLs are not compared.
 fn first_change<'a>(
     old: &'a Stats,
     new: &'a Stats,
-    saved: &SavedAcls,
+    saved: Option<&SavedAcls>,
     commit: i64,
 ) -> Option<&'a ZkPath> {
     // The old servers have removed a container as soon as the sessions of its children had expired there.
@@ -95,10 +102,13 @@ fn first_change<'a>(
     for (path, stat) in &new.nodes {
         let is_unchanged = match old.nodes.get(path) {
             Some(before) => {
-                let is_closed =
-                    saved.get(path).is_some_and(|it| it.version.wrapping_add(1) == before.aversion);
-                content(stat) == content(before)
-                    && stat.aversion == before.aversion.wrapping_sub(is_closed.into())
+                let has_same_acl = |saved: &SavedAcls| {
+                    let is_closed = saved
+                        .get(path)
+                        .is_some_and(|it| it.version.wrapping_add(1) == before.aversion);
+                    stat.aversion == before.aversion.wrapping_sub(is_closed.into())
+                };
+                content(stat) == content(before) && saved.is_none_or(has_same_acl)
             }
             None => stat.mzxid <= commit && transient.contains(path),
         };
@@ -219,22 +229,34 @@ impl CommittedMove {
 
     async fn check_old_copy(&self) -> Result<(), SplitError> {
         let conn = self.claim.conn();
-        if has_subtree(conn, self.claim.paths()).await?
-            && conn.exists(self.deletion_record()).await?.is_none()
+        let paths = self.claim.paths();
+        if !has_subtree(conn, paths).await? || conn.exists(self.deletion_record()).await?.is_some()
         {
-            return Ok(());
+            return Err(SplitError::Refused(
+                "the old copy was deleted, so the move cannot be reverted".into(),
+            ));
         }
-        Err(SplitError::Refused("the old copy was deleted, so the move cannot be reverted".into()))
+        let is_closed = conn
+            .acl(&paths.subtree)
+            .await
+            .is_ok_and(|(acl, _)| acl == [self.claim.owner().clone()]);
+        if is_closed && acls::load(conn, &paths.state).await?.is_empty() {
+            let why = "the saved ACLs of the old copy are missing, as after a restore, so it cannot be reopened";
+            return Err(SplitError::Refused(why.into()));
+        }
+        Ok(())
     }
 
-    /// Fails if one of the new servers responds.
+    /// Fails if one of the new servers accepts a connection. A frozen server does, and may wake up.
     async fn check_off(&self) -> Result<(), SplitError> {
         let config = self.destination()?;
         let Address::Zk(hosts) = &config.address else { return Ok(()) };
         for host in hosts.hosts() {
             let askers = askers_of(host, &config).await.unwrap_or_default();
-            let replies = join_all(askers.iter().map(Asker::srvr)).await;
-            if replies.iter().any(|reply| matches!(reply, WordReply::Text(_))) {
+            let connect = |asker: &Asker| {
+                timeout(CONNECT_TIMEOUT, TcpStream::connect(asker.server.address()))
+            };
+            if join_all(askers.iter().map(connect)).await.iter().any(|it| matches!(it, Ok(Ok(_)))) {
                 return Err(SplitError::Refused(format!(
                     "{host} is not off; stop it, or leave --new-servers-are-off out"
                 )));
@@ -258,7 +280,7 @@ impl CommittedMove {
                 printable(path)
             )));
         }
-        match first_change(&old, &new, &saved, self.commit) {
+        match first_change(&old, &new, Some(&saved), self.commit) {
             None => Ok(()),
             Some(path) => Err(SplitError::Refused(format!(
                 "{} has changed since the move, so the cell stays on {}; if that is a container or a TTL node that \
@@ -271,13 +293,32 @@ impl CommittedMove {
 
     /// Closes the copy at `new` for good, if it is unchanged.
     async fn close_new_copy(&self, new: Arc<dyn Conn>) -> Result<(), SplitError> {
+        // If this run is frozen, the servers may have the live copy of a later move when it wakes up.
+        let session = new.session("/").await?;
+        let new: Arc<dyn Conn> = Arc::new(BoundConn::new(new, &session));
         let reverted = State::Reverted { copy: self.copy.clone() };
-        if self.open(&*new, &self.to).await?.as_ref() == Some(&reverted) {
-            return Ok(());
+        if self.open(&*new, &self.to).await?.as_ref() != Some(&reverted) {
+            self.commit_revert(new.clone(), &reverted).await?;
         }
+        // Direct clients, and gateways without `may_move_to`, ignore the state.
+        let subtree = &self.claim.paths().subtree;
+        acls::close(&*new, subtree, self.claim.owner(), Saving::Nowhere).await?;
+        let (old, new) =
+            tokio::try_join!(Stats::read(self.claim.conn(), subtree), Stats::read(&*new, subtree))?;
+        let Some(path) = first_change(&old, &new, None, self.commit) else { return Ok(()) };
+        Err(SplitError::Refused(format!(
+            "{} has changed during the revert, and both copies are closed; if it is a container or a TTL node, repeat \
+             this in a minute; otherwise save that write, turn {} off, and add --new-servers-are-off",
+            printable(path.as_str()),
+            self.to
+        )))
+    }
+
+    /// Pauses the cell at `new`, and commits the state `reverted` if the copy is unchanged.
+    async fn commit_revert(&self, new: Arc<dyn Conn>, reverted: &State) -> Result<(), SplitError> {
         let claim =
             Claim::take(new, &self.destination()?, &self.config.address.to_string()).await?;
-        match claim.switch_to(&reverted, &self.copy, MAX_PAUSE, &mut Comparison(self)).await {
+        match claim.switch_to(reverted, &self.copy, MAX_PAUSE, &mut Comparison(self)).await {
             Outcome::Moved => Ok(()),
             Outcome::Reopened(why) => Err(why),
             Outcome::Unknown(err) => Err(SplitError::Refused(format!(
@@ -292,7 +333,9 @@ impl CommittedMove {
         new: Option<&dyn Conn>,
         on_wait: &(dyn Fn(String) + Sync),
     ) -> Result<(), SplitError> {
-        let timeout = self.claim.recorded_session_timeout().await?;
+        let timeouts = self.claim.recorded_timeouts().await?;
+        // Servers that are off cannot show which sessions have begun since the move.
+        let timeout = if new.is_some() { timeouts.longest } else { timeouts.maximum };
         on_wait(format!("waiting about {} for the cell's sessions to expire", exact(timeout)));
         sleep(timeout).await;
         let deadline = Moment::after(timeout + EXPIRY_SLACK);
