@@ -71,7 +71,7 @@ fn bad_values_are_errors() {
         ca_password, server_name and properties, each optional";
     let duration = "expected a duration such as \"15s\" or \"500ms\"";
     let fields = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, gateway_port or may_move_to, or for a replicated cell \
-                  replicas, require, exclude and reads instead of addrs";
+                  replicas, require, max_lease, exclude and reads instead of addrs";
     let address = "expected \"host:port,host:port\", perhaps with /chroot after it, or \
                    \"memory:\" or \"memory:tree.json\"";
     let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
@@ -112,13 +112,17 @@ fn bad_values_are_errors() {
         ),
         (
             object("\"require\": 1"),
-            "require, exclude and reads are for replicated cells; use replicas instead of addrs"
+            "require, max_lease, exclude and reads are for replicated cells; use replicas instead of addrs"
                 .into(),
         ),
         (
             "{\"replicas\": [\"a:1\"], \"require\": -1}".into(),
             "require: found the number -1; expected \"all\" or a number of replicas, such as 1"
                 .into(),
+        ),
+        (
+            r#"{"replicas": ["a:1", "b:1"], "max_lease": "10ms"}"#.into(),
+            r#"max_lease: found the string "10ms"; expected a duration from "1s" to "1h""#.into(),
         ),
         (
             "{\"replicas\": [\"a:1\"], \"reads\": true}".into(),
