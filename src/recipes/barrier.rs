@@ -28,7 +28,7 @@ use super::common::{
 };
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath, if_exists,
 };
 use crate::tree;
 
@@ -267,7 +267,7 @@ impl Barrier {
     ///
     /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed. The
     /// wait continues after lost connections and in new sessions. On a replicated cell or a gateway's read port, it can
-    /// miss a brief opening of a barrier that another library has closed.
+    /// miss a brief opening of a barrier that another library has closed, or that it may not read.
     ///
     /// # Errors
     ///
@@ -299,7 +299,8 @@ impl Barrier {
                 let session = self.conn.session(path).await?;
                 if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
                     let is_stable = session.has_stable_czxids();
-                    let id = if is_stable { None } else { self.read_id(path).await? };
+                    let id = if is_stable { Ok(None) } else { self.read_id(path).await };
+                    let Some(id) = if_exists(id)? else { return Ok(true) };
                     let is_other =
                         |old: &Option<String>| old.is_some() && id.is_some() && *old != id;
                     if closed.as_ref().is_some_and(|(_, old)| is_stable || is_other(old)) {
@@ -331,7 +332,7 @@ impl Barrier {
     async fn read_id(&self, path: &ZkPath) -> Result<Option<String>> {
         match self.conn.get(path).await {
             Ok(node) => Ok(Owner::parse(&node.data).map(|owner| owner.id)),
-            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(None),
             Err(err) => Err(err),
         }
     }
