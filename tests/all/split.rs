@@ -804,10 +804,10 @@ async fn other_credentials_that_come_last_do_not_take_a_move_over() {
         moved.pair.cells(moved.pair.old.connect_string(), json!({})).cell(&nyc()).unwrap();
     config.auth.extend([credentials(), Auth::digest("app", "secret")]);
     let conn = Split::connect(&config).unwrap();
-    let refused = CommittedMove::claim(conn.clone(), config).await.unwrap_err();
-    assert!(refused.to_string().contains("another identity"), "{refused}");
+    CommittedMove::claim(conn.clone(), config).await.unwrap().complete().await.unwrap();
     conn.close().await.unwrap();
     moved.succeed("--revert");
+    moved.pair.on_old.get("/app/motd").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -816,7 +816,7 @@ async fn an_old_copy_that_cannot_be_deleted_whole_can_still_be_reopened() {
     let read_only = vec![Acl::world(Perms::READ)];
     old.ensemble().connect().set_acl("/app/kept", read_only, Version::Any).await.unwrap();
     let moved = Moved::away_from(old).await;
-    assert_refused(moved.run("--delete-old"), "/app/kept may not be deleted");
+    assert_refused(moved.run("--delete-old"), "/app/kept/child may not be deleted");
     moved.succeed("--revert");
 }
 

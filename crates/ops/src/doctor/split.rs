@@ -25,7 +25,7 @@ pub(super) async fn check_state(
     let finding = match read_state(conn, &paths).await {
         Ok(None) => None,
         Ok(Some(state @ State::Moved { .. })) => {
-            let advice = "if you have moved it, this configuration still leads to the old copy; set the new address";
+            let advice = "this configuration still leads to the old copy; if the move was intended, set the new address";
             Some(Finding::new(Check::Split, state.explain()).with_advice(advice))
         }
         Ok(Some(state @ State::Paused { .. })) => is_movable.then(|| {

@@ -829,15 +829,15 @@ impl Split {
     /// Opens the new servers, closes the old copy, and looks for writes that the commit has missed.
     async fn finish(&self, pause: Duration) -> Moved {
         let mut problems = Vec::new();
-        if let Err(err) = self.copier.servers.keep().await {
+        let complete = async {
+            CommittedMove::read(self.claim.clone(), self.config.clone()).await?.complete().await
+        };
+        let (kept, completed) = tokio::join!(self.copier.servers.keep(), complete);
+        if let Err(err) = kept {
             problems.push(format!(
                 "the empty directory zkcells-split.* stays in version-2 of a new server ({err}); delete it"
             ));
         }
-        let completed = match CommittedMove::read(self.claim.clone(), self.config.clone()).await {
-            Ok(committed) => committed.complete().await,
-            Err(err) => Err(err),
-        };
         let left_open = completed.unwrap_or_else(|err| {
             problems.push(format!("the old copy could not be closed ({err}); repeat this command"));
             Vec::new()

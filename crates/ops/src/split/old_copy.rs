@@ -276,16 +276,19 @@ impl CommittedMove {
         Ok(deleted)
     }
 
-    /// Fails if a node that could not be closed keeps its children from being deleted.
+    /// Fails if the parent of the old copy, or a node that could not be closed, keeps its children from being deleted.
     async fn check_deletable(&self) -> Result<(), SplitError> {
         let conn = self.claim.conn();
+        let mut samples = vec![self.claim.paths().subtree.clone()];
         for path in self.complete().await? {
-            let Some(child) = conn.children(&path).await?.names.pop() else { continue };
+            samples.extend(conn.children(&path).await?.names.first().map(|name| path.child(name)));
+        }
+        for path in samples {
             // Servers check the permission before the version, so this deletes nothing.
-            let probe = conn.delete(path.child(&child), Version::Exact(i32::MAX)).await;
+            let probe = conn.delete(&path, Version::Exact(i32::MAX)).await;
             if probe.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
                 return Err(SplitError::Refused(format!(
-                    "the children of {} may not be deleted; add the clients' credentials before the last --auth",
+                    "{} may not be deleted; add credentials with the DELETE permission on its parent",
                     printable(path.as_str())
                 )));
             }
@@ -294,6 +297,8 @@ impl CommittedMove {
     }
 
     /// Fails unless the servers `to` have the cell, so that the forwarding address may name them.
+    ///
+    /// To tell the ensembles apart, it rewrites one node below `/zkcells/splits` at the present address.
     ///
     /// # Errors
     ///
@@ -308,9 +313,9 @@ impl CommittedMove {
             let is_rival = self.serves_another_copy(&*present, &*next).await;
             // Otherwise the sessions expire.
             let _ = tokio::join!(present.close(), next.close());
-            if is_rival.or_else(|err| if err.is_unavailable() { Ok(false) } else { Err(err) })? {
+            if is_rival? {
                 return Err(SplitError::Refused(format!(
-                    "{} still serves the cell, and {to} does not have the copy that is there; stop one of them",
+                    "{} still serves the cell, and {to} does not have the copy that is there; keep the present address",
                     self.to
                 )));
             }
@@ -324,14 +329,20 @@ impl CommittedMove {
         present: &dyn Conn,
         next: &dyn Conn,
     ) -> Result<bool, Error> {
+        use ErrorKind::{ConnectionLoss, NoNode, NotSent, Timeout};
         let paths = self.claim.paths();
-        let Some(node) = if_exists(present.get(&paths.directory).await)? else { return Ok(false) };
+        let node = match present.get(&paths.directory).await {
+            Err(err) if matches!(err.kind(), NoNode | NotSent | Timeout | ConnectionLoss) => {
+                return Ok(false);
+            }
+            node => node?,
+        };
         if let Some(State::Moved { .. } | State::Reverted { .. }) =
             read_state(present, paths).await?
         {
             return Ok(false);
         }
-        // No copy has a write that is made now.
+        // Only the same ensemble can show a write made now.
         let written =
             present.set(&paths.directory, node.data, Version::Exact(node.stat.version)).await?;
         next.sync("/").await?;

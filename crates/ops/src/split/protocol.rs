@@ -197,14 +197,10 @@ async fn entry_of(conn: &dyn Conn, path: &ZkPath, credentials: &Auth) -> Result<
     acl.into_iter().find(is_own).ok_or_else(|| SplitError::Invalid(why.into()))
 }
 
-/// Fails if the cell's state belongs to another identity than `owner`, which would take closed ACLs for open ones.
-async fn check_owner(conn: &dyn Conn, paths: &SplitPaths, owner: &Acl) -> Result<(), SplitError> {
-    let Some((acl, _)) = if_exists(conn.acl(&paths.state).await)? else { return Ok(()) };
-    if acl.contains(owner) || acl.iter().all(|entry| entry.scheme == "world") {
-        return Ok(());
-    }
-    let why = "the forwarding address belongs to another identity; make the credentials of the move the last --auth";
-    Err(SplitError::Refused(why.into()))
+/// Returns the owner of the cell's state, if there is one. Another owner would take the closed ACLs for open ones.
+async fn recorded_owner(conn: &dyn Conn, paths: &SplitPaths) -> Result<Option<Acl>, Error> {
+    let Some((acl, _)) = if_exists(conn.acl(&paths.state).await)? else { return Ok(None) };
+    Ok(acl.into_iter().find(|entry| entry.scheme != "world" && !entry.is_hidden()))
 }
 
 fn pause_has_ended() -> SplitError {
@@ -272,8 +268,10 @@ impl Claim {
         let by = format!("{hostname} (pid {pid})");
         let question = Question { to: to.into(), by, wants_probe: false };
         let plan = create_plan(&bound, &paths, &question, acl(Perms::READ)).await?;
-        let owner = entry_of(&bound, &paths.plan, credentials).await?;
-        check_owner(&bound, &paths, &owner).await?;
+        let owner = match recorded_owner(&bound, &paths).await? {
+            Some(owner) => owner,
+            None => entry_of(&bound, &paths.plan, credentials).await?,
+        };
         let origin = bound.get(&paths.gateways).await?.stat;
         let markers = AtomicI32::new(0);
         let session = session.id();
@@ -345,7 +343,13 @@ impl Claim {
 
     pub(super) async fn recorded_timeouts(&self) -> Result<SessionTimeouts, Error> {
         let node = self.bound.get(&self.paths.directory).await?;
-        Ok(serde_json::from_slice(&node.data).unwrap_or_default())
+        if node.data.is_empty() {
+            return Ok(SessionTimeouts::default());
+        }
+        serde_json::from_slice(&node.data).map_err(|_| {
+            Error::new("get", &self.paths.directory, ErrorKind::BadData)
+                .with_detail("it holds no session timeouts")
+        })
     }
 
     /// Makes the gateways answer again.

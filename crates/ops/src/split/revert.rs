@@ -240,7 +240,8 @@ impl CommittedMove {
             .acl(&paths.subtree)
             .await
             .is_ok_and(|(acl, _)| acl == [self.claim.owner().clone()]);
-        if is_closed && acls::load(conn, &paths.state).await?.is_empty() {
+        // A backup has none of the state's children.
+        if is_closed && conn.children(&paths.state).await?.names.is_empty() {
             let why = "the saved ACLs of the old copy are missing, as after a restore, so it cannot be reopened";
             return Err(SplitError::Refused(why.into()));
         }
@@ -307,8 +308,8 @@ impl CommittedMove {
             tokio::try_join!(Stats::read(self.claim.conn(), subtree), Stats::read(&*new, subtree))?;
         let Some(path) = first_change(&old, &new, None, self.commit) else { return Ok(()) };
         Err(SplitError::Refused(format!(
-            "{} has changed during the revert, and both copies are closed; if it is a container or a TTL node, repeat \
-             this in a minute; otherwise save that write, turn {} off, and add --new-servers-are-off",
+            "{} and perhaps other nodes have changed during the revert, and both copies are closed; if it is a container or a TTL node, repeat \
+             this in a minute; otherwise back up the cell on {}, turn those servers off, and add --new-servers-are-off",
             printable(path.as_str()),
             self.to
         )))
