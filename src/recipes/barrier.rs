@@ -28,7 +28,8 @@ use super::common::{
 };
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath, if_exists,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Session, Stat, Version, ZkPath,
+    if_exists,
 };
 use crate::tree;
 
@@ -283,22 +284,21 @@ impl Barrier {
                 // The address may be wrong. Later outages do not end the wait.
                 Err(err) if retry_pause(&err).is_some() => Err(err),
                 // The first read reports any other error.
-                _ => self.wait_for_opening(&limit).await,
+                session => self.wait_for_opening(&limit, session.ok()).await,
             }
         })
     }
 
-    async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<()> {
+    async fn wait_for_opening(&self, limit: &WaitLimit, first: Option<Session>) -> Result<()> {
         let path = &limit.path;
+        let is_stable = first.is_some_and(|session| session.has_stable_czxids());
         // The czxid at the last read, and the id of that node's `set` if czxids are not stable.
         let mut closed: Option<(i64, Option<String>)> = None;
         loop {
             let is_open = async {
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
                 let Some(stat) = stat else { return Ok(true) };
-                let session = self.conn.session(path).await?;
                 if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
-                    let is_stable = session.has_stable_czxids();
                     let id = if is_stable { Ok(None) } else { self.read_id(path).await };
                     let Some(id) = if_exists(id)? else { return Ok(true) };
                     let is_other =
@@ -309,7 +309,7 @@ impl Barrier {
                     closed = Some((stat.czxid, id));
                 }
                 limit.set_timeout_error(limit.error(ErrorKind::Timeout));
-                watched_read::wait_for_change(&session, [changed]).await;
+                watched_read::wait_for_change(&self.conn.session(path).await?, [changed]).await;
                 Ok(false)
             };
             let err: Error = match is_open.await {
