@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures::future::{join_all, join3};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tracing::warn;
 
 use super::nodes::Term;
 use super::route::Route;
@@ -269,7 +270,10 @@ impl ReplicatedCell {
             let limit = || Some(self.grants.holder.borrow().as_ref()?.limit.clone());
             while let Some(limit) = limit() {
                 if let Some(why) = limit.loss() {
-                    limit.lose(why);
+                    if limit.lose(why) && limit.is_held() {
+                        warn!(target: "zkcells::conn::global", cell = %self.name(),
+                            "leases lost, because too few ensembles have confirmed the primary within max_lease");
+                    }
                     break;
                 }
                 sleep(limit.until().remaining().min(INTERVAL)).await;

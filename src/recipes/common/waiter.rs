@@ -255,7 +255,8 @@ impl Waiter {
         let is_replicated = self.session.epoch() > 0;
         if is_replicated && self.limit.may_wait {
             self.limit.set_wait_reason(
-                "too few replicas confirm the primary, or leases from before a promotion may still be valid",
+                "too few replicas confirm the primary, or the grace period of a promotion has not ended; it ends \
+                 when a client or replicator has run for the cell's max_lease",
             );
         }
         loop {

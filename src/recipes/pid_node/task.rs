@@ -76,6 +76,8 @@ impl PidTask {
         stop: oneshot::Receiver<()>,
         writes: mpsc::Receiver<Write>,
     ) {
+        // The caller's limit is for the first node only. A later one may have to wait for its lease.
+        self.limit.may_wait = true;
         let lost = tokio::select! {
             biased;
             // A dropped guard stops it, too.

@@ -184,3 +184,18 @@ async fn a_turn_without_a_lease_waits_for_the_grace_period_too() {
     zkcells::recipes::QueueLock::new(conn.clone(), "/queue/me").turn().await.unwrap();
     assert!(!held.guard.is_valid());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pid_node_is_created_once_in_the_grace_period_however_it_was_first_held() {
+    let held = Held::new(Arc::new(TheLock)).await;
+    let conn = &held.operator.conn;
+    let node = zkcells::recipes::PidNode::new(conn.clone(), "/pid");
+    let guard = node.hold().within(Duration::ZERO).await.unwrap();
+    held.cut(0..3);
+    conn.promote(Promotion::default()).await.unwrap();
+    sleep(2 * SECOND).await;
+    let first = conn.exists("/pid").await.unwrap().unwrap();
+    sleep(2 * MAX_LEASE).await;
+    assert_eq!(guard.state(), zkcells::recipes::PidState::Held);
+    assert_eq!(conn.exists("/pid").await.unwrap().unwrap().czxid, first.czxid);
+}
