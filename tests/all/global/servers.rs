@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use tokio::time::sleep;
+use zkcells::recipes::Barrier;
 use zkcells::{SessionOptions, ZkConn, ZkPath};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::history::Workload;
@@ -18,6 +19,7 @@ use zkcells_testkit::servers::Ensemble;
 use super::*;
 use crate::support::command::{Workdir, done, signal};
 use crate::support::random::{pace, random, rounds};
+use crate::support::recipes;
 use crate::support::shared::{Pool, Taken};
 
 /// A new replicated cell on three servers, each behind a proxy. One replica confirms a write.
@@ -55,12 +57,15 @@ impl Sites {
     }
 
     fn client(&self, replicate: Replicate) -> Arc<GlobalConn> {
+        self.client_of(&self.proxies.iter().map(FaultProxy::addr).collect::<Vec<_>>(), replicate)
+    }
+
+    fn client_of(&self, addresses: &[String], replicate: Replicate) -> Arc<GlobalConn> {
         let [home, top] = [format!("/zkcells/{}", self.name), self.top.clone()]
             .map(|it| ZkPath::new(it).unwrap());
         let options =
             GlobalOptions::default().with_require(Require::AtLeast(1)).with_replicate(replicate);
-        let conns =
-            self.proxies.iter().map(|proxy| Arc::new(connect(&proxy.addr())) as Arc<dyn Conn>);
+        let conns = addresses.iter().map(|address| Arc::new(connect(address)) as Arc<dyn Conn>);
         Arc::new(GlobalConn::new(conns, options.with_home(home).with_top(top)))
     }
 
@@ -229,6 +234,69 @@ mod real_time {
             primary = keeps_confirmed_writes(&sites, &conn, fault).await;
             conn.init_with(Existing::Overwrite).await.unwrap();
             sites.assert_equal(&conn, primary).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn each_recipe_survives_each_kind_of_promotion() {
+        for fault in ["none", "the holders are cut off", "the primary is cut off"] {
+            let sites = Sites::new().await;
+            let direct: Vec<_> = sites.servers.iter().map(|it| it.addr(1).to_owned()).collect();
+            let holder = sites.client(Replicate::Never);
+            let waiter = sites.client_of(&direct, Replicate::IfNeeded);
+            let barrier = Barrier::new(waiter.clone(), format!("{}/barrier", sites.top));
+            barrier.set().await.unwrap();
+            let mut handovers = Vec::new();
+            for (number, recipe) in recipes::all().into_iter().enumerate() {
+                let path = format!("{}/{number}/one", sites.top);
+                recipe.prepare(waiter.clone(), &path).await;
+                let guard = recipe.acquire(holder.clone(), &path).await.unwrap();
+                let waiter = waiter.clone();
+                handovers.push(async move {
+                    let old_token = guard.token().clone();
+                    let guard = RefCell::new(Some(guard));
+                    let stop = async {
+                        // A holder that is cut off plays one that is stalled, and never releases.
+                        if fault == "none" {
+                            let is_valid = || guard.borrow().as_ref().unwrap().is_valid();
+                            until("the loss", || async { !is_valid() }).await;
+                            guard.take().unwrap().release().await;
+                        }
+                    };
+                    let take_over = async {
+                        let next = recipe.acquire(waiter, &path).await.unwrap();
+                        let is_held = guard.borrow().as_ref().is_some_and(|it| it.is_valid());
+                        assert!(!is_held, "{fault}: {} has two holders", recipe.name());
+                        assert!(*next.token() > old_token, "{fault}: {}", recipe.name());
+                    };
+                    tokio::join!(stop, take_over);
+                });
+            }
+            let promote = async {
+                sleep(Duration::from_secs(1)).await;
+                waiter.settled().await.unwrap();
+                let mut addresses = direct.clone();
+                let mut promotion = Promotion::default();
+                if fault != "none" {
+                    sites.proxies[1..].iter().for_each(FaultProxy::down);
+                }
+                if fault == "the holders are cut off" {
+                    sites.proxies[0].down();
+                } else if fault == "the primary is cut off" {
+                    addresses[0] = "127.0.0.1:1".into();
+                    promotion = failover();
+                }
+                sites.client_of(&addresses, Replicate::Never).promote(promotion).await.unwrap();
+            };
+            let mut passed = barrier.wait();
+            tokio::select! {
+                passed = &mut passed => panic!("{fault}: passed a closed barrier: {passed:?}"),
+                _ = async { tokio::join!(promote, join_all(handovers)) } => {}
+                () = sleep(Duration::from_secs(120)) => panic!("{fault}: a waiter got no grant"),
+            }
+            waiter.init_with(Existing::Overwrite).await.unwrap();
+            barrier.unset().await.unwrap();
+            soon("the barrier's opening", passed).await.unwrap();
         }
     }
 
