@@ -1,5 +1,6 @@
 //! `zk split` on real servers, and how the library and the gateway obey its nodes. `tests/long split` has the drills.
 
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -817,7 +818,7 @@ async fn an_old_copy_that_cannot_be_deleted_whole_can_still_be_reopened() {
     old.ensemble().connect().set_acl("/app/kept", read_only, Version::Any).await.unwrap();
     let moved = Moved::away_from(old).await;
     assert_refused(moved.run("--delete-old"), "/app/kept/child may not be deleted");
-    moved.succeed("--revert");
+    assert!(moved.run("--revert").1.contains("is back on its old servers"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -849,6 +850,72 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
     std::fs::write(&secret, "split:secret").unwrap();
     moved.succeed("--retire");
     assert!(on_old.exists(STATE).await.unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarding_address_never_leads_to_a_stale_copy_while_the_cell_is_served() {
+    let first = Moved::start().await;
+    let stale = serve(Server::builder(first.pair.new.ensemble().copy_with_sessions())).await;
+    let old = first.pair.old.connect_string();
+    let forward = |to: &Server| {
+        // This configuration knows neither the present address nor the one after it.
+        let workdir = workdir_for(json!({"addrs": to.connect_string(), "root": "/app"}));
+        let words = ["split", "nyc", "--yes", "--from", &old, "--forward-to", &to.connect_string()];
+        tokio::task::block_in_place(|| workdir.run(&[&words[..], &AUTH].concat()))
+    };
+    assert_refused(forward(&stale), "still serves the cell");
+    let second = Moved::away_from(first.pair.new).await;
+    assert_refused(forward(&stale), "still serves the cell");
+    assert_refused(forward(&second.pair.old), "has moved on");
+    let forwarded = forward(&second.pair.new);
+    assert_eq!(forwarded.0, Some(0), "{forwarded:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_notices_late_changes_of_nodes_that_it_cannot_close() {
+    for change in ["set", "delete", "none"] {
+        let old = serve(Server::memory().with_tree(r#"{"/app/open/child": ""}"#).unwrap()).await;
+        let no_admin = vec![Acl::world(Perms::READ | Perms::WRITE | Perms::DELETE)];
+        old.ensemble().connect().set_acl("/app/open", no_admin, Version::Any).await.unwrap();
+        // The revert waits until this node is gone.
+        let mut holder = RawClient::connect(&old.connect_string()).await;
+        let acl = raw::acl("world", "anyone");
+        let lock = Request::Create { path: "/app/lock".into(), data: None, acl, flags: 1 };
+        holder.call_all([lock]).await;
+        let moved = Moved::away_from(old).await;
+        let Pair { on_old, on_new, old, new } = &moved.pair;
+        old.expire(holder.session.session_id);
+
+        let mut command = moved.command("--revert");
+        let mut revert = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut messages =
+            BufReader::new(revert.stderr.take().unwrap()).lines().map_while(Result::ok);
+        assert!(tokio::task::block_in_place(|| messages.any(|it| it.contains("waiting about"))));
+        match change {
+            "set" => drop(on_new.set("/app/open", "late", Version::Any).await.unwrap()),
+            "delete" => on_new.delete("/app/open/child", Version::Any).await.unwrap(),
+            _ => {}
+        }
+        new.expire(holder.session.session_id);
+        let (code, stdout, _) =
+            tokio::task::block_in_place(|| outcome(revert.wait_with_output().unwrap()));
+        if change == "none" {
+            assert!(code == Some(3) && stdout.contains("cannot be closed: /app/open"), "{stdout}");
+        } else {
+            assert!(messages.last().unwrap().contains("changed during the revert"), "{stdout}");
+            assert!(on_old.exists(STATE).await.unwrap().is_some());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_copy_without_its_saved_acls_is_not_reopened() {
+    let moved = Moved::start().await;
+    let admin = moved.pair.old.ensemble().connect_as_superuser();
+    for name in admin.children(STATE).await.unwrap().names {
+        admin.delete(format!("{STATE}/{name}"), Version::Any).await.unwrap();
+    }
+    assert_refused(moved.run("--revert"), "the saved ACLs of the old copy are missing");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::tree::{self, ScanOptions};
-use zkcells::unstable::split::{SplitPaths, State, forwarded, read_state};
+use zkcells::unstable::split::{MAX_FORWARDS, SplitPaths, State, forwarded, read_state};
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    CellConfig, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Version, ZkPath,
+    CellConfig, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Stat, Version, ZkPath,
 };
 
 use super::acls::{self, Saving};
@@ -298,7 +298,7 @@ impl CommittedMove {
 
     /// Fails unless the servers `to` have the cell, so that the forwarding address may name them.
     ///
-    /// To tell the ensembles apart, it rewrites one node below `/zkcells/splits` at the present address.
+    /// To tell the ensembles apart, it rewrites one node below `/zkcells/splits` on `to`.
     ///
     /// # Errors
     ///
@@ -306,48 +306,76 @@ impl CommittedMove {
     /// the errors of requests.
     pub async fn check_forwarding(&self, to: &Hosts) -> Result<(), SplitError> {
         let to = to.without_chroot().to_string();
-        // Credentials may go only to the servers that the configuration allows.
-        if let Ok(present) = self.destination() {
-            let present = connect_for_status(&present)?;
-            let next = connect_for_status(&at_servers(&self.config, &to)?)?;
-            let is_rival = self.serves_another_copy(&*present, &*next).await;
-            // Otherwise the sessions expire.
-            let _ = tokio::join!(present.close(), next.close());
-            if is_rival? {
-                return Err(SplitError::Refused(format!(
-                    "{} still serves the cell, and {to} does not have the copy that is there; keep the present address",
-                    self.to
-                )));
-            }
-        }
+        let next = connect_for_status(&at_servers(&self.config, &to)?)?;
+        let checked = self.check_only_copy(&*next, &to).await;
+        // Otherwise the session expires.
+        let _ = next.close().await;
+        checked?;
         self.open_at(&to).await
     }
 
-    /// Whether `present` serves the cell, and is another ensemble than `next`.
-    async fn serves_another_copy(
-        &self,
-        present: &dyn Conn,
-        next: &dyn Conn,
-    ) -> Result<bool, Error> {
-        use ErrorKind::{ConnectionLoss, NoNode, NotSent, Timeout};
-        let paths = self.claim.paths();
-        let node = match present.get(&paths.directory).await {
-            Err(err) if matches!(err.kind(), NoNode | NotSent | Timeout | ConnectionLoss) => {
-                return Ok(false);
-            }
-            node => node?,
-        };
-        if let Some(State::Moved { .. } | State::Reverted { .. }) =
-            read_state(present, paths).await?
-        {
-            return Ok(false);
+    /// Fails unless `next` has the cell, and the forwarding addresses from here lead to no other live copy.
+    async fn check_only_copy(&self, next: &dyn Conn, to: &str) -> Result<(), SplitError> {
+        if let Some(State::Moved { to: further, .. }) = self.identify(next, to).await? {
+            return Err(SplitError::Refused(format!(
+                "the cell has moved on from {to} to {}; name those servers",
+                printable(&further)
+            )));
         }
         // Only the same ensemble can show a write made now.
-        let written =
-            present.set(&paths.directory, node.data, Version::Exact(node.stat.version)).await?;
-        next.sync("/").await?;
-        let seen = next.exists(&paths.directory).await?;
-        Ok(seen.is_none_or(|seen| (seen.mzxid, seen.mtime) != (written.mzxid, written.mtime)))
+        let directory = &self.claim.paths().directory;
+        let node = next.get(directory).await?;
+        let written = next.set(directory, node.data, Version::Exact(node.stat.version)).await?;
+        let mut address = self.to.clone();
+        for _ in 0..MAX_FORWARDS {
+            let shown = printable(&address);
+            match self.look_at(&address).await {
+                Ok((Some(State::Moved { to, .. }), _)) => address = to,
+                Ok((Some(State::Reverted { .. }), _) | (_, None)) => return Ok(()),
+                Ok((_, Some(seen)))
+                    if (seen.mzxid, seen.mtime) == (written.mzxid, written.mtime) =>
+                {
+                    return Ok(());
+                }
+                Ok(_) => {
+                    return Err(SplitError::Refused(format!(
+                        "{shown} still serves the cell, and {to} has another copy; keep the present address"
+                    )));
+                }
+                // These servers are gone, which is why their address is being replaced.
+                Err(SplitError::Failed(err))
+                    if err.is_unavailable() && err.kind() != ErrorKind::AuthFailed =>
+                {
+                    return Ok(());
+                }
+                Err(err) => {
+                    return Err(SplitError::Refused(format!(
+                        "it is unknown whether {shown} still serves the cell ({err}); if it needs credentials, add it to \
+                         the cell's may_move_to"
+                    )));
+                }
+            }
+        }
+        Err(SplitError::Refused(format!(
+            "the cell has moved more than {MAX_FORWARDS} times, or in a circle"
+        )))
+    }
+
+    /// Returns the cell's state at `address`, and the stat of its directory below `/zkcells/splits`.
+    async fn look_at(&self, address: &str) -> Result<(Option<State>, Option<Stat>), SplitError> {
+        let mut config = at_servers(&self.config, address)?;
+        // Credentials may go only to the servers that the configuration allows. Everyone may read these two nodes.
+        if forwarded(&self.config, address).is_err() {
+            config.auth.clear();
+        }
+        let conn = connect_for_status(&config)?;
+        let paths = self.claim.paths();
+        let look =
+            async { Ok((read_state(&*conn, paths).await?, conn.exists(&paths.directory).await?)) };
+        let seen = look.await;
+        // Otherwise the session expires.
+        let _ = conn.close().await;
+        seen
     }
 
     /// Changes the forwarding address to `to`, as after a second move.

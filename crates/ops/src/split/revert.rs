@@ -5,7 +5,7 @@
 //! | pause the cell, and compare both copies | new servers | the pause ends, and the new servers serve the cell |
 //! | commit `Reverted`, as a move commits `Moved` | new servers | the cell is closed until the command is repeated |
 //! | close the ACLs, and compare again, because direct clients ignore the pause | new servers | the same |
-//! | wait until the sessions have expired | both | the same |
+//! | wait until the sessions have expired, and look for later changes of the new copy | both | the same |
 //! | restore the ACLs | old servers | the same |
 //! | replace the forwarding address by a record of the revert | old servers | the old servers serve the cell |
 //!
@@ -187,7 +187,8 @@ impl CommittedMove {
 
     /// Closes the new copy, waits until the cell's sessions have expired, and reopens the old copy.
     ///
-    /// `on_wait` gets the reason for that wait.
+    /// Returns the nodes of the new copy that it may not close. Stray clients can write there until those servers stop.
+    /// `on_wait` gets the reason for the wait.
     ///
     /// # Errors
     ///
@@ -201,22 +202,20 @@ impl CommittedMove {
         &self,
         basis: RevertBasis,
         on_wait: &(dyn Fn(String) + Sync),
-    ) -> Result<(), SplitError> {
+    ) -> Result<Vec<ZkPath>, SplitError> {
         self.check_old_copy().await?;
-        if basis == RevertBasis::Promise {
+        let left_open = if basis == RevertBasis::Promise {
             self.check_off().await?;
             self.await_sessions(None, on_wait).await?;
             self.check_off().await?;
+            Vec::new()
         } else {
             let new = Split::connect(&self.destination()?)?;
-            let closed = match self.close_new_copy(new.clone()).await {
-                Ok(()) => self.await_sessions(Some(&*new), on_wait).await,
-                Err(err) => Err(err),
-            };
+            let closed = self.close_new_copy(new.clone(), on_wait).await;
             // Otherwise the session expires.
             let _ = new.close().await;
-            closed?;
-        }
+            closed?
+        };
         let conn = self.claim.conn();
         let paths = self.claim.paths();
         acls::restore(conn, acls::load(conn, &paths.state).await?).await?;
@@ -224,7 +223,8 @@ impl CommittedMove {
         create_if_missing(conn, &paths.reverted, acl.clone()).await?;
         let options = CreateOptions::default().with_acl(acl);
         let steps = self.delete_address().await?.create(paths.revert_of(&self.copy), "", options);
-        Ok(conn.multi(steps).await.map(drop)?)
+        conn.multi(steps).await?;
+        Ok(left_open)
     }
 
     async fn check_old_copy(&self) -> Result<(), SplitError> {
@@ -292,24 +292,45 @@ impl CommittedMove {
         }
     }
 
-    /// Closes the copy at `new` for good, if it is unchanged.
-    async fn close_new_copy(&self, new: Arc<dyn Conn>) -> Result<(), SplitError> {
+    /// Closes the copy at `new` for good, if it is unchanged, and waits for its sessions. Returns the nodes left open.
+    async fn close_new_copy(
+        &self,
+        new: Arc<dyn Conn>,
+        on_wait: &(dyn Fn(String) + Sync),
+    ) -> Result<Vec<ZkPath>, SplitError> {
         // If this run is frozen, the servers may have the live copy of a later move when it wakes up.
         let session = new.session("/").await?;
-        let new: Arc<dyn Conn> = Arc::new(BoundConn::new(new, &session));
+        let bound: Arc<dyn Conn> = Arc::new(BoundConn::new(new.clone(), &session));
         let reverted = State::Reverted { copy: self.copy.clone() };
-        if self.open(&*new, &self.to).await?.as_ref() != Some(&reverted) {
-            self.commit_revert(new.clone(), &reverted).await?;
+        if self.open(&*bound, &self.to).await?.as_ref() != Some(&reverted) {
+            self.commit_revert(bound.clone(), &reverted).await?;
         }
         // Direct clients, and gateways without `may_move_to`, ignore the state.
         let subtree = &self.claim.paths().subtree;
-        acls::close(&*new, subtree, self.claim.owner(), Saving::Nowhere).await?;
-        let (old, new) =
-            tokio::try_join!(Stats::read(self.claim.conn(), subtree), Stats::read(&*new, subtree))?;
-        let Some(path) = first_change(&old, &new, None, self.commit) else { return Ok(()) };
+        let left_open =
+            acls::close(&*bound, subtree, self.claim.owner(), Saving::Nowhere).await?.left_open;
+        let (old, mut closed) = tokio::try_join!(
+            Stats::read(self.claim.conn(), subtree),
+            Stats::read(&*bound, subtree)
+        )?;
+        self.check_still_unchanged(&old, &closed)?;
+        self.await_sessions(Some(&*new), on_wait).await?;
+        let last = Stats::read(&*new, subtree).await?;
+        // Below a closed parent, only the servers delete nodes: containers and TTL nodes.
+        closed.nodes.retain(|path, _| {
+            last.nodes.contains_key(path) || path.parent().is_some_and(|it| left_open.contains(&it))
+        });
+        self.check_still_unchanged(&closed, &last)?;
+        Ok(left_open.into_iter().collect())
+    }
+
+    /// Fails if the new copy, which is closed, has changed from `before` to `now`.
+    fn check_still_unchanged(&self, before: &Stats, now: &Stats) -> Result<(), SplitError> {
+        let Some(path) = first_change(before, now, None, self.commit) else { return Ok(()) };
         Err(SplitError::Refused(format!(
-            "{} and perhaps other nodes have changed during the revert, and both copies are closed; if it is a container or a TTL node, repeat \
-             this in a minute; otherwise back up the cell on {}, turn those servers off, and add --new-servers-are-off",
+            "{} and perhaps other nodes have changed during the revert, and both copies are closed; if it is a \
+             container or a TTL node, repeat this in a minute; otherwise back up the cell on {}, turn those servers \
+             off, and add --new-servers-are-off",
             printable(path.as_str()),
             self.to
         )))

@@ -55,7 +55,7 @@ The new servers must be configured, stopped and empty. In the options that descr
 {port}, {address} and {n}, the position in --to from 1, stand for each server.
 
 Until the commit, any failure leaves the cell where it was, and the command can be repeated.
-The exit code 3 means that the cell has moved, but something needs attention.
+The exit code 3 means that the move or the revert is done, but something needs attention.
 
 Examples:
   zk split kafka --auth digest:split.secret --to zk4,zk5,zk6 --gateways 2 \\
@@ -232,7 +232,9 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
         if let (Address::Zk(hosts), Address::Zk(old)) = (configured.address, &config.address)
             && !is_same_list(&hosts, old)
         {
-            config.may_move_to = Some(hosts);
+            let mut allowed = hosts.hosts().to_vec();
+            allowed.extend(configured.may_move_to.iter().flat_map(Hosts::hosts).cloned());
+            config.may_move_to = Some(allowed.join(",").parse()?);
         }
     }
     if let Some(to) = &args.to {
@@ -325,7 +327,7 @@ async fn move_cell(
         }
         let item = event("moved").with("to", there).with("left_open", &left_open);
         say(context, item, format!("{name} has already moved to {to}"))?;
-        return Ok(print_left_open(context, &left_open)?);
+        return Ok(print_left_open(context, &left_open, "old copy")?);
     }
     if state.is_none() && matches!(&config.address, Address::Zk(now) if is_same_list(now, &to)) {
         let why =
@@ -396,7 +398,7 @@ async fn move_cell(
         timed(event("rehearsed"), rehearsal.pause, rehearsal.start).with("unreadable", unreadable);
     let item = item.with("connections", rehearsal.connections).with("notes", &rehearsal.notes);
     let item = item.with("left_open", &rehearsal.left_open);
-    print_left_open(context, &rehearsal.left_open)?;
+    print_left_open(context, &rehearsal.left_open, "old copy")?;
     for note in &rehearsal.notes {
         context.out.line(format!("note: {note}"))?;
     }
@@ -426,7 +428,7 @@ async fn move_cell(
         text,
     )?;
     if result.left_open != rehearsal.left_open {
-        print_left_open(context, &result.left_open)?;
+        print_left_open(context, &result.left_open, "old copy")?;
     }
     result.problems.iter().for_each(print_message);
     if !result.problems.is_empty() {
@@ -439,14 +441,14 @@ async fn move_cell(
     Ok(())
 }
 
-/// Names the nodes of the old copy whose ACLs stay as they are.
-fn print_left_open(context: &mut Context, paths: &[ZkPath]) -> Result<(), Stop> {
+/// Names the nodes of `copy` whose ACLs stay as they are.
+fn print_left_open(context: &mut Context, paths: &[ZkPath], copy: &str) -> Result<(), Stop> {
     for path in paths.iter().take(MAX_NAMED) {
         context.out.line(format!("cannot be closed: {}", printable(path.as_str())))?;
     }
     if !paths.is_empty() {
         context.out.line(format!(
-            "note: stray clients can still use {} of the old copy; closing a node needs credentials with READ and ADMIN there",
+            "note: stray clients can still use {} of the {copy}; closing a node needs credentials with READ and ADMIN there",
             counted(paths.len(), "node")
         ))?;
     }
@@ -576,8 +578,13 @@ async fn revert(
     if matches!(reverted, Err(SplitError::Failed(_))) {
         print_message(advice);
     }
-    reverted?;
-    say(context, event("reverted"), format!("{name} is back on its old servers"))?;
+    let left_open = reverted?;
+    let item = event("reverted").with("left_open", &left_open);
+    say(context, item, format!("{name} is back on its old servers"))?;
+    print_left_open(context, &left_open, "reverted copy")?;
+    if !left_open.is_empty() {
+        context.exit_with(PARTIAL);
+    }
     print_message(format!(
         "next, stop {to} and move their version-2 away; a configuration with that address needs the old one again"
     ));
