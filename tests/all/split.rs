@@ -309,7 +309,7 @@ async fn probe(new: &Server) -> Result<usize, String> {
         let mut gateways = Gateways::default();
         while gateways.probes.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            claim.collect_answers(&mut gateways).await.unwrap();
+            claim.collect_reports(&mut gateways).await.unwrap();
         }
         gateways.probes.into_values().next().unwrap()
     };

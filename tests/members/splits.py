@@ -227,12 +227,12 @@ def clients_see_one_reconnect_and_neighbours_none():
 
 
 @test
-def a_killed_mover_reopens_the_cell_and_the_next_run_finishes():
+def a_killed_run_reopens_the_cell_and_the_next_run_finishes():
     move = started(old=1, new=1)
     writer = Writer(move.cell_ports)
-    hook = move.in_the_pause(lambda: mover.kill())
-    mover = background(*move.words(before_start=hook))
-    assert mover.wait(200) == -signal.SIGKILL and move.state() == "paused"
+    hook = move.in_the_pause(lambda: running.kill())
+    running = background(*move.words(before_start=hook))
+    assert running.wait(200) == -signal.SIGKILL and move.state() == "paused"
     writer.until_it_writes()
     assert move.state() == "serving"
     until("the abandoned server serves", move.new.servers[0].mode)
@@ -241,17 +241,17 @@ def a_killed_mover_reopens_the_cell_and_the_next_run_finishes():
 
 
 @test
-def a_frozen_mover_cannot_commit_after_a_gateway_has_ended_its_pause():
+def a_frozen_run_cannot_commit_after_a_gateway_has_ended_its_pause():
     move = started(old=1, new=1)
     writer = Writer(move.cell_ports)
 
     def freeze():
-        mover.send_signal(signal.SIGSTOP)
+        running.send_signal(signal.SIGSTOP)
         writer.until_it_writes()
-        mover.send_signal(signal.SIGCONT)
+        running.send_signal(signal.SIGCONT)
 
-    mover = background(*move.words("--max-pause", "4s", before_start=move.in_the_pause(freeze)))
-    assert mover.wait(200) == 1 and "stays on its old servers" in mover.stdout.read()
+    running = background(*move.words("--max-pause", "4s", before_start=move.in_the_pause(freeze)))
+    assert running.wait(200) == 1 and "stays on its old servers" in running.stdout.read()
     writer.check(move.old.address)
 
 
@@ -285,12 +285,12 @@ def move_with_a_frozen_gateway():
     writer = Writer(f"127.0.0.1:{frozen.port}")
     # Without ADMIN, the node stays open in the old copy. So a late write leaves a trace there.
     writer.kazoo.set_acls("/writes", [make_acl("world", "anyone", read=True, create=True, delete=True)])
-    # The gateway is frozen before the last count, so only the other one answers.
-    mover = background(*move.words("--gateways", "1"))
-    while "rehearsal:" not in mover.stdout.readline():
-        assert mover.poll() is None
+    # The gateway is frozen before the last count, so only the other one reports.
+    running = background(*move.words("--gateways", "1"))
+    while "rehearsal:" not in running.stdout.readline():
+        assert running.poll() is None
     frozen.process.send_signal(signal.SIGSTOP)
-    assert mover.wait(200) == 0, mover.stdout.read()
+    assert running.wait(200) == 0, running.stdout.read()
     old = client(move.old.address)
     cleanups.append(old.stop)
     before = old.exists(f"{ROOT}/writes").numChildren
@@ -429,8 +429,8 @@ def ephemeral_nodes_that_are_lost_at_the_real_start_stop_the_move():
 def only_copies_that_were_not_committed_are_ever_moved_away():
     move = started(old=1, new=1)
     new, old_files = move.new.servers[0], move.old.servers[0].data
-    mover = background(*move.words(before_start=move.in_the_pause(lambda: mover.kill())))
-    mover.wait(200)
+    running = background(*move.words(before_start=move.in_the_pause(lambda: running.kill())))
+    running.wait(200)
     until("the abandoned server serves", new.mode)
     # The mark of one directory says nothing about another.
     assert "is not empty" in move.split("--to-log-dir", str(old_files), code=1)
@@ -438,7 +438,7 @@ def only_copies_that_were_not_committed_are_ever_moved_away():
     (mark,) = (new.data / "version-2").glob("zkcells-split.*")
     move.split()
 
-    # As if the mover had died just after its commit.
+    # As if `zk split` had died just after its commit.
     mark.mkdir()
     move.cell["addrs"] = f"localhost:{new.port}"
     move.write_config()

@@ -3,7 +3,7 @@
 //! ```text
 //! /zkcells/splits/<subtree>     outside any chroot; the name is the cell's root on the servers, escaped
 //!     plan                      ephemeral: a `zk split` is running, and asks the gateways for their sessions
-//!     gateways/…                their answers
+//!     gateways/…                their reports
 //!     state                     missing while the cell is served here; otherwise a `State`
 //!     reverted/<copy>           the move to that copy was reverted, so clients that have followed it return
 //! ```
@@ -43,7 +43,7 @@ pub struct SplitPaths {
     pub state: ZkPath,
     /// The node of the running `zk split`.
     pub plan: ZkPath,
-    /// The parent of the gateways' answers.
+    /// The parent of the gateways' reports.
     pub gateways: ZkPath,
     /// The parent of the records of reverted moves.
     pub reverted: ZkPath,

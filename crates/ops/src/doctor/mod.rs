@@ -32,7 +32,7 @@ use crate::members::judge::{MANY_WATCHES, WORD_REFUSED, apply_findings};
 use crate::members::observed::{WriteTest, parse};
 use crate::members::roster::{Roster, Row};
 use crate::members::survey::{Surveyed, survey};
-use crate::members::words::Asker;
+use crate::members::words::Prober;
 use crate::members::{Survey, by_servers, in_memory, in_order, max_concurrent_surveys};
 use crate::model::text::{exact, grouped, share};
 use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
@@ -144,8 +144,8 @@ impl<'a> Exam<'a> {
         surveyed.add_digests().await;
         if options.wants(Check::BusyClient) || options.wants(Check::ConnectionsNearLimit) {
             let servers: Vec<_> = surveyed.committing().collect();
-            for (asker, observed) in servers {
-                observed.connections = asker.connections().await;
+            for (prober, observed) in servers {
+                observed.connections = prober.connections().await;
             }
         }
         Exam { options, surveyed, report: in_memory() }
@@ -153,12 +153,12 @@ impl<'a> Exam<'a> {
 
     async fn list_watches(&mut self) {
         let servers: Vec<_> = self.surveyed.committing().collect();
-        for (asker, observed) in servers {
+        for (prober, observed) in servers {
             let is_due = observed
                 .metric("watch_count")
                 .is_some_and(|it| (MANY_WATCHES..=MAX_LISTED_WATCHES).contains(&it));
             if is_due && self.options.wants(Check::BusyClient) {
-                observed.top_watcher = asker.top_watcher().await;
+                observed.top_watcher = prober.top_watcher().await;
             }
         }
     }
@@ -187,8 +187,8 @@ impl<'a> Exam<'a> {
         self.report.leave_unchecked(&[Check::LogsOnlyGrow], reason, self.options);
     }
 
-    fn leader(&self) -> Option<&Asker> {
-        self.surveyed.asker(Roster::of(&self.surveyed.survey).leader()?.seen?.0)
+    fn leader(&self) -> Option<&Prober> {
+        self.surveyed.prober(Roster::of(&self.surveyed.survey).leader()?.seen?.0)
     }
 
     async fn check_zxid(&mut self) {
@@ -374,7 +374,7 @@ impl<'a> Exam<'a> {
         let enforcement = self.enforcement();
         let leader = Roster::of(&self.surveyed.survey)
             .leader()
-            .and_then(|row| self.surveyed.asker(row.seen?.0));
+            .and_then(|row| self.surveyed.prober(row.seen?.0));
         let has_servers = self.has_servers();
         let mut checks =
             NodeChecks::new(&mut self.report, options, conn, to_shown, target.max_request());
@@ -423,7 +423,7 @@ impl<'a> Exam<'a> {
 }
 
 /// Reports the owners of ephemeral nodes that the leader does not know. `None` if it does not list its sessions.
-async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Asker>) -> Option<()> {
+async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Prober>) -> Option<()> {
     let mut unknown: Vec<i64> = checks.sessions.keys().copied().collect();
     unknown.sort_unstable();
     for pause in [Duration::ZERO, SESSIONS_PAUSE] {

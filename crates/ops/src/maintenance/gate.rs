@@ -383,7 +383,7 @@ mod tests {
     /// Returns the state and the role of each member that may stop, according to a recorded survey.
     fn spare(name: &str) -> Vec<(MemberState, Role)> {
         let options = GateOptions::default();
-        let surveyed = Surveyed { survey: recorded(name), askers: Vec::new() };
+        let surveyed = Surveyed { survey: recorded(name), probers: Vec::new() };
         let Ok(proof) = Proof::of(surveyed, &options) else { return Vec::new() };
         let ids = proof.membership.members.iter().map(|it| it.id);
         let spare = ids.filter(|id| check_spare(&proof, *id, &options).is_ok());

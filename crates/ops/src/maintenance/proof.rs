@@ -18,7 +18,7 @@ use crate::members::judge::{address_conflict, described};
 use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
-use crate::members::words::{Asker, FLUSHES};
+use crate::members::words::{FLUSHES, Prober};
 use crate::model::text::{exact, listed};
 use crate::model::{
     Check, CheckOptions, MemberState, MemberStatus, Report, Role, Severity, Target,
@@ -247,19 +247,19 @@ impl Proof {
         servers.map(|server| server.host.clone()).collect()
     }
 
-    fn asker(&self, id: u64) -> Result<&Asker, Error> {
-        let asker = self.indexes.get(&id).and_then(|index| self.surveyed.asker(*index));
-        asker.ok_or_else(|| ErrorKind::NotSent.into())
+    fn prober(&self, id: u64) -> Result<&Prober, Error> {
+        let prober = self.indexes.get(&id).and_then(|index| self.surveyed.prober(*index));
+        prober.ok_or_else(|| ErrorKind::NotSent.into())
     }
 
     /// Opens a session on the server `id`.
     pub(super) async fn open(&self, id: u64, target: &Target) -> Result<ServerSession, Error> {
-        let asker = self.asker(id)?;
+        let prober = self.prober(id)?;
         let options = dialer::options(&target.config, None).with_session_timeout(SESSION_TIMEOUT);
-        let opening = timeout(asker.probe_timeout, ServerSession::open(&asker.server, &options));
-        opening
-            .await
-            .unwrap_or_else(|_| Err(Error::new("connect", asker.server.host(), ErrorKind::Timeout)))
+        let opening = timeout(prober.probe_timeout, ServerSession::open(&prober.server, &options));
+        opening.await.unwrap_or_else(|_| {
+            Err(Error::new("connect", prober.server.host(), ErrorKind::Timeout))
+        })
     }
 
     /// Completes the proof for the servers `ids`, and checks that the leader has stayed.
@@ -288,7 +288,7 @@ impl Proof {
         let holds: Vec<_> = ids.iter().map(|id| self.hold_one(*id, time, target)).collect();
         let doubts: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
         self.doubts.extend(doubts);
-        let reply = self.asker(self.leader)?.srvr().await;
+        let reply = self.prober(self.leader)?.srvr().await;
         let now = parse(&reply);
         if now.mode != Some("leader") || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {
             return Err(MemberError::Unsafe(format!(

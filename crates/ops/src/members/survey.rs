@@ -22,7 +22,7 @@ use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOpt
 use zkcells_wire::membership::{CONFIG_NODE, Transport, is_loopback};
 
 use super::observed::{Observed, Resumption, Source, Survey, WriteTest, parse};
-use super::words::{Asker, FLUSHES, WordReply};
+use super::words::{FLUSHES, Prober, WordReply};
 use crate::model::{CheckOptions, Lag, Target};
 use crate::reservation;
 
@@ -43,7 +43,7 @@ const MISSING: &str = "/zookeeper/config/missing/probe";
 pub(crate) struct Surveyed {
     pub(crate) survey: Survey,
     /// One for each of the survey's servers; `None` for a host without an address.
-    pub(crate) askers: Vec<Option<Asker>>,
+    pub(crate) probers: Vec<Option<Prober>>,
 }
 
 /// A host to try, and why.
@@ -57,7 +57,7 @@ struct Lead {
 /// One address after its first step.
 struct Tried {
     observed: Observed,
-    asker: Option<Asker>,
+    prober: Option<Prober>,
     session: Option<ServerSession>,
 }
 
@@ -97,7 +97,7 @@ pub(crate) async fn survey(
     let sessions: Vec<_> = all.iter_mut().filter_map(|tried| tried.session.take()).collect();
     // A session that cannot be closed expires.
     let _ = timeout(options.probe_timeout, join_all(sessions.iter().map(|it| it.close()))).await;
-    Surveyed { survey, askers: all.into_iter().map(|tried| tried.asker).collect() }
+    Surveyed { survey, probers: all.into_iter().map(|tried| tried.prober).collect() }
 }
 
 impl Surveyor<'_> {
@@ -202,25 +202,25 @@ impl Surveyor<'_> {
             Ok(server) => server,
             Err(why) => {
                 let observed = Observed::new(host, source, WordReply::Refused(why));
-                return Tried { observed, asker: None, session: None };
+                return Tried { observed, prober: None, session: None };
             }
         };
         let CheckOptions { probe_timeout, read_timeout, .. } = *self.options;
-        let mut asker = Asker { server, admin: None, probe_timeout, read_timeout };
-        let mut observed = Observed::new(host, source, asker.srvr().await);
-        observed.address = Some(asker.server.address());
+        let mut prober = Prober { server, admin: None, probe_timeout, read_timeout };
+        let mut observed = Observed::new(host, source, prober.srvr().await);
+        observed.address = Some(prober.server.address());
         let mut session = None;
         let is_reachable = matches!(observed.srvr, WordReply::Text(_) | WordReply::HungUp);
         if is_reachable && !observed.first().is_not_serving {
-            asker.find_admin(&self.options.admin_ports, self.target.config.tls.is_some()).await;
+            prober.find_admin(&self.options.admin_ports, self.target.config.tls.is_some()).await;
             observed.has_admin =
-                (!self.options.admin_ports.is_empty()).then_some(asker.admin.is_some());
-            let before = asker.metrics().await;
-            let (settings, members) = asker.settings().await.unzip();
+                (!self.options.admin_ports.is_empty()).then_some(prober.admin.is_some());
+            let before = prober.metrics().await;
+            let (settings, members) = prober.settings().await.unzip();
             observed.settings = settings;
             observed.conf_members = members.flatten().filter(|it| it.len() <= MAX_CONFIG_BYTES);
-            observed.properties = asker.properties().await;
-            let writing = self.write(&asker.server, &mut session, &mut observed.config);
+            observed.properties = prober.properties().await;
+            let writing = self.write(&prober.server, &mut session, &mut observed.config);
             observed.write = Some(match timeout(probe_timeout, writing).await {
                 Ok(Ok(committed)) => committed,
                 Ok(Err(err)) if err.kind() == ErrorKind::AuthFailed => {
@@ -235,7 +235,7 @@ impl Surveyor<'_> {
                     if observed.session().is_some() { probe_timeout } else { Duration::ZERO };
                 let mut looks = Looks::during(wait);
                 while looks.next().await {
-                    observed.metrics = asker.metrics().await.map(|after| (before.clone(), after));
+                    observed.metrics = prober.metrics().await.map(|after| (before.clone(), after));
                     if observed.growth(FLUSHES) != Some(0) {
                         break;
                     }
@@ -244,7 +244,7 @@ impl Surveyor<'_> {
         }
         // Closing a session that commits nothing would cost another timeout.
         let session = session.filter(|_| observed.session().is_some());
-        Tried { observed, asker: Some(asker), session }
+        Tried { observed, prober: Some(prober), session }
     }
 
     /// Opens a session. A healthy 3.8.0 with TLS and SASL hangs up on some handshakes, and clients just try again.
@@ -276,7 +276,7 @@ impl Surveyor<'_> {
     /// Compares each server with the reference server: its lag, its ensemble, and its number of nodes.
     async fn compare(&self, all: &[Tried], survey: &mut Survey) {
         let Some(index) = survey.reference() else { return };
-        let Some(Tried { asker: Some(reference), observed, .. }) = all.get(index) else { return };
+        let Some(Tried { prober: Some(reference), observed, .. }) = all.get(index) else { return };
         if observed.is_gateway() {
             return;
         }
@@ -286,9 +286,9 @@ impl Surveyor<'_> {
         for (position, (tried, observed)) in all.iter().zip(&mut survey.servers).enumerate() {
             if position == index {
                 observed.later_srvr = Some(srvr.clone());
-            } else if let (Some(asker), Some(_)) = (&tried.asker, &observed.write) {
+            } else if let (Some(prober), Some(_)) = (&tried.prober, &observed.write) {
                 comparisons.push(self.compare_one(
-                    asker,
+                    prober,
                     tried.session.as_ref(),
                     reference,
                     goal,
@@ -304,18 +304,18 @@ impl Surveyor<'_> {
             let pairs =
                 all.iter().zip(&mut survey.servers).filter(|(_, it)| it.session().is_some());
             let pairs =
-                pairs.filter_map(|(tried, observed)| Some((tried.asker.as_ref()?, observed)));
+                pairs.filter_map(|(tried, observed)| Some((tried.prober.as_ref()?, observed)));
             let counts: Vec<_> =
-                pairs.map(|(asker, observed)| count_nodes(asker, observed)).collect();
+                pairs.map(|(prober, observed)| count_nodes(prober, observed)).collect();
             join_all(counts).await;
         }
     }
 
     async fn compare_one(
         &self,
-        asker: &Asker,
+        prober: &Prober,
         session: Option<&ServerSession>,
-        reference: &Asker,
+        reference: &Prober,
         goal: Option<i64>,
         observed: &mut Observed,
     ) {
@@ -324,7 +324,7 @@ impl Surveyor<'_> {
         let mut looks = Looks::during(wait);
         let mut first = None;
         while looks.next().await {
-            let reply = asker.srvr().await;
+            let reply = prober.srvr().await;
             let zxid = parse(&reply).zxid;
             observed.later_srvr = Some(reply);
             let (Some(zxid), Some(goal)) = (zxid, goal) else { break };
@@ -366,10 +366,10 @@ async fn resume(session: &ServerSession, reference: &ProbedServer) -> Option<Res
     session.sync("/").await.ok().map(|()| Resumption::Unknown)
 }
 
-async fn count_nodes(asker: &Asker, observed: &mut Observed) {
+async fn count_nodes(prober: &Prober, observed: &mut Observed) {
     let look = async || {
         sleep(REST).await;
-        let reply = asker.srvr().await;
+        let reply = prober.srvr().await;
         parse(&reply).zxid.zip(parse(&reply).nodes)
     };
     let first = look().await;
@@ -407,24 +407,24 @@ impl Looks {
 
 impl Surveyed {
     /// Returns the servers that have committed a transaction, with the means to ask them.
-    pub(crate) fn committing(&mut self) -> impl Iterator<Item = (&Asker, &mut Observed)> {
-        let pairs = self.askers.iter().zip(&mut self.survey.servers);
+    pub(crate) fn committing(&mut self) -> impl Iterator<Item = (&Prober, &mut Observed)> {
+        let pairs = self.probers.iter().zip(&mut self.survey.servers);
         pairs
-            .filter_map(|(asker, observed)| Some((asker.as_ref()?, observed)))
+            .filter_map(|(prober, observed)| Some((prober.as_ref()?, observed)))
             .filter(|(_, it)| it.session().is_some())
     }
 
     /// Asks for the recent digests of each tree.
     pub(crate) async fn add_digests(&mut self) {
-        async fn add(asker: &Asker, observed: &mut Observed) {
-            observed.digests = asker.digests().await;
+        async fn add(prober: &Prober, observed: &mut Observed) {
+            observed.digests = prober.digests().await;
         }
         let asking: Vec<_> =
-            self.committing().map(|(asker, observed)| add(asker, observed)).collect();
+            self.committing().map(|(prober, observed)| add(prober, observed)).collect();
         join_all(asking).await;
     }
 
-    pub(crate) fn asker(&self, index: usize) -> Option<&Asker> {
-        self.askers.get(index)?.as_ref()
+    pub(crate) fn prober(&self, index: usize) -> Option<&Prober> {
+        self.probers.get(index)?.as_ref()
     }
 }

@@ -69,14 +69,14 @@ pub(crate) enum WordReply {
 }
 
 /// The ways to ask one server.
-pub(crate) struct Asker {
+pub(crate) struct Prober {
     pub(crate) server: ProbedServer,
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) probe_timeout: Duration,
     pub(crate) read_timeout: Duration,
 }
 
-impl Asker {
+impl Prober {
     pub(crate) async fn srvr(&self) -> WordReply {
         self.ask("srvr", SRVR_BYTES).await
     }

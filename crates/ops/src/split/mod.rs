@@ -34,13 +34,13 @@ use zkcells::{
 use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
 use self::acls::{Closed, Saving};
-use self::new_servers::{NewServers, Started, askers_of};
+use self::new_servers::{NewServers, Started, probers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{CommittedMove, OldCopy, SplitStatus, connect_for_status};
 use self::protocol::SessionTimeouts;
-pub use self::protocol::{Claim, GatewayAnswer, Gateways, Outcome, Question, Steps};
+pub use self::protocol::{Claim, GatewayReport, Gateways, Outcome, RunInfo, Steps};
 pub use self::revert::RevertBasis;
-use crate::members::words::Asker;
+use crate::members::words::Prober;
 use crate::model::text::{counted, exact, listed, printable};
 
 /// The session timeout of `zk split`. If it is killed during the pause, the cell reopens after this time at the latest.
@@ -49,8 +49,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How far back the logs are searched for writers.
 const LATELY: Duration = Duration::from_secs(600);
 
-/// How long gateways get to answer: at least the first time, and the second while a session is not accounted for.
-const ANSWER_WAIT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// How long gateways get to report: at least the first time, and the second while a session is not accounted for.
+const REPORT_WAIT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 
 /// How long gateways get to report their probes of the new servers. They give up after 30 s.
 const PROBE_WAIT: Duration = Duration::from_secs(45);
@@ -127,7 +127,7 @@ pub struct Plan {
     pub nodes: usize,
     /// The size of the snapshot in bytes.
     pub bytes: usize,
-    /// The processes of the gateways that have answered.
+    /// The processes of the gateways that have reported.
     pub gateways: Vec<String>,
     /// The number of open sessions that go through them.
     pub sessions: usize,
@@ -194,7 +194,7 @@ pub struct Split {
 struct Copier {
     tree: Arc<Mutex<LiveTree>>,
     /// The old servers.
-    members: Vec<Asker>,
+    members: Vec<Prober>,
     servers: NewServers,
     gateways: Gateways,
     /// What the start of the new servers is waiting for.
@@ -306,9 +306,9 @@ fn check_neighbours(
 }
 
 /// Returns the address of each session that is connected to one of `servers`; `None` unless they allow `cons`.
-async fn clients_of(servers: &[Asker]) -> Option<BTreeMap<i64, String>> {
+async fn clients_of(servers: &[Prober]) -> Option<BTreeMap<i64, String>> {
     let lists: Vec<String> =
-        join_all(servers.iter().map(Asker::cons)).await.into_iter().flatten().collect();
+        join_all(servers.iter().map(Prober::cons)).await.into_iter().flatten().collect();
     let client = |line: &str| {
         let address = line.trim().strip_prefix('/')?.rsplit_once('[')?.0;
         let session = line.split_once("sid=0x")?.1.split([',', ')']).next()?;
@@ -356,7 +356,7 @@ impl Copier {
 
     /// Returns the users of the subtree that no gateway has named so far.
     async fn unknown_users(&mut self, claim: &Claim) -> Result<BTreeMap<i64, SessionUse>, Error> {
-        claim.collect_answers(&mut self.gateways).await?;
+        claim.collect_reports(&mut self.gateways).await?;
         let mut users = self.with_tree(|tree| Ok(tree.users())).await?;
         users.retain(|session, _| !self.gateways.sessions.contains(session));
         Ok(users)
@@ -369,14 +369,14 @@ impl Copier {
         gateways: usize,
     ) -> Result<BTreeMap<i64, SessionUse>, Error> {
         // Only new responses count, because a gateway that has restarted has another name. Its sessions stay known.
-        claim.collect_answers(&mut self.gateways).await?;
+        claim.collect_reports(&mut self.gateways).await?;
         self.gateways.names.clear();
-        let deadline = Moment::after(ANSWER_WAIT.1);
+        let deadline = Moment::after(REPORT_WAIT.1);
         loop {
-            // In this order, each user is older than the answers, unless it has closed its session since.
+            // In this order, each user is older than the reports, unless it has closed its session since.
             self.catch_up(claim).await?;
             claim.ask_gateways().await?;
-            sleep(ANSWER_WAIT.0).await;
+            sleep(REPORT_WAIT.0).await;
             let unknown = self.unknown_users(claim).await?;
             if unknown.is_empty() && self.gateways.names.len() >= gateways || deadline.is_past() {
                 return Ok(unknown);
@@ -467,7 +467,7 @@ impl Copier {
         let deadline = Moment::after(PROBE_WAIT);
         while self.unprobed().is_some() && !deadline.is_past() {
             sleep(PROBE_POLL_INTERVAL).await;
-            claim.collect_answers(&mut self.gateways).await?;
+            claim.collect_reports(&mut self.gateways).await?;
         }
         claim.ask_gateways().await?;
         self.check_probes()
@@ -614,8 +614,8 @@ impl Split {
         let Address::Zk(hosts) = &config.address else {
             return Err(SplitError::Invalid("it has no servers".into()));
         };
-        let members = join_all(hosts.hosts().iter().map(|host| askers_of(host, &config))).await;
-        let members: Vec<Asker> = members.into_iter().flatten().flatten().collect();
+        let members = join_all(hosts.hosts().iter().map(|host| probers_of(host, &config))).await;
+        let members: Vec<Prober> = members.into_iter().flatten().flatten().collect();
         let tree = read_tree(&claim, &config, &members, &options).await?;
         if !tree.has_node(subtree.as_str()) {
             return Err(SplitError::Invalid(format!(
@@ -890,7 +890,7 @@ impl Plan {
 async fn read_tree(
     claim: &Claim,
     config: &CellConfig,
-    members: &[Asker],
+    members: &[Prober],
     options: &SplitOptions,
 ) -> Result<LiveTree, SplitError> {
     let session_options = dialer::options(config, None);

@@ -34,7 +34,7 @@ use zkcells_wire::SrvrReply;
 
 use super::SplitError;
 use super::protocol::RunId;
-use crate::members::words::{Asker, WordReply};
+use crate::members::words::{Prober, WordReply};
 use crate::model::text::{exact, printable};
 
 /// What a server needs for one copy besides two snapshots: two logs, which it allocates in advance.
@@ -98,7 +98,7 @@ pub struct ServerCommands {
 struct NewServer {
     address: String,
     commands: ServerCommands,
-    askers: Vec<Asker>,
+    probers: Vec<Prober>,
     shell: Arc<dyn Shell>,
     run: RunId,
 }
@@ -218,7 +218,7 @@ impl NewServer {
     }
 
     async fn is_running(&self) -> bool {
-        let replies = join_all(self.askers.iter().map(Asker::srvr)).await;
+        let replies = join_all(self.probers.iter().map(Prober::srvr)).await;
         replies.iter().any(|reply| !matches!(reply, WordReply::Refused(_)))
     }
 
@@ -262,7 +262,7 @@ impl NewServer {
         config: &CellConfig,
         paths: &SplitPaths,
     ) -> Result<(), SplitError> {
-        let replies = join_all(self.askers.iter().map(Asker::srvr)).await;
+        let replies = join_all(self.probers.iter().map(Prober::srvr)).await;
         if !replies
             .iter()
             .any(|it| matches!(it, WordReply::Text(text) if !SrvrReply::parse(text).is_not_serving))
@@ -382,7 +382,7 @@ impl NewServer {
         let deadline = Moment::after(LOG_WAIT);
         while !self.list(&store).await?.iter().any(|name| name.starts_with("log.")) {
             if deadline.is_past() {
-                let conf = conf_of(&self.askers).await.unwrap_or_default();
+                let conf = conf_of(&self.probers).await.unwrap_or_default();
                 let real = setting(&conf, "dataLogDir").map(|it| it.trim_end_matches("/version-2"));
                 let real = real.map(|it| format!(", {},", it.escape_debug())).unwrap_or_default();
                 let why = format!(
@@ -400,8 +400,8 @@ impl NewServer {
     async fn until_serving(&self, state: &std::sync::Mutex<String>) -> Option<u64> {
         loop {
             let mut why = None;
-            for asker in &self.askers {
-                why = match asker.srvr().await {
+            for prober in &self.probers {
+                why = match prober.srvr().await {
                     WordReply::Text(text) if !SrvrReply::parse(&text).is_not_serving => return SrvrReply::parse(&text).nodes,
                     WordReply::Text(_) => {
                         Some("it runs, but does not serve yet; its log says whether it is still starting, or has no quorum".into())
@@ -426,11 +426,11 @@ impl NewServer {
         let options = dialer::options(config, None);
         let deadline = Moment::after(DEFAULT_TIMEOUT);
         // A name may have addresses at which the server does not listen.
-        for asker in self.askers.iter().cycle() {
+        for prober in self.probers.iter().cycle() {
             let opening = async {
                 match other {
-                    Some(other) => other.resume_on(&asker.server).await,
-                    None => ServerSession::open(&asker.server, &options).await,
+                    Some(other) => other.resume_on(&prober.server).await,
+                    None => ServerSession::open(&prober.server, &options).await,
                 }
             };
             match timeout(PROBE_TIMEOUT, opening).await {
@@ -451,9 +451,9 @@ impl NewServer {
     }
 }
 
-/// Returns the reply to `conf` from the first of `askers` that allows that word.
-async fn conf_of(askers: &[Asker]) -> Option<String> {
-    join_all(askers.iter().map(Asker::conf)).await.into_iter().flatten().next()
+/// Returns the reply to `conf` from the first of `probers` that allows that word.
+async fn conf_of(probers: &[Prober]) -> Option<String> {
+    join_all(probers.iter().map(Prober::conf)).await.into_iter().flatten().next()
 }
 
 fn setting<'a>(conf: &'a str, name: &str) -> Option<&'a str> {
@@ -461,16 +461,16 @@ fn setting<'a>(conf: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Returns a way to ask each address of the server `address`.
-pub(super) async fn askers_of(address: &str, config: &CellConfig) -> Result<Vec<Asker>, String> {
+pub(super) async fn probers_of(address: &str, config: &CellConfig) -> Result<Vec<Prober>, String> {
     let hosts: Hosts = address.parse().map_err(|_| "it is no address".to_string())?;
     let found = Servers::new(&hosts, config.tls.clone()).list(DEFAULT_TIMEOUT).await?;
-    let asker = |server| Asker {
+    let prober = |server| Prober {
         server,
         admin: None,
         probe_timeout: PROBE_TIMEOUT,
         read_timeout: DEFAULT_TIMEOUT,
     };
-    found.into_iter().map(|(_, server)| server.map(asker)).collect()
+    found.into_iter().map(|(_, server)| server.map(prober)).collect()
 }
 
 impl NewServers {
@@ -491,11 +491,12 @@ impl NewServers {
                     "the new servers would share a directory; use {host} or {n} in --via or --to-dir".into(),
                 ));
             }
-            let askers = askers_of(address, &config).await.map_err(|why| refused(address, why))?;
+            let probers =
+                probers_of(address, &config).await.map_err(|why| refused(address, why))?;
             servers.push(NewServer {
                 address: address.clone(),
                 commands,
-                askers,
+                probers,
                 shell: shell.clone(),
                 run: run.clone(),
             });
@@ -603,11 +604,11 @@ impl NewServers {
     }
 
     /// Returns a note for each setting in which a server differs from the old `members`.
-    pub(super) async fn compare_settings(&self, members: &[Asker]) -> Vec<String> {
+    pub(super) async fn compare_settings(&self, members: &[Prober]) -> Vec<String> {
         let old = conf_of(members).await;
         let mut notes = Vec::new();
         for server in &self.servers {
-            let (Some(old), Some(new)) = (&old, conf_of(&server.askers).await) else {
+            let (Some(old), Some(new)) = (&old, conf_of(&server.probers).await) else {
                 let why = "the settings were not compared; add conf to 4lw.commands.whitelist on both ensembles";
                 notes.push(why.into());
                 break;

@@ -11,7 +11,7 @@ use zkcells::{
 };
 
 use super::acls::{self, Saving};
-use super::protocol::{Claim, Question, create_if_missing};
+use super::protocol::{Claim, RunInfo, create_if_missing};
 use super::{SplitError, at_servers, paths_of};
 use crate::model::text::printable;
 
@@ -22,7 +22,7 @@ pub struct SplitStatus {
     /// `None` if the ensemble serves the cell.
     pub state: Option<State>,
     /// The running `zk split`, if there is one.
-    pub mover: Option<Question>,
+    pub running: Option<RunInfo>,
     /// Whether the ensemble has the cell's subtree.
     pub has_subtree: bool,
 }
@@ -83,9 +83,10 @@ impl SplitStatus {
         let paths = paths_of(config)?;
         let state = read_state(conn, &paths).await?;
         let plan = if_exists(conn.get(&paths.plan).await)?;
-        let mover = plan.and_then(|node| serde_json::from_slice::<Question>(&node.data).ok());
-        let mover = mover.map(|it| Question { to: printable(&it.to), by: printable(&it.by), ..it });
-        Ok(SplitStatus { state, mover, has_subtree: has_subtree(conn, &paths).await? })
+        let running = plan.and_then(|node| serde_json::from_slice::<RunInfo>(&node.data).ok());
+        let running =
+            running.map(|it| RunInfo { to: printable(&it.to), by: printable(&it.by), ..it });
+        Ok(SplitStatus { state, running, has_subtree: has_subtree(conn, &paths).await? })
     }
 }
 

@@ -43,15 +43,15 @@ const DECISION_WAIT: Duration = Duration::from_secs(30);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The most answers that are read. Anyone may add one.
-const MAX_ANSWERS: usize = 2000;
+/// The most reports that are read. Anyone may add one.
+const MAX_REPORTS: usize = 2000;
 
 /// How many characters of a gateway's error are kept.
 const MAX_ERROR_CHARS: usize = 500;
 
 /// The data of the node `plan`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Question {
+pub struct RunInfo {
     /// The new servers.
     pub to: String,
     /// The process of `zk split`, such as `host (pid 7)`.
@@ -61,9 +61,9 @@ pub struct Question {
     pub wants_probe: bool,
 }
 
-/// What a gateway reports to `zk split`. It answers each change of `plan`, and the pause.
+/// What a gateway reports to `zk split`. It does so at each change of `plan`, and at the pause.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct GatewayAnswer {
+pub struct GatewayReport {
     /// The `czxid` of the node `plan`.
     pub plan: i64,
     /// The process of the gateway.
@@ -77,16 +77,16 @@ pub struct GatewayAnswer {
     pub probe: Option<Result<usize, String>>,
 }
 
-/// The sum of the gateways' answers.
+/// The sum of the gateways' reports.
 #[derive(Clone, Debug, Default)]
 pub struct Gateways {
     /// Their processes.
     pub names: BTreeSet<String>,
-    /// The gateways whose last answer says that they would not follow.
+    /// The gateways whose last report says that they would not follow.
     pub refusing: BTreeSet<String>,
     /// The sessions of their clients, and their own.
     pub sessions: BTreeSet<i64>,
-    /// The [probe](GatewayAnswer::probe) of each gateway that has reported one.
+    /// The [probe](GatewayReport::probe) of each gateway that has reported one.
     pub probes: BTreeMap<String, Result<usize, String>>,
 }
 
@@ -118,7 +118,7 @@ pub struct Claim {
     bound: BoundConn<Arc<dyn Conn>>,
     session: i64,
     paths: SplitPaths,
-    question: Question,
+    run_info: RunInfo,
     /// The `czxid` of the node `plan`.
     plan: i64,
     /// The stat of the node `gateways`. No copy has that node, so it tells this ensemble from any other.
@@ -266,8 +266,8 @@ impl Claim {
         create_if_missing(&bound, &paths.gateways, acl(open_to_gateways)).await?;
         let Owner { hostname, pid, .. } = Owner::here("");
         let by = format!("{hostname} (pid {pid})");
-        let question = Question { to: to.into(), by, wants_probe: false };
-        let plan = create_plan(&bound, &paths, &question, acl(Perms::READ)).await?;
+        let run_info = RunInfo { to: to.into(), by, wants_probe: false };
+        let plan = create_plan(&bound, &paths, &run_info, acl(Perms::READ)).await?;
         let owner = match recorded_owner(&bound, &paths).await? {
             Some(owner) => owner,
             None => entry_of(&bound, &paths.plan, credentials).await?,
@@ -275,7 +275,7 @@ impl Claim {
         let origin = bound.get(&paths.gateways).await?.stat;
         let markers = AtomicI32::new(0);
         let session = session.id();
-        let claim = Claim { conn, bound, session, paths, question, plan, origin, owner, markers };
+        let claim = Claim { conn, bound, session, paths, run_info, plan, origin, owner, markers };
         // Only now, because another run's pause needs the ACL of the directory as it is.
         claim.restrict(&claim.paths.directory, Perms::READ).await?;
         claim.restrict(&claim.paths.gateways, open_to_gateways).await?;
@@ -352,13 +352,13 @@ impl Claim {
         })
     }
 
-    /// Makes the gateways answer again.
+    /// Makes the gateways report again.
     ///
     /// # Errors
     ///
     /// As for [`mark`](Self::mark).
     pub async fn ask_gateways(&self) -> Result<(), Error> {
-        self.ask(&self.question).await
+        self.ask(&self.run_info).await
     }
 
     /// Makes the gateways connect to the new servers and report, until the next [`ask_gateways`](Self::ask_gateways).
@@ -367,46 +367,46 @@ impl Claim {
     ///
     /// As for [`mark`](Self::mark).
     pub async fn request_probes(&self) -> Result<(), Error> {
-        self.ask(&Question { wants_probe: true, ..self.question.clone() }).await
+        self.ask(&RunInfo { wants_probe: true, ..self.run_info.clone() }).await
     }
 
-    async fn ask(&self, question: &Question) -> Result<(), Error> {
-        let data = serde_json::to_vec(question).unwrap_or_default();
+    async fn ask(&self, run_info: &RunInfo) -> Result<(), Error> {
+        let data = serde_json::to_vec(run_info).unwrap_or_default();
         self.bound.set(&self.paths.plan, data, Version::Any).await.map(drop)
     }
 
-    /// Adds the answers that are there now to `gateways`, and deletes them.
+    /// Adds the reports that are there now to `gateways`, and deletes them.
     ///
     /// # Errors
     ///
     /// As for [`mark`](Self::mark).
-    pub async fn collect_answers(&self, gateways: &mut Gateways) -> Result<(), Error> {
+    pub async fn collect_reports(&self, gateways: &mut Gateways) -> Result<(), Error> {
         let mut names = self.bound.children(&self.paths.gateways).await?.names;
         names.sort_unstable();
-        let paths = names.iter().take(MAX_ANSWERS).map(|name| self.paths.gateways.child(name));
+        let paths = names.iter().take(MAX_REPORTS).map(|name| self.paths.gateways.child(name));
         let requests: Vec<_> = paths
             .map(|path| (self.bound.get(&path), self.bound.delete(&path, Version::Any)))
             .collect();
         for (node, deleted) in requests {
-            // A node that is gone, unreadable or has children is no answer.
+            // A node that is gone, unreadable or has children is no report.
             let (node, _) = futures::join!(node, deleted);
             let Ok(node) = node else { continue };
-            let answer = serde_json::from_slice::<GatewayAnswer>(&node.data).ok();
-            let Some(answer) = answer.filter(|answer| answer.plan == self.plan) else { continue };
-            let name = printable(&answer.name);
-            if answer.follows {
+            let report = serde_json::from_slice::<GatewayReport>(&node.data).ok();
+            let Some(report) = report.filter(|report| report.plan == self.plan) else { continue };
+            let name = printable(&report.name);
+            if report.follows {
                 gateways.refusing.remove(&name);
             } else {
                 gateways.refusing.insert(name.clone());
             }
-            if let Some(probe) = answer.probe {
+            if let Some(probe) = report.probe {
                 let one_line = |why: String| {
                     why.chars().filter(|it| !it.is_control()).take(MAX_ERROR_CHARS).collect()
                 };
                 gateways.probes.insert(name.clone(), probe.map_err(one_line));
             }
             gateways.names.insert(name);
-            gateways.sessions.extend(answer.sessions);
+            gateways.sessions.extend(report.sessions);
             gateways.sessions.insert(node.stat.ephemeral_owner);
         }
         Ok(())
@@ -419,7 +419,7 @@ impl Claim {
     /// If the future is dropped before the commit, the pause ends with the session or at `limit`.
     pub async fn switch(&self, limit: Duration, steps: &mut impl Steps) -> Outcome {
         let copy = format!("{:032x}", fastrand::u128(..));
-        let moved = State::Moved { to: self.question.to.clone(), copy: copy.clone() };
+        let moved = State::Moved { to: self.run_info.to.clone(), copy: copy.clone() };
         self.switch_to(&moved, &copy, limit, steps).await
     }
 
@@ -525,10 +525,10 @@ impl Claim {
 async fn create_plan(
     conn: &dyn Conn,
     paths: &SplitPaths,
-    question: &Question,
+    run_info: &RunInfo,
     acl: Vec<Acl>,
 ) -> Result<i64, SplitError> {
-    let data = serde_json::to_vec(question).unwrap_or_default();
+    let data = serde_json::to_vec(run_info).unwrap_or_default();
     let deadline = Moment::after(CLAIM_WAIT);
     loop {
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl.clone());
@@ -539,7 +539,7 @@ async fn create_plan(
         let Some((node, changed)) = if_exists(conn.get_watch(&paths.plan).await)? else { continue };
         if timeout(deadline.remaining(), changed).await.is_err() {
             let other =
-                serde_json::from_slice::<Question>(&node.data).map(|it| it.by).unwrap_or_default();
+                serde_json::from_slice::<RunInfo>(&node.data).map(|it| it.by).unwrap_or_default();
             return Err(SplitError::Refused(format!(
                 "another zk split of this cell is running on {}",
                 printable(&other)

@@ -27,11 +27,11 @@ use zkcells::{
 };
 
 use super::acls::{self, SavedAcls, Saving};
-use super::new_servers::askers_of;
+use super::new_servers::probers_of;
 use super::old_copy::{CommittedMove, has_subtree};
 use super::protocol::{Claim, Outcome, Steps, create_if_missing};
 use super::{Split, SplitError};
-use crate::members::words::Asker;
+use crate::members::words::Prober;
 use crate::model::text::{exact, printable};
 
 /// How long the new servers may be paused for the comparison.
@@ -253,11 +253,12 @@ impl CommittedMove {
         let config = self.destination()?;
         let Address::Zk(hosts) = &config.address else { return Ok(()) };
         for host in hosts.hosts() {
-            let askers = askers_of(host, &config).await.unwrap_or_default();
-            let connect = |asker: &Asker| {
-                timeout(CONNECT_TIMEOUT, TcpStream::connect(asker.server.address()))
+            let probers = probers_of(host, &config).await.unwrap_or_default();
+            let connect = |prober: &Prober| {
+                timeout(CONNECT_TIMEOUT, TcpStream::connect(prober.server.address()))
             };
-            if join_all(askers.iter().map(connect)).await.iter().any(|it| matches!(it, Ok(Ok(_)))) {
+            if join_all(probers.iter().map(connect)).await.iter().any(|it| matches!(it, Ok(Ok(_))))
+            {
                 return Err(SplitError::Refused(format!(
                     "{host} is not off; stop it, or leave --new-servers-are-off out"
                 )));

@@ -293,8 +293,8 @@ async fn show_status(
             ("moved", format!("{name} has moved to {}; {address} {rest}", printable(to)))
         }
     };
-    if let Some(mover) = &status.mover {
-        text += &format!("; zk split to {} is running on {}", mover.to, mover.by);
+    if let Some(running) = &status.running {
+        text += &format!("; zk split to {} is running on {}", running.to, running.by);
     } else if status.state.is_none() {
         text += "; no zk split is running";
     }
@@ -304,7 +304,7 @@ async fn show_status(
         .with("address", address.to_string())
         .with("moved_to", to)
         .with("has_subtree", status.has_subtree)
-        .with("mover", &status.mover);
+        .with("running", &status.running);
     Ok(say(context, item, text)?)
 }
 

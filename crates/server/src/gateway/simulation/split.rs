@@ -1,6 +1,6 @@
 //! `zk split` in the simulation: each party is killed, frozen or cut off at each step of a move.
 //!
-//! The gateways and the mover's protocol are the real ones. A copy of the ensemble in memory stands for the snapshot.
+//! The gateways and the protocol of `zk split` are the real ones. A copy of the ensemble in memory stands for the snapshot.
 //! Writers use the cell ports, and readers the read ports.
 
 use std::collections::BTreeSet;
@@ -33,13 +33,13 @@ use crate::socket::Socket;
 pub(super) const OLD: usize = 1;
 const ROOT: &str = "/zk/sjc";
 pub(super) const NEW: HostId = 30;
-const MOVER: HostId = 31;
+const COMMAND: HostId = 31;
 
 /// The clients after the writers are readers, and the last one has credentials.
 const WRITERS: usize = 4;
 const CLIENTS: usize = WRITERS + 2;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(12);
-const MOVER_TIMEOUT: Duration = Duration::from_secs(6);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a run lasts, apart from its fault.
 const LENGTH: Duration = Duration::from_secs(20);
 
@@ -61,9 +61,9 @@ enum Trouble {
     CutGateway,
     /// The gateway hears nothing from the old servers, which still get its requests.
     DeafenGateway,
-    KillMover,
-    FreezeMover,
-    CutMover,
+    KillCommand,
+    FreezeCommand,
+    CutCommand,
     LoseCommitRequest,
     LoseCommitReply,
     StopOldServers,
@@ -296,7 +296,7 @@ fn credentials() -> Auth {
     Auth::digest("split", "secret")
 }
 
-/// Returns whether the mover has reported a move; `None` if it could not tell.
+/// Returns whether `zk split` has reported a move; `None` if it could not tell.
 async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     sleep(millis(3000..4000)).await;
     run.reach(Step::BeforePlan).await;
@@ -306,7 +306,7 @@ async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     let Ok(claim) = Claim::take(conn, &config, &to).await else { return Some(false) };
     sleep(Duration::from_millis(500)).await;
     let mut gateways = Gateways::default();
-    claim.collect_answers(&mut gateways).await.ok()?;
+    claim.collect_reports(&mut gateways).await.ok()?;
     if run.case.trouble == Trouble::None {
         assert!(gateways.sessions.len() >= WRITERS + 2, "{gateways:?}");
     }
@@ -321,17 +321,17 @@ async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     }
 }
 
-async fn suffer(run: Arc<Run>, mover: Arc<Process>, conn: Arc<MemoryConn>) {
+async fn suffer(run: Arc<Run>, command: Arc<Process>, conn: Arc<MemoryConn>) {
     let Case { trouble, step, duration, .. } = run.case;
     let fleet = &run.fleet;
     let session = conn.session("/").await.unwrap().id();
     run.step.subscribe().wait_for(|now| *now >= Some(step)).await.unwrap();
     let stay_away = async || {
-        sleep(duration.min(MOVER_TIMEOUT)).await;
-        if duration > MOVER_TIMEOUT || trouble == Trouble::KillMover {
+        sleep(duration.min(COMMAND_TIMEOUT)).await;
+        if duration > COMMAND_TIMEOUT || trouble == Trouble::KillCommand {
             fleet.cells[OLD].ensemble.expire(session);
         }
-        sleep(duration.saturating_sub(MOVER_TIMEOUT)).await;
+        sleep(duration.saturating_sub(COMMAND_TIMEOUT)).await;
     };
     let cut = async |one, other| {
         let there = fleet.suffer(Fault::Cut { from: one, to: other }, duration);
@@ -345,16 +345,16 @@ async fn suffer(run: Arc<Run>, mover: Arc<Process>, conn: Arc<MemoryConn>) {
         Trouble::DeafenGateway => {
             fleet.suffer(Fault::Cut { from: OLD, to: gateway_host(0) }, duration).await
         }
-        Trouble::KillMover => {
-            mover.kill();
+        Trouble::KillCommand => {
+            command.kill();
             stay_away().await;
         }
-        Trouble::FreezeMover => {
-            mover.freeze();
+        Trouble::FreezeCommand => {
+            command.freeze();
             stay_away().await;
-            mover.thaw();
+            command.thaw();
         }
-        Trouble::CutMover => {
+        Trouble::CutCommand => {
             conn.refuse();
             conn.cut();
             stay_away().await;
@@ -388,13 +388,13 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
     });
     let options = SessionOptions::default().with_auth(credentials());
     let conn = Arc::new(fleet.cells[OLD].ensemble.connect_with(options));
-    let mover = Process::new(&fleet.network, MOVER);
+    let command = Process::new(&fleet.network, COMMAND);
     let (report, reported) = watch::channel(None);
     let moving = move_cell(run.clone(), conn.clone());
-    mover.spawn(async move {
+    command.spawn(async move {
         report.send_replace(moving.await);
     });
-    tokio::spawn(suffer(run.clone(), mover.clone(), conn));
+    tokio::spawn(suffer(run.clone(), command.clone(), conn));
     let work = async |id| {
         let handshake = handshake(SESSION_TIMEOUT, None);
         let mut client = Client {
@@ -423,7 +423,7 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
     let home = new.filter(|_| has_moved).unwrap_or_else(|| fleet.cells[OLD].ensemble.clone());
     let nodes: BTreeSet<_> =
         tree::walk(&home.connect(), ROOT).await.unwrap().iter().map(ToString::to_string).collect();
-    mover.kill();
+    command.kill();
     fleet.network.stop_listening(NEW);
     fleet.stop();
     let mut seen = run.seen.lock();
@@ -452,8 +452,8 @@ fn check(troubles: &[Trouble]) {
             number += 1;
             for seed in seeds() {
                 let (has_moved, mut violations) = simulate(seed * 1000 + number, execute(case));
-                // The mover's troubles must cost no session. The others' may, as they do without a move.
-                let is_of_mover = !matches!(
+                // Faults of `zk split` must cost no session. The others' may, as they do without a move.
+                let is_of_command = !matches!(
                     trouble,
                     Trouble::KillGateway
                         | Trouble::FreezeGateway
@@ -462,7 +462,7 @@ fn check(troubles: &[Trouble]) {
                         | Trouble::StopOldServers
                         | Trouble::CutNewServers
                 );
-                if !is_of_mover && seconds > 4 {
+                if !is_of_command && seconds > 4 {
                     violations.remove(&Violation::LostSession);
                 }
                 assert!(violations.is_empty(), "seed {seed}, {case:?}: {violations:?}");
@@ -490,9 +490,9 @@ fn a_split_is_safe_whatever_happens_to_a_gateway() {
 }
 
 #[test]
-fn a_split_is_safe_whatever_happens_to_the_mover() {
-    use Trouble::{CutMover, FreezeMover, KillMover, LoseCommitReply, LoseCommitRequest};
-    check(&[KillMover, FreezeMover, CutMover, LoseCommitRequest, LoseCommitReply]);
+fn a_split_is_safe_whatever_happens_to_the_command() {
+    use Trouble::{CutCommand, FreezeCommand, KillCommand, LoseCommitReply, LoseCommitRequest};
+    check(&[KillCommand, FreezeCommand, CutCommand, LoseCommitRequest, LoseCommitReply]);
 }
 
 /// The control: a gateway that wakes up after the commit confirms a write before its shared link learns of the move.

@@ -1,4 +1,4 @@
-//! What the task of a shared link does for its [`Fence`]: it reads the state of a split, and answers `zk split`.
+//! What the task of a shared link does for its [`Fence`]: it reads the state of a split, and reports to `zk split`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, Mode, Moment, Perms,
     Version, ZkPath,
 };
-use zkcells_ops::split::{GatewayAnswer, Question};
+use zkcells_ops::split::{GatewayReport, RunInfo};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
@@ -29,8 +29,8 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How often any other state is read, and a failed read is repeated.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many sessions one answer lists, so that it fits a node.
-const SESSIONS_PER_ANSWER: usize = 10_000;
+/// How many sessions one report lists, so that it fits a node.
+const SESSIONS_PER_REPORT: usize = 10_000;
 
 /// A way to the nodes of a split.
 enum Access<'a> {
@@ -87,7 +87,7 @@ impl Access<'_> {
 
     /// Adds an ephemeral child to `directory`. If that is refused, `zk split` misses this gateway, and says so.
     async fn add(&mut self, directory: &ZkPath, data: Vec<u8>) -> Result<(), Unavailable> {
-        let path = directory.child("answer-");
+        let path = directory.child("report-");
         let acl = vec![Acl::world(Perms::READ)];
         if let Access::Credentials(conn) = self {
             let options = CreateOptions::from(Mode::EphemeralSequential).with_acl(acl);
@@ -138,7 +138,7 @@ async fn until_decided(
                     Some(_) => {}
                     None => {
                         pause = Some((czxid, Moment::after(Duration::from_millis(limit_ms))));
-                        answer(fence, upstream, access, &mut None).await?;
+                        report(fence, upstream, access, &mut None).await?;
                     }
                 }
                 state.explain()
@@ -158,7 +158,7 @@ async fn until_decided(
 /// Tells the running `zk split`, if there is one, which sessions go through this gateway.
 ///
 /// `probe` keeps the connections to the new servers for as long as `zk split` wants them.
-async fn answer(
+async fn report(
     fence: &Fence,
     upstream: &Upstream,
     access: &mut Access<'_>,
@@ -168,15 +168,15 @@ async fn answer(
     let plan = access.read(&fence.paths.plan).await?;
     fence.set_planned(plan.is_some());
     let Some((data, czxid)) = plan else { return Ok(()) };
-    let Ok(question) = serde_json::from_slice::<Question>(&data) else { return Ok(()) };
+    let Ok(run_info) = serde_json::from_slice::<RunInfo>(&data) else { return Ok(()) };
     if !matches!(access, Access::Link(_)) {
         note_http_sessions(fence, upstream).await;
     }
     let sessions = fence.sessions();
     let Owner { hostname, pid, .. } = Owner::here("");
-    let moved = split::forwarded(&fence.config(), &question.to).ok();
-    *probe = earlier.filter(|earlier| question.wants_probe && earlier.plan == czxid);
-    if let Some(moved) = moved.as_ref().filter(|_| question.wants_probe && probe.is_none()) {
+    let moved = split::forwarded(&fence.config(), &run_info.to).ok();
+    *probe = earlier.filter(|earlier| run_info.wants_probe && earlier.plan == czxid);
+    if let Some(moved) = moved.as_ref().filter(|_| run_info.wants_probe && probe.is_none()) {
         let needs = Needs {
             // With the shared link.
             links: fence.links() + 1,
@@ -187,8 +187,8 @@ async fn answer(
     }
     let mut rest = &sessions[..];
     loop {
-        let (listed, later) = rest.split_at(rest.len().min(SESSIONS_PER_ANSWER));
-        let answer = GatewayAnswer {
+        let (listed, later) = rest.split_at(rest.len().min(SESSIONS_PER_REPORT));
+        let report = GatewayReport {
             plan: czxid,
             name: format!("{hostname} (pid {pid})"),
             sessions: listed.to_vec(),
@@ -196,7 +196,7 @@ async fn answer(
             probe: probe.as_ref().map(Probe::report),
         };
         // Strings and numbers always convert.
-        let data = serde_json::to_vec(&answer).unwrap_or_default();
+        let data = serde_json::to_vec(&report).unwrap_or_default();
         access.add(&fence.paths.gateways, data).await?;
         rest = later;
         if rest.is_empty() {
@@ -265,23 +265,23 @@ pub(crate) async fn pass_with_credentials(
     Ok(moved)
 }
 
-/// Answers each `zk split` while the shared link is up.
+/// Reports to each `zk split` while the shared link is up.
 pub(crate) async fn attend(upstream: &Upstream) -> Infallible {
     let Some(fence) = &upstream.fence else { return std::future::pending().await };
     let mut access = Access::Shared(upstream);
     let mut probe = None;
     loop {
         let watch = Request::Exists { path: fence.paths.plan.to_string(), watch: true };
-        let answered = match access.call(watch).await {
+        let reported = match access.call(watch).await {
             Ok(reply) if reply.code == ErrorCode::NO_NODE => {
                 fence.set_planned(false);
                 probe = None;
                 Ok(())
             }
-            Ok(_) => answer(fence, upstream, &mut access, &mut probe).await,
+            Ok(_) => report(fence, upstream, &mut access, &mut probe).await,
             Err(err) => Err(err),
         };
-        match answered {
+        match reported {
             Ok(()) => fence.plan_changed.notified().await,
             Err(Unavailable) => sleep(SLOW_POLL_INTERVAL).await,
         }
@@ -311,8 +311,8 @@ pub(crate) async fn attend_with_credentials(upstream: &Upstream) {
         if state.is_some() {
             return;
         }
-        // Without an answer, `zk split` names the sessions of this gateway, and refuses.
-        let _ = answer(fence, upstream, &mut Access::Credentials(conn), &mut probe).await;
+        // Without a report, `zk split` names the sessions of this gateway, and refuses.
+        let _ = report(fence, upstream, &mut Access::Credentials(conn), &mut probe).await;
         tokio::select! {
             _ = state_changed => {}
             _ = plan_changed => {}
