@@ -47,6 +47,10 @@ pub struct Member {
     pub client_host: Option<String>,
     /// The port for clients; `None` if only the server's own `zoo.cfg` has it.
     pub client_port: Option<u16>,
+    /// The host for clients with TLS; `None` if the server listens on all its addresses.
+    pub tls_host: Option<String>,
+    /// The port for clients with TLS. Only ZooKeeper 3.10 and later have it in the line.
+    pub tls_port: Option<u16>,
 }
 
 impl Membership {
@@ -67,7 +71,7 @@ impl Membership {
 
     /// Returns where a client reaches `member`, if it was told to connect to `listed`, a list of `host:port`.
     ///
-    /// The configuration has no ports for TLS, and often none at all. Then the member is expected at the port that
+    /// The configuration seldom has ports for TLS, and often none at all. Then the member is expected at the port that
     /// all of `listed` have in common, unless it shares its host with another member.
     pub fn address_for(
         &self,
@@ -75,20 +79,39 @@ impl Membership {
         listed: &[String],
         transport: Transport,
     ) -> Option<String> {
-        if is_wildcard(member.host_for_clients()) {
+        if let (Transport::Tls, Some(port)) = (transport, member.tls_port) {
+            let host = member.tls_host.as_ref().unwrap_or(&member.host);
+            return (!is_wildcard(host)).then(|| format!("{host}:{port}"));
+        }
+        let host = self.host_of(member);
+        if is_wildcard(host) {
             return None;
         }
         let ports: Vec<u16> =
             listed.iter().filter_map(|it| split_port(it).ok()).map(|it| it.1).collect();
         let is_listed = |other: &Member| other.client_port.is_some_and(|it| ports.contains(&it));
         let has_usable_ports = transport == Transport::Plain || self.members.iter().any(is_listed);
-        if has_usable_ports && member.client_port.is_some() {
+        if has_usable_ports && member.client_port.is_some() && !self.has_private_port(member) {
             return member.client_address();
         }
         let port = ports.first().filter(|first| ports.iter().all(|port| port == *first))?;
-        let host = member.host_for_clients();
-        let sharing = self.members.iter().filter(|other| other.host_for_clients() == host);
+        let sharing = self.members.iter().filter(|other| self.host_of(other) == host);
         (sharing.count() == 1).then(|| format!("{host}:{port}"))
+    }
+
+    /// Returns the host at which clients on other machines reach `member`.
+    pub fn host_of<'a>(&self, member: &'a Member) -> &'a str {
+        if self.has_private_port(member) { &member.host } else { member.host_for_clients() }
+    }
+
+    /// Whether the client port of `member` is on the loopback interface of its own machine, as with Strimzi.
+    ///
+    /// That shows when another member, on another host, has the same loopback address.
+    pub fn has_private_port(&self, member: &Member) -> bool {
+        let address = member.client_address().filter(|it| is_loopback(it));
+        let has_same =
+            |other: &Member| other.host != member.host && other.client_address() == address;
+        address.is_some() && self.members.iter().any(has_same)
     }
 }
 
@@ -165,16 +188,31 @@ impl FromStr for Member {
         let first = first.trim_end_matches(":observer").trim_end_matches(":participant");
         let (rest, election_port) = split_port(first)?;
         let (host, quorum_port) = split_port(rest)?;
-        let (client_host, client_port) = match addresses.next().filter(|it| !it.is_empty()) {
-            None => (None, None),
-            Some(client) if !client.contains(':') => (None, Some(parse_port(client)?)),
-            Some(client) => {
-                let (host, port) = split_port(client)?;
-                (if is_wildcard(host) { None } else { Some(check_host(host)?) }, Some(port))
-            }
-        };
-        let host = check_host(host)?;
-        Ok(Member { id, host, quorum_port, election_port, is_observer, client_host, client_port })
+        let (client_host, client_port) = parse_listener(addresses.next())?;
+        let (tls_host, tls_port) = parse_listener(addresses.next())?;
+        Ok(Member {
+            id,
+            host: check_host(host)?,
+            quorum_port,
+            election_port,
+            is_observer,
+            client_host,
+            client_port,
+            tls_host,
+            tls_port,
+        })
+    }
+}
+
+/// Parses `[HOST:]PORT`, which may be missing or empty.
+fn parse_listener(text: Option<&str>) -> Result<(Option<String>, Option<u16>), String> {
+    match text.filter(|it| !it.is_empty()) {
+        None => Ok((None, None)),
+        Some(port) if !port.contains(':') => Ok((None, Some(parse_port(port)?))),
+        Some(address) => {
+            let (host, port) = split_port(address)?;
+            Ok((if is_wildcard(host) { None } else { Some(check_host(host)?) }, Some(port)))
+        }
     }
 }
 
@@ -210,11 +248,14 @@ impl fmt::Display for Member {
         let Member { id, host, quorum_port, election_port, .. } = self;
         let role = if self.is_observer { "observer" } else { "participant" };
         write!(f, "server.{id}={host}:{quorum_port}:{election_port}:{role}")?;
-        match (&self.client_host, self.client_port) {
-            (_, None) => Ok(()),
-            (None, Some(port)) => write!(f, ";{port}"),
-            (Some(host), Some(port)) => write!(f, ";{host}:{port}"),
-        }
+        let listener = |host: &Option<String>, port: Option<u16>| match (host, port) {
+            (_, None) => String::new(),
+            (None, Some(port)) => port.to_string(),
+            (Some(host), Some(port)) => format!("{host}:{port}"),
+        };
+        let plain = listener(&self.client_host, self.client_port);
+        let tls = listener(&self.tls_host, self.tls_port);
+        f.write_str(format!(";{plain};{tls}").trim_end_matches(';'))
     }
 }
 
@@ -230,6 +271,9 @@ mod tests {
             ("server.1=a:1:2:participant;0.0.0.0:3", "server.1=a:1:2:participant;3"),
             ("server.1=[::1]:1:2;[0:0:0:0:0:0:0:0]:3", "server.1=[::1]:1:2:participant;3"),
             ("server.1=a:1:2|b:1:2:observer;c:3", "server.1=a:1:2:observer;c:3"),
+            // ZooKeeper 3.10 closes its TLS port if a new line lacks it.
+            ("1=a:1:2;0.0.0.0:3;0.0.0.0:4", "server.1=a:1:2:participant;3;4"),
+            ("1=a:1:2;;c:4", "server.1=a:1:2:participant;;c:4"),
         ] {
             assert_eq!(line.parse::<Member>().unwrap().to_string(), normal);
         }
@@ -258,5 +302,9 @@ mod tests {
         assert_eq!(address(full, &["a:7"], Transport::Plain).as_deref(), Some("b:2182"));
         assert_eq!(address(full, &["a:2281"], Transport::Tls).as_deref(), Some("b:2281"));
         assert_eq!(address(full, &["a:2181"], Transport::Tls).as_deref(), Some("b:2182"));
+        let with_tls = "server.1=a:1:2;7;8\nserver.2=b:1:2;7;9";
+        assert_eq!(address(with_tls, &["a:8"], Transport::Tls).as_deref(), Some("b:9"));
+        let strimzi = "server.1=a:1:2;127.0.0.1:12181\nserver.2=b:1:2;127.0.0.1:12181";
+        assert_eq!(address(strimzi, &["service:2181"], Transport::Tls).as_deref(), Some("b:2181"));
     }
 }
