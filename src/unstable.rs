@@ -4,6 +4,7 @@
 
 pub use crate::cells::LOG_TARGET;
 pub use crate::cells::missing_root::TopLevel;
+pub use crate::cells::properties::parse as parse_properties;
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::global::relayed::Primary;

@@ -77,7 +77,7 @@ mod json;
 mod local;
 mod missing;
 pub(crate) mod missing_root;
-mod properties;
+pub(crate) mod properties;
 mod replicas;
 mod secret;
 mod subprocess;

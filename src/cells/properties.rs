@@ -120,7 +120,7 @@ fn apply(tls: &mut Tls, name: &str, value: &str) -> Result<(), &'static str> {
 }
 
 /// Parses the format of `java.util.Properties`.
-fn parse(text: &str) -> BTreeMap<String, String> {
+pub fn parse(text: &str) -> BTreeMap<String, String> {
     let text = text.replace("\r\n", "\n");
     let mut lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches(BLANKS));
     let mut entries = BTreeMap::new();

@@ -19,6 +19,14 @@ impl Encryption {
         match *self {}
     }
 
+    pub(super) fn own_expiry(&self) -> Option<u64> {
+        match *self {}
+    }
+
+    pub(super) fn peer_expiry(&self, _: &TcpStream) -> Option<u64> {
+        match *self {}
+    }
+
     pub(super) fn is_final(&self, _: &io::Error) -> bool {
         match *self {}
     }

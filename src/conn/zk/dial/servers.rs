@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
@@ -255,6 +256,26 @@ impl ProbedServer {
         stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
 
+    /// Does the TLS handshake on `stream`, if this server has TLS. It has no deadline of its own.
+    ///
+    /// Also returns when the server's certificate expires, in seconds since 1970.
+    pub async fn handshake(&self, stream: TcpStream) -> io::Result<(Box<dyn Stream>, Option<u64>)> {
+        let Some(tls) = &self.encryption else { return Ok((Box::new(stream), None)) };
+        let stream = tls.handshake(self.host(), stream).await?;
+        let expiry = tls.peer_expiry(&stream);
+        Ok((Box::new(stream), expiry))
+    }
+
+    /// Returns when the client certificate expires, in seconds since 1970.
+    pub fn client_certificate_expiry(&self) -> Option<u64> {
+        self.encryption.as_ref()?.own_expiry()
+    }
+
+    /// Whether `err` is a failure of TLS. With TLS 1.3, a server rejects a client only after the handshake.
+    pub fn is_tls_failure(&self, err: &io::Error) -> bool {
+        self.encryption.as_ref().is_some_and(|tls| tls.is_final(err))
+    }
+
     /// Sends a four-letter command, and returns up to `limit` bytes of the reply. It has no deadline of its own.
     pub async fn ask(&self, word: &str, limit: u64) -> io::Result<String> {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -270,7 +291,7 @@ impl ProbedServer {
 
 /// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
 pub async fn connect_to_host(host: &str, tls: Option<Tls>) -> Result<Box<dyn Stream>, String> {
-    let stream = tokio::net::TcpStream::connect(host).await;
+    let stream = TcpStream::connect(host).await;
     let stream = stream.map_err(|err| resolve::error_text(&err))?;
     let Some(tls) = tls else { return Ok(Box::new(stream)) };
     let encryption = Encryption::load(tls).await?;

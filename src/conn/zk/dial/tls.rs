@@ -19,10 +19,10 @@ use tokio_rustls::rustls::{
 
 use super::key_store::read_trusted;
 pub use super::key_store::{Unlock, read_identity};
-use super::verifier::TrustStore;
 #[cfg(feature = "unstable")]
 pub use super::verifier::check_own_certificate;
 pub use super::verifier::explain_certificate;
+use super::verifier::{TrustStore, expiry_of};
 use crate::model::Tls;
 
 /// The message about a peer without a common algorithm.
@@ -38,14 +38,16 @@ pub const NO_ALGORITHMS: &str = "none of the configured protocols and cipher sui
 pub(super) struct Encryption {
     connector: TlsConnector,
     settings: Tls,
+    /// When the client certificate expires, in seconds since 1970.
+    own_expiry: Option<u64>,
 }
 
 impl Encryption {
     /// Reads the certificates. The error is one line of text.
     pub(super) async fn load(settings: Tls) -> Result<Self, String> {
         let read = tokio::task::spawn_blocking(move || {
-            let config = client_config(&settings)?;
-            Ok(Encryption { connector: Arc::new(config).into(), settings })
+            let (config, own_expiry) = client_config(&settings)?;
+            Ok(Encryption { connector: Arc::new(config).into(), settings, own_expiry })
         });
         read.await.map_err(|err| err.to_string())?
     }
@@ -60,6 +62,16 @@ impl Encryption {
         let name = ServerName::try_from(name.to_string())
             .map_err(|err| io::Error::new(io::ErrorKind::InvalidInput, err))?;
         self.connector.connect(name, stream).await
+    }
+
+    /// Returns when the client certificate expires, in seconds since 1970.
+    pub(super) fn own_expiry(&self) -> Option<u64> {
+        self.own_expiry
+    }
+
+    /// Returns when the certificate of the server at the other end of `stream` expires.
+    pub(super) fn peer_expiry(&self, stream: &TlsStream<TcpStream>) -> Option<u64> {
+        expiry_of(stream.get_ref().1.peer_certificates()?)
     }
 
     /// Whether another attempt would fail in the same way. A server that restarts behind a proxy
@@ -193,7 +205,8 @@ fn explain_with_system_roots(why: &CertificateError) -> String {
     format!("its certificate {problem}; set tls.ca")
 }
 
-fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
+/// Also returns when the client certificate expires.
+fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> {
     let (provider, versions) = algorithms(settings);
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
@@ -209,13 +222,15 @@ fn client_config(settings: &Tls) -> Result<ClientConfig, String> {
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     match (&settings.cert, settings.key.as_deref()) {
-        (None, None) => Ok(builder.with_no_client_auth()),
+        (None, None) => Ok((builder.with_no_client_auth(), None)),
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
         (Some(cert), key) => {
             let setting = "tls.password or --tls-password-file";
             let unlock = Unlock { password: settings.password.as_ref(), setting };
             let identity = read_identity(cert, key, unlock, &provider)?;
-            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+            let expiry = expiry_of(&identity.cert);
+            let resolver = Arc::new(SingleCertAndKey::from(identity));
+            Ok((builder.with_client_cert_resolver(resolver), expiry))
         }
     }
 }

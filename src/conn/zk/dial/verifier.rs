@@ -394,6 +394,14 @@ pub fn check_own_certificate(der: &CertificateDer<'_>) -> Verdict<u64> {
     Ok(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
 }
 
+/// Returns when the first certificate of `chain` expires, in seconds since 1970.
+///
+/// Its issuers do not count, because a chain may have an expired one that the peer does not need.
+pub(super) fn expiry_of(chain: &[CertificateDer<'_>]) -> Option<u64> {
+    let leaf = Certificate::from_der(chain.first()?).ok()?;
+    Some(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
+}
+
 fn check_critical_extensions(certificate: &Certificate) -> Verdict {
     let mut extensions = certificate.tbs_certificate().extensions().into_iter().flatten();
     if extensions.any(|it| it.critical && !CHECKED_EXTENSIONS.contains(&it.extn_id)) {
