@@ -291,7 +291,7 @@ impl Barrier {
 
     async fn wait_for_opening(&self, limit: &WaitLimit, first: Option<Session>) -> Result<()> {
         let path = &limit.path;
-        let is_stable = first.is_some_and(|session| session.has_stable_czxids());
+        let mut is_stable = first.is_some_and(|session| session.has_stable_czxids());
         // The czxid at the last read, and the id of that node's `set` if czxids are not stable.
         let mut closed: Option<(i64, Option<String>)> = None;
         loop {
@@ -299,6 +299,10 @@ impl Barrier {
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
                 let Some(stat) = stat else { return Ok(true) };
                 if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
+                    if is_stable && closed.is_some() {
+                        // A reload may have made the cell a replicated one.
+                        is_stable = self.conn.session(path).await?.has_stable_czxids();
+                    }
                     let id = if is_stable { Ok(None) } else { self.read_id(path).await };
                     let Some(id) = if_exists(id)? else { return Ok(true) };
                     let is_other =

@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures::future::{join_all, join3};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tracing::warn;
+use tracing::{Level, warn};
 
 use super::nodes::Term;
 use super::route::Route;
@@ -37,6 +37,7 @@ use crate::model::{
     ZkPath,
 };
 use crate::runtime::background::sleep;
+use crate::runtime::reports;
 use crate::tree;
 
 /// How often leases are renewed within `max_lease`.
@@ -270,15 +271,25 @@ impl ReplicatedCell {
             let limit = || Some(self.grants.holder.borrow().as_ref()?.limit.clone());
             while let Some(limit) = limit() {
                 if let Some(why) = limit.loss() {
-                    if limit.lose(why) && limit.is_held() {
-                        warn!(target: "zkcells::conn::global", cell = %self.name(),
-                            "leases lost, because too few ensembles have confirmed the primary within max_lease");
+                    // The holders may release as soon as they are woken.
+                    let is_held = limit.is_held();
+                    if limit.lose(why) && is_held {
+                        self.report_expiry();
                     }
                     break;
                 }
                 sleep(limit.until().remaining().min(INTERVAL)).await;
             }
         }
+    }
+
+    /// Logs on another thread, because a blocked logger must not stop the renewals of other cells.
+    fn report_expiry(&self) {
+        let cell = self.name().to_owned();
+        reports::send(Level::WARN, move || {
+            warn!(target: "zkcells::conn::global", cell,
+                "leases lost, because too few ensembles have confirmed the primary within max_lease");
+        });
     }
 
     fn holder_path(&self, route: &Route, suffix: &str) -> ZkPath {

@@ -255,7 +255,7 @@ impl Waiter {
         let is_replicated = self.session.epoch() > 0;
         if is_replicated && self.limit.may_wait {
             self.limit.set_wait_reason(
-                "too few replicas confirm the primary, or the grace period of a promotion has not ended; it ends \
+                "too few replicas confirm the primary, or the grace period of a promotion lasts; that period ends \
                  when a client or replicator has run for the cell's max_lease",
             );
         }

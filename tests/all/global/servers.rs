@@ -256,7 +256,7 @@ mod real_time {
                     let old_token = guard.token().clone();
                     let guard = RefCell::new(Some(guard));
                     let stop = async {
-                        // A holder that is cut off plays one that is stalled, and never releases.
+                        // A holder that is cut off simulates a stalled one, and never releases.
                         if fault == "none" {
                             let is_valid = || guard.borrow().as_ref().unwrap().is_valid();
                             until("the loss", || async { !is_valid() }).await;
