@@ -53,7 +53,7 @@ pub mod servers {
 /// The nodes through which `zk split` closes a cell, and leaves its new address.
 pub mod split {
     pub use crate::conn::meta::split::{
-        MAX_FORWARDS, SPLITS, SplitPaths, State, forwarded, is_allowed, read_state,
+        LACKS_COPY, MAX_FORWARDS, SPLITS, SplitPaths, State, forwarded, is_allowed, read_state,
     };
 }
 

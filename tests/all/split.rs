@@ -593,6 +593,11 @@ impl Steps for Copier {
         conn.create(STATE, State::Arriving { copy: copy.into() }.to_json(), Mode::Persistent)
             .await?;
         self.new = Some(new);
+        // Other applications go on writing, so the commit has a higher zxid than the first writes on the new servers.
+        let neighbour = self.old.connect();
+        for _ in 0..50 {
+            neighbour.set("/", "", Version::Any).await?;
+        }
         Ok(())
     }
 }
@@ -818,7 +823,8 @@ async fn an_old_copy_that_cannot_be_deleted_whole_can_still_be_reopened() {
     old.ensemble().connect().set_acl("/app/kept", read_only, Version::Any).await.unwrap();
     let moved = Moved::away_from(old).await;
     assert_refused(moved.run("--delete-old"), "/app/kept/child may not be deleted");
-    assert!(moved.run("--revert").1.contains("is back on its old servers"));
+    let (code, stdout, _) = moved.run("--revert");
+    assert!(code == Some(3) && stdout.contains("is back on its old servers"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -837,6 +843,7 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
     );
     new.stop().await;
     moved.succeed(&format!("--forward-to {}", third.address()));
+    assert_refused(moved.run("--revert --new-servers-are-off"), "has changed the address");
     let cells = moved
         .pair
         .cells(moved.pair.old.connect_string(), json!({"may_move_to": third.connect_string()}));
@@ -867,6 +874,8 @@ async fn a_forwarding_address_never_leads_to_a_stale_copy_while_the_cell_is_serv
     let second = Moved::away_from(first.pair.new).await;
     assert_refused(forward(&stale), "still serves the cell");
     assert_refused(forward(&second.pair.old), "has moved on");
+    second.succeed("--delete-old");
+    second.succeed("--retire");
     let forwarded = forward(&second.pair.new);
     assert_eq!(forwarded.0, Some(0), "{forwarded:?}");
 }
@@ -906,6 +915,70 @@ async fn a_revert_notices_late_changes_of_nodes_that_it_cannot_close() {
             assert!(on_old.exists(STATE).await.unwrap().is_some());
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_revert_does_not_overlook_a_node_that_it_may_not_read() {
+    let old = serve(Server::memory().with_tree(r#"{"/app/private": ""}"#).unwrap()).await;
+    let private = vec![Acl::digest(Perms::READ | Perms::WRITE, "app", "secret")];
+    old.ensemble().connect().set_acl("/app/private", private, Version::Any).await.unwrap();
+    let moved = Moved::away_from(old).await;
+    // An earlier run, with the clients' credentials, has closed the new copy, and a stray client has written since.
+    let state = State::parse(&moved.pair.on_old.get(STATE).await.unwrap().data);
+    let Ok(State::Moved { copy, .. }) = state else { panic!("{state:?}") };
+    let admin = moved.pair.new.ensemble().connect_as_superuser();
+    admin.create(STATE, State::Reverted { copy }.to_json(), Mode::Persistent).await.unwrap();
+    admin.set("/app/private", "late", Version::Any).await.unwrap();
+    assert_refused(moved.run("--revert"), "/app/private may not be read");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_in_a_container_that_the_old_servers_have_removed_is_a_change() {
+    let old = serve(Server::memory().with_tree(r#"{"/app/container": ""}"#).unwrap()).await;
+    let moved = Moved::away_from(old).await;
+    let Pair { on_new, old, .. } = &moved.pair;
+    old.ensemble().connect_as_superuser().delete("/app/container", Version::Any).await.unwrap();
+    tree::create_all(on_new, "/app/container/orders/mine", "", Mode::Ephemeral).await.unwrap();
+    assert_refused(moved.run("--revert"), "/app/container/orders has changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_without_the_copy_are_not_served_and_count_only_as_restored() {
+    let moved = Moved::start().await;
+    let Pair { old, new, .. } = &moved.pair;
+    // The servers were emptied after a revert that a client has missed, or were restored from a backup.
+    tree::remove_all(&new.ensemble().connect_as_superuser(), "/zkcells").await.unwrap();
+    let err = moved.pair.conn().get("/zk/nyc/motd").await.unwrap_err();
+    assert!(err.to_string().contains("lack the copy"), "{err}");
+    let (gateway, _) = through_gateway(moved.pair.cells(old.connect_string(), json!({}))).await;
+    let port = gateway.cell_ports()[0].1.to_string();
+    let client = ZkConn::new(&port, SessionOptions::default()).unwrap();
+    assert!(WithTimeout::new(client, Duration::from_secs(3)).get("/motd").await.is_err());
+
+    assert_refused(moved.run("--delete-old"), "with --restored");
+    moved.succeed("--delete-old --restored");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_servers_are_served_once_the_configuration_has_their_address() {
+    let moved = Moved::start().await;
+    let Pair { new, .. } = &moved.pair;
+    tree::remove_all(&new.ensemble().connect_as_superuser(), "/zkcells").await.unwrap();
+    let conn = moved.pair.conn();
+    conn.get("/zk/nyc/motd").await.unwrap_err();
+    conn.replace(moved.pair.cells(new.connect_string(), json!({})));
+    until("the cell", || async { conn.get("/zk/nyc/motd").await.is_ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_copy_is_not_deleted_with_another_cell_inside_it() {
+    let moved = Moved::start().await;
+    let file = moved.workdir.dir.join("cells.json");
+    let mut cells: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    cells["inner"] = json!({"addrs": moved.pair.old.connect_string(), "root": "/app/locks"});
+    std::fs::write(file, cells.to_string()).unwrap();
+    assert_refused(moved.run("--delete-old"), "the cell inner lies inside");
 }
 
 #[tokio::test(flavor = "multi_thread")]

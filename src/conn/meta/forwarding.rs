@@ -94,6 +94,8 @@ struct Hop {
     from: Address,
     /// The copy that it has named.
     copy: String,
+    /// Whether the configuration has its address by now.
+    is_configured: bool,
 }
 
 /// The task that reads the state, and then waits for the watch.
@@ -197,16 +199,18 @@ impl AddressHandle {
         (!place.trail.is_empty()).then(|| place.config.clone())
     }
 
-    /// Whether a forwarding address has led to the servers of `config`.
-    pub(super) fn has_moved_to(&self, config: &CellConfig) -> bool {
-        let place = self.0.place.lock();
+    /// Takes the address of `config` as configured, if a forwarding address has led there. Returns whether it has.
+    pub(super) fn catch_up(&self, config: &CellConfig) -> bool {
+        let mut place = self.0.place.lock();
         let is_there = match (&place.config.address, &config.address) {
             (Address::Zk(now), Address::Zk(new)) => {
                 now.has_servers_of(new) && now.chroot() == new.chroot()
             }
             _ => false,
         };
-        !place.trail.is_empty() && is_there
+        let Some(hop) = place.trail.last_mut() else { return false };
+        hop.is_configured = is_there;
+        is_there
     }
 
     /// Moves the session to other servers of the configured ensemble. Returns `false` if that is not possible.
@@ -348,7 +352,20 @@ impl Cell {
     ) -> Result<Found> {
         let path = &self.paths.state;
         match found? {
-            Reply::Exists(None, Some(watch)) => Ok(Found::Serving(watch)),
+            Reply::Exists(None, Some(watch)) => {
+                let was_forwarded =
+                    self.place.lock().trail.last().is_some_and(|hop| !hop.is_configured);
+                if was_forwarded {
+                    let exists =
+                        Request::new(Op::Exists(LeaveWatch::No), self.paths.directory.clone());
+                    if let Reply::Exists(None, _) =
+                        servers.call(exists.with_deadline(deadline)).await?
+                    {
+                        return Err(not_sent(split::LACKS_COPY.to_string()));
+                    }
+                }
+                Ok(Found::Serving(watch))
+            }
             Reply::Exists(Some(_), Some(watch)) => {
                 self.place.lock().has_seen_state = true;
                 let get =
@@ -469,7 +486,7 @@ impl Cell {
         let config = split::forwarded(&place.config, to).map_err(not_sent)?;
         let conn = (self.dial)(&config)?;
         split::warn_of_move(&config);
-        place.trail.push(Hop { from: place.config.address.clone(), copy });
+        place.trail.push(Hop { from: place.config.address.clone(), copy, is_configured: false });
         Self::switch(place, config.address, conn);
         Ok(())
     }

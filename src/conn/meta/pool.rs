@@ -230,7 +230,7 @@ impl Slot {
         let is_only_address =
             CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
         let has_moved = is_only_address
-            && (forwarded.is_some_and(|handle| handle.has_moved_to(&cell))
+            && (forwarded.is_some_and(|handle| handle.catch_up(&cell))
                 || (may_move(&self.cell, &cell) && self.dialled.change_address(&cell)));
         self.cell = cell;
         self.routed = None;

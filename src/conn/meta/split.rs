@@ -32,6 +32,12 @@ pub const SPLITS: &str = "/zkcells/splits";
 /// How many forwarding addresses are followed in a row. More of them are a loop.
 pub const MAX_FORWARDS: usize = 8;
 
+/// Why a forwarding address is not followed to servers that lack the cell's [directory](SplitPaths::directory).
+///
+/// Every copy has that node. Without it, the servers may have been emptied after a revert that this process has missed.
+pub const LACKS_COPY: &str = "the servers at its forwarding address lack the copy that was moved there; if they were \
+    restored from a backup, put their address into the configuration";
+
 /// The nodes of one cell, with their paths on the servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitPaths {

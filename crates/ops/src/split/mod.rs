@@ -49,8 +49,9 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How far back the logs are searched for writers.
 const LATELY: Duration = Duration::from_secs(600);
 
-/// How long gateways get to report: at least the first time, and the second while a session is not accounted for.
-const REPORT_WAIT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// How long gateways get to report, and how long they get while a session is not accounted for.
+const MIN_REPORT_WAIT: Duration = Duration::from_millis(500);
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(5);
 
 /// How long gateways get to report their probes of the new servers. They give up after 30 s.
 const PROBE_WAIT: Duration = Duration::from_secs(45);
@@ -371,12 +372,12 @@ impl Copier {
         // Only new responses count, because a gateway that has restarted has another name. Its sessions stay known.
         claim.collect_reports(&mut self.gateways).await?;
         self.gateways.names.clear();
-        let deadline = Moment::after(REPORT_WAIT.1);
+        let deadline = Moment::after(MAX_REPORT_WAIT);
         loop {
             // In this order, each user is older than the reports, unless it has closed its session since.
             self.catch_up(claim).await?;
             claim.ask_gateways().await?;
-            sleep(REPORT_WAIT.0).await;
+            sleep(MIN_REPORT_WAIT).await;
             let unknown = self.unknown_users(claim).await?;
             if unknown.is_empty() && self.gateways.names.len() >= gateways || deadline.is_past() {
                 return Ok(unknown);

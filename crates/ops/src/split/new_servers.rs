@@ -21,13 +21,14 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all, try_join_all};
 use futures::stream::{self, StreamExt as _};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::{ServerSession, Servers};
 use zkcells::unstable::split::{SplitPaths, State, read_state};
 use zkcells::unstable::{dialer, if_exists, wall_clock};
 use zkcells::{
-    Bytes, CellConfig, Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Hosts, Mode, Moment,
-    Stat,
+    Address, Bytes, CellConfig, Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Hosts, Mode,
+    Moment, Stat,
 };
 use zkcells_data::offline::CopiedNode;
 use zkcells_wire::SrvrReply;
@@ -217,9 +218,9 @@ impl NewServer {
         Ok(names.lines().map(String::from).collect())
     }
 
+    /// Whether it may be running. A frozen server with a full backlog accepts no connection in time.
     async fn is_running(&self) -> bool {
-        let replies = join_all(self.probers.iter().map(Prober::srvr)).await;
-        replies.iter().any(|reply| !matches!(reply, WordReply::Refused(_)))
+        try_ports(&self.probers).await.iter().any(|accepts| *accepts != Some(false))
     }
 
     /// Returns each `version-2` that this run or an earlier one has marked. Fails if anything else is here.
@@ -471,6 +472,25 @@ pub(super) async fn probers_of(address: &str, config: &CellConfig) -> Result<Vec
         read_timeout: DEFAULT_TIMEOUT,
     };
     found.into_iter().map(|(_, server)| server.map(prober)).collect()
+}
+
+/// Returns whether the server of each of `probers` accepts a connection; `None` if the attempt has timed out.
+async fn try_ports(probers: &[Prober]) -> Vec<Option<bool>> {
+    let connect = |it: &Prober| timeout(PROBE_TIMEOUT, TcpStream::connect(it.server.address()));
+    let results = join_all(probers.iter().map(connect)).await;
+    results.into_iter().map(|result| Some(result.ok()?.is_ok())).collect()
+}
+
+/// Returns a server of `config` that accepts a connection. A frozen server does, and may wake up.
+pub(super) async fn running_server(config: &CellConfig) -> Option<&String> {
+    let Address::Zk(hosts) = &config.address else { return None };
+    for host in hosts.hosts() {
+        let probers = probers_of(host, config).await.unwrap_or_default();
+        if try_ports(&probers).await.contains(&Some(true)) {
+            return Some(host);
+        }
+    }
+    None
 }
 
 impl NewServers {

@@ -7,11 +7,13 @@ use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::split::{MAX_FORWARDS, SplitPaths, State, forwarded, read_state};
 use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
-    CellConfig, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Stat, Version, ZkPath,
+    CellConfig, Cells, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Stat, Version,
+    ZkPath,
 };
 
 use super::acls::{self, Saving};
-use super::protocol::{Claim, RunInfo, create_if_missing};
+use super::new_servers::running_server;
+use super::protocol::{Claim, RETIRED, RunInfo, create_if_missing};
 use super::{SplitError, at_servers, paths_of};
 use crate::model::text::printable;
 
@@ -53,7 +55,15 @@ pub struct CommittedMove {
     /// The name of the copy at `to`.
     pub(super) copy: String,
     /// The zxid of the commit.
-    pub(super) commit: i64,
+    commit: i64,
+    is_restore_accepted: bool,
+}
+
+/// Whether an ensemble has the subtree of a cell.
+enum Subtree {
+    Missing,
+    /// With the stat of the cell's directory below `/zkcells/splits`, which restored servers lack.
+    Present(Option<Stat>),
 }
 
 /// Connects to the ensemble in `config`, without following a forwarding address. The caller should close it.
@@ -116,10 +126,25 @@ impl CommittedMove {
         let node = if_exists(claim.conn().get(&claim.paths().state).await)?;
         match node.map(|node| (State::parse(&node.data), node.stat.czxid)) {
             Some((Ok(State::Moved { to, copy }), commit)) => {
-                Ok(CommittedMove { config, claim, to, copy, commit })
+                Ok(CommittedMove { config, claim, to, copy, commit, is_restore_accepted: false })
             }
             _ => Err(has_not_moved(&config)),
         }
+    }
+
+    /// Accepts new servers that have the subtree, but no record of the move, as after a restore from a backup.
+    #[must_use]
+    pub fn accepting_restored_servers(self) -> Self {
+        CommittedMove { is_restore_accepted: true, ..self }
+    }
+
+    /// Fails if one of `cells` lies inside the old copy, and so would be closed or deleted with it.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid`.
+    pub fn check_neighbours(&self, cells: &Cells) -> Result<(), SplitError> {
+        super::check_neighbours(cells, &self.config, &self.claim.paths().subtree).map(drop)
     }
 
     /// Returns the forwarding address.
@@ -154,11 +179,13 @@ impl CommittedMove {
         // A copy has this node as it was here. Servers that have lost their data may have a new subtree.
         let here = self.claim.conn().get(&paths.directory).await?.stat;
         let there = new.exists(&paths.directory).await?;
-        let is_copy = there.is_some_and(|it| (it.czxid, it.ctime) == (here.czxid, here.ctime));
+        let is_same = |it: Stat| (it.czxid, it.ctime) == (here.czxid, here.ctime);
+        let is_copy = self.is_restore_accepted || there.is_some_and(is_same);
         let has_moved_on = matches!(state, Some(State::Moved { .. }));
         if !is_copy || !(has_moved_on || has_subtree(new, paths).await?) {
             return Err(SplitError::Refused(format!(
-                "{to} does not have the copy that was moved there; it has lost its data"
+                "{to} does not have the copy that was moved there; it has lost its data, or was restored from a \
+                 backup, which --delete-old and --forward-to accept with --restored"
             )));
         }
         match &state {
@@ -303,7 +330,7 @@ impl CommittedMove {
     ///
     /// # Errors
     ///
-    /// `Refused` if they lack it, or if the present address still leads to another copy that is served. `Failed` for
+    /// `Refused` if they lack it, or if the present address still leads to another live copy. `Failed` for
     /// the errors of requests.
     pub async fn check_forwarding(&self, to: &Hosts) -> Result<(), SplitError> {
         let to = to.without_chroot().to_string();
@@ -325,34 +352,40 @@ impl CommittedMove {
         }
         // Only the same ensemble can show a write made now.
         let directory = &self.claim.paths().directory;
-        let node = next.get(directory).await?;
-        let written = next.set(directory, node.data, Version::Exact(node.stat.version)).await?;
+        let mut written = None;
+        if let Some(node) = if_exists(next.get(directory).await)? {
+            let stat = next.set(directory, node.data, Version::Exact(node.stat.version)).await?;
+            written = Some((stat.mzxid, stat.mtime));
+        }
         let mut address = self.to.clone();
-        for _ in 0..MAX_FORWARDS {
+        for hop in 0..MAX_FORWARDS {
+            let config = at_servers(&self.config, &address)?;
+            // Servers that are gone are the usual reason for a new address.
+            if running_server(&config).await.is_none() {
+                return Ok(());
+            }
             let shown = printable(&address);
-            match self.look_at(&address).await {
-                Ok((Some(State::Moved { to, .. }), _)) => address = to,
-                Ok((Some(State::Reverted { .. }), _) | (_, None)) => return Ok(()),
-                Ok((_, Some(seen)))
-                    if (seen.mzxid, seen.mtime) == (written.mzxid, written.mtime) =>
-                {
-                    return Ok(());
-                }
-                Ok(_) => {
+            let seen = self.look_at(config, &address).await.map_err(|err| {
+                SplitError::Refused(format!(
+                    "it is unknown whether {shown} still serves the cell ({err}); stop those servers if they are out of \
+                     use, or add them to the cell's may_move_to if they need credentials"
+                ))
+            })?;
+            match seen {
+                (Some(State::Moved { to, .. }), _) => address = to,
+                (Some(State::Reverted { .. }), _) if hop > 0 => {
                     return Err(SplitError::Refused(format!(
-                        "{shown} still serves the cell, and {to} has another copy; keep the present address"
+                        "the move to {shown} is being reverted; finish that revert first"
                     )));
                 }
-                // These servers are gone, which is why their address is being replaced.
-                Err(SplitError::Failed(err))
-                    if err.is_unavailable() && err.kind() != ErrorKind::AuthFailed =>
-                {
+                (Some(State::Reverted { .. }), _) | (_, Subtree::Missing) => return Ok(()),
+                _ if address == to => return Ok(()),
+                (_, Subtree::Present(Some(seen))) if Some((seen.mzxid, seen.mtime)) == written => {
                     return Ok(());
                 }
-                Err(err) => {
+                _ => {
                     return Err(SplitError::Refused(format!(
-                        "it is unknown whether {shown} still serves the cell ({err}); if it needs credentials, add it to \
-                         the cell's may_move_to"
+                        "{shown} still serves the cell, and {to} has another copy; keep the present address"
                     )));
                 }
             }
@@ -362,17 +395,24 @@ impl CommittedMove {
         )))
     }
 
-    /// Returns the cell's state at `address`, and the stat of its directory below `/zkcells/splits`.
-    async fn look_at(&self, address: &str) -> Result<(Option<State>, Option<Stat>), SplitError> {
-        let mut config = at_servers(&self.config, address)?;
-        // Credentials may go only to the servers that the configuration allows. Everyone may read these two nodes.
+    /// Returns the state of the cell `config` at `address`, and whether its subtree is there.
+    async fn look_at(
+        &self,
+        mut config: CellConfig,
+        address: &str,
+    ) -> Result<(Option<State>, Subtree), SplitError> {
+        // Credentials may go only to the servers that the configuration allows. These reads need none.
         if forwarded(&self.config, address).is_err() {
             config.auth.clear();
         }
         let conn = connect_for_status(&config)?;
         let paths = self.claim.paths();
-        let look =
-            async { Ok((read_state(&*conn, paths).await?, conn.exists(&paths.directory).await?)) };
+        let look = async {
+            let state = read_state(&*conn, paths).await?;
+            let directory = conn.exists(&paths.directory).await?;
+            let is_there = has_subtree(&*conn, paths).await?;
+            Ok((state, if is_there { Subtree::Present(directory) } else { Subtree::Missing }))
+        };
         let seen = look.await;
         // Otherwise the session expires.
         let _ = conn.close().await;
@@ -386,6 +426,8 @@ impl CommittedMove {
     /// As for [`check_forwarding`](Self::check_forwarding).
     pub async fn forward_to(&self, to: &Hosts) -> Result<(), SplitError> {
         self.check_forwarding(to).await?;
+        let acl = self.claim.acl(Perms::READ);
+        create_if_missing(self.claim.conn(), &self.forwarding_record(), acl).await?;
         let state = State::Moved { to: to.without_chroot().to_string(), copy: self.copy.clone() };
         self.claim.conn().set(&self.claim.paths().state, state.to_json(), Version::Any).await?;
         Ok(())
@@ -411,7 +453,16 @@ impl CommittedMove {
     /// As for [`check_retirement`](Self::check_retirement).
     pub async fn retire(&self) -> Result<(), SplitError> {
         self.check_retirement().await?;
-        Ok(self.claim.conn().multi(self.delete_address().await?).await.map(drop)?)
+        let conn = self.claim.conn();
+        let retired = self.claim.paths().directory.child(RETIRED);
+        create_if_missing(conn, &retired, self.claim.acl(Perms::READ)).await?;
+        let steps = self.delete_address().await?.set(retired, "", Version::Any);
+        Ok(conn.multi(steps).await.map(drop)?)
+    }
+
+    /// Returns the node which says that the forwarding address may no longer name the servers of this move.
+    pub(super) fn forwarding_record(&self) -> ZkPath {
+        self.claim.paths().state.child("forwarded")
     }
 
     /// Returns the node which says that a part of the old copy may be deleted.

@@ -27,13 +27,19 @@ use zkcells::unstable::if_exists;
 use zkcells::unstable::split::{SPLITS, SplitPaths, State, read_state};
 use zkcells::{
     Acl, Auth, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Moment,
-    Multi, Perms, Stat, Version, ZkPath,
+    Multi, Perms, Version, ZkPath,
 };
 use zkcells_data::offline::Marker;
 
 use super::SplitError;
 use crate::model::text::{exact, printable};
 use crate::reservation::directory_acl;
+
+/// The child of a committed state. It holds the zxid of the pause, and backups leave it out.
+pub(super) const COMMITTED: &str = "committed";
+
+/// The child of the cell's directory that changes whenever a forwarding address is retired.
+pub(super) const RETIRED: &str = "retired";
 
 /// How long the node of another run may take to expire.
 const CLAIM_WAIT: Duration = Duration::from_secs(15);
@@ -121,8 +127,8 @@ pub struct Claim {
     run_info: RunInfo,
     /// The `czxid` of the node `plan`.
     plan: i64,
-    /// The stat of the node `gateways`. No copy has that node, so it tells this ensemble from any other.
-    origin: Stat,
+    /// A zxid and the `ctime` of the node `gateways`. No copy has that node, so they tell this ensemble from any other.
+    origin: (i64, i64),
     /// The ACL entry that gives the identity of `zk split` all permissions.
     owner: Acl,
     /// The version of the node `gateways` after the last marker.
@@ -273,6 +279,9 @@ impl Claim {
             None => entry_of(&bound, &paths.plan, credentials).await?,
         };
         let origin = bound.get(&paths.gateways).await?.stat;
+        // A killed run may have left its mark on a live copy. Another cell at the same path must not claim that.
+        let retired = bound.exists(paths.directory.child(RETIRED)).await?;
+        let origin = (retired.map_or(origin.czxid, |it| it.mzxid), origin.ctime);
         let markers = AtomicI32::new(0);
         let session = session.id();
         let claim = Claim { conn, bound, session, paths, run_info, plan, origin, owner, markers };
@@ -311,10 +320,7 @@ impl Claim {
     }
 
     pub(super) fn run_id(&self) -> RunId {
-        RunId {
-            source: format!("{:x}-{:x}", self.origin.czxid, self.origin.ctime),
-            token: self.plan,
-        }
+        RunId { source: format!("{:x}-{:x}", self.origin.0, self.origin.1), token: self.plan }
     }
 
     /// Commits a transaction that changes nothing of the cell.
@@ -449,16 +455,16 @@ impl Claim {
         steps: &mut impl Steps,
     ) -> Outcome {
         let preparing = async {
-            self.pause(limit).await?;
+            let paused = self.pause(limit).await?;
             let prepared = steps.prepare(self, copy).await;
             // Clients may write again after the pause, so they are not to blame.
             if prepared.is_err() && matches!(self.bound.exists(&self.paths.state).await, Ok(None)) {
                 return Err(pause_has_ended());
             }
-            prepared
+            prepared.map(|()| paused)
         };
         let failure = match timeout(limit, preparing).await {
-            Ok(Ok(())) => match self.commit(last).await {
+            Ok(Ok(paused)) => match self.commit(last, paused).await {
                 Ok(()) => return Outcome::Moved,
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
                     pause_has_ended()
@@ -489,13 +495,14 @@ impl Claim {
         }
     }
 
-    async fn pause(&self, limit: Duration) -> Result<(), Error> {
+    /// Returns the zxid of the pause.
+    async fn pause(&self, limit: Duration) -> Result<i64, Error> {
         let state = State::Paused { limit_ms: limit.as_millis().try_into().unwrap_or(u64::MAX) };
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::READ)]);
-        self.bound.create(&self.paths.state, state.to_json(), options).await.map(drop)
+        Ok(self.bound.create(&self.paths.state, state.to_json(), options).await?.1.czxid)
     }
 
-    async fn commit(&self, last: &State) -> Result<(), Error> {
+    async fn commit(&self, last: &State, paused: i64) -> Result<(), Error> {
         let SplitPaths { state, gateways, .. } = &self.paths;
         let options = CreateOptions::default().with_acl(self.acl(Perms::READ));
         // Any other run has written a marker before its own pause.
@@ -503,7 +510,7 @@ impl Claim {
             .check(gateways, Version::Exact(self.markers.load(Ordering::Relaxed)))
             .delete(state, Version::Any)
             .create(state, last.to_json(), options.clone())
-            .create(state.child("committed"), "", options);
+            .create(state.child(COMMITTED), paused.to_string(), options);
         self.bound.multi(steps).await.map(drop)
     }
 

@@ -16,22 +16,18 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use zkcells::conn::plumbing::BoundConn;
 use zkcells::tree::{self, ScanOptions};
+use zkcells::unstable::if_exists;
 use zkcells::unstable::split::State;
-use zkcells::{
-    Address, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, Stat, ZkPath,
-};
+use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, Stat, ZkPath};
 
 use super::acls::{self, SavedAcls, Saving};
-use super::new_servers::probers_of;
+use super::new_servers::running_server;
 use super::old_copy::{CommittedMove, has_subtree};
-use super::protocol::{Claim, Outcome, Steps, create_if_missing};
+use super::protocol::{COMMITTED, Claim, Outcome, Steps, create_if_missing};
 use super::{Split, SplitError};
-use crate::members::words::Prober;
 use crate::model::text::{exact, printable};
 
 /// How long the new servers may be paused for the comparison.
@@ -40,9 +36,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// How much longer than the session timeout an ephemeral node may stay, and how often it is looked for.
 const EXPIRY_SLACK: Duration = Duration::from_secs(120);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long a server that is promised to be off gets to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a revert knows that nobody uses the new servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +76,7 @@ impl Stats {
     }
 }
 
-/// Returns a node that a client has changed in one of the copies since the zxid `commit`.
+/// Returns a node that a client has changed in one of the copies since the pause at the zxid `paused`.
 ///
 /// Expiries do not count. The sequence counter of its parent shows a node that was created and deleted again.
 /// Without the `saved` ACLs of the old copy, ACLs are not compared.
@@ -91,7 +84,7 @@ fn first_change<'a>(
     old: &'a Stats,
     new: &'a Stats,
     saved: Option<&SavedAcls>,
-    commit: i64,
+    paused: i64,
 ) -> Option<&'a ZkPath> {
     // The old servers have removed a container as soon as the sessions of its children had expired there.
     let mut transient = HashSet::new();
@@ -110,7 +103,7 @@ fn first_change<'a>(
                 };
                 content(stat) == content(before) && saved.is_none_or(has_same_acl)
             }
-            None => stat.mzxid <= commit && transient.contains(path),
+            None => stat.mzxid <= paused && transient.contains(path),
         };
         if !is_unchanged {
             return Some(path);
@@ -118,6 +111,15 @@ fn first_change<'a>(
     }
     let mut deleted = old.nodes.iter().filter(|(path, _)| !new.nodes.contains_key(*path));
     deleted.find(|(_, stat)| !stat.is_ephemeral()).map(|(path, _)| path)
+}
+
+/// Fails if a node of one of the `copies` may not be read.
+fn check_readable(copies: [&Stats; 2]) -> Result<(), SplitError> {
+    let Some(path) = copies.iter().find_map(|it| it.unreadable.as_ref()) else { return Ok(()) };
+    Err(SplitError::Refused(format!(
+        "{} may not be read, so it cannot be proved unchanged; add the clients' credentials before the last --auth",
+        printable(path)
+    )))
 }
 
 /// Compares both copies while the new servers are paused.
@@ -236,35 +238,30 @@ impl CommittedMove {
                 "the old copy was deleted, so the move cannot be reverted".into(),
             ));
         }
-        let is_closed = conn
-            .acl(&paths.subtree)
-            .await
-            .is_ok_and(|(acl, _)| acl == [self.claim.owner().clone()]);
-        // A backup has none of the state's children.
-        if is_closed && conn.children(&paths.state).await?.names.is_empty() {
-            let why = "the saved ACLs of the old copy are missing, as after a restore, so it cannot be reopened";
+        if conn.exists(self.forwarding_record()).await?.is_some() {
+            let why = "--forward-to has changed the address, so the servers in between may have writes that this copy \
+                       lacks; revert the last move there, with --from, and then forward this address to them";
             return Err(SplitError::Refused(why.into()));
         }
-        Ok(())
+        self.pause_zxid().await.map(drop)
     }
 
-    /// Fails if one of the new servers accepts a connection. A frozen server does, and may wake up.
+    /// Returns the zxid of the move's pause. The new servers have gone on from there, and not from the commit.
+    async fn pause_zxid(&self) -> Result<i64, SplitError> {
+        let node = self.claim.conn().get(self.claim.paths().state.child(COMMITTED)).await;
+        let zxid = if_exists(node)?.and_then(|it| std::str::from_utf8(&it.data).ok()?.parse().ok());
+        // A backup has none of the state's children, and may lack the closed nodes, too.
+        let why = "the saved ACLs of the old copy are missing, as after a restore, so it cannot be reopened";
+        zxid.ok_or_else(|| SplitError::Refused(why.into()))
+    }
+
+    /// Fails if one of the new servers is running.
     async fn check_off(&self) -> Result<(), SplitError> {
         let config = self.destination()?;
-        let Address::Zk(hosts) = &config.address else { return Ok(()) };
-        for host in hosts.hosts() {
-            let probers = probers_of(host, &config).await.unwrap_or_default();
-            let connect = |prober: &Prober| {
-                timeout(CONNECT_TIMEOUT, TcpStream::connect(prober.server.address()))
-            };
-            if join_all(probers.iter().map(connect)).await.iter().any(|it| matches!(it, Ok(Ok(_))))
-            {
-                return Err(SplitError::Refused(format!(
-                    "{host} is not off; stop it, or leave --new-servers-are-off out"
-                )));
-            }
-        }
-        Ok(())
+        let Some(host) = running_server(&config).await else { return Ok(()) };
+        Err(SplitError::Refused(format!(
+            "{host} is not off; stop it, or leave --new-servers-are-off out"
+        )))
     }
 
     /// Fails unless the copy at `new` is the same as the old one.
@@ -276,13 +273,8 @@ impl CommittedMove {
             Stats::read(new, &paths.subtree),
             acls::load(conn, &paths.state)
         )?;
-        if let Some(path) = new.unreadable.as_ref().or(old.unreadable.as_ref()) {
-            return Err(SplitError::Refused(format!(
-                "{} may not be read, so it cannot be proved unchanged; add the clients' credentials before the last --auth",
-                printable(path)
-            )));
-        }
-        match first_change(&old, &new, Some(&saved), self.commit) {
+        check_readable([&new, &old])?;
+        match first_change(&old, &new, Some(&saved), self.pause_zxid().await?) {
             None => Ok(()),
             Some(path) => Err(SplitError::Refused(format!(
                 "{} has changed since the move, so the cell stays on {}; if that is a container or a TTL node that \
@@ -314,20 +306,23 @@ impl CommittedMove {
             Stats::read(self.claim.conn(), subtree),
             Stats::read(&*bound, subtree)
         )?;
-        self.check_still_unchanged(&old, &closed)?;
+        self.check_still_unchanged(&old, &closed).await?;
         self.await_sessions(Some(&*new), on_wait).await?;
         let last = Stats::read(&*new, subtree).await?;
         // Below a closed parent, only the servers delete nodes: containers and TTL nodes.
         closed.nodes.retain(|path, _| {
             last.nodes.contains_key(path) || path.parent().is_some_and(|it| left_open.contains(&it))
         });
-        self.check_still_unchanged(&closed, &last)?;
+        self.check_still_unchanged(&closed, &last).await?;
         Ok(left_open.into_iter().collect())
     }
 
     /// Fails if the new copy, which is closed, has changed from `before` to `now`.
-    fn check_still_unchanged(&self, before: &Stats, now: &Stats) -> Result<(), SplitError> {
-        let Some(path) = first_change(before, now, None, self.commit) else { return Ok(()) };
+    async fn check_still_unchanged(&self, before: &Stats, now: &Stats) -> Result<(), SplitError> {
+        check_readable([now, before])?;
+        let Some(path) = first_change(before, now, None, self.pause_zxid().await?) else {
+            return Ok(());
+        };
         Err(SplitError::Refused(format!(
             "{} and perhaps other nodes have changed during the revert, and both copies are closed; if it is a \
              container or a TTL node, repeat this in a minute; otherwise back up the cell on {}, turn those servers \

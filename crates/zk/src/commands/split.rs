@@ -122,6 +122,9 @@ pub(crate) struct SplitArgs {
     /// Delete the old subtree even if it was changed after the move
     #[arg(long, requires = "delete_old")]
     force: bool,
+    /// Accept new servers without a record of the move, because they were restored from a backup
+    #[arg(long, conflicts_with_all = ["to", "status", "revert", "retire"])]
+    restored: bool,
     /// Apply the plan without asking
     #[arg(short, long)]
     yes: bool,
@@ -234,7 +237,8 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
         {
             let mut allowed = hosts.hosts().to_vec();
             allowed.extend(configured.may_move_to.iter().flat_map(Hosts::hosts).cloned());
-            config.may_move_to = Some(allowed.join(",").parse()?);
+            // An SRV address cannot be in a list.
+            config.may_move_to = Some(allowed.join(",").parse().unwrap_or(hosts));
         }
     }
     if let Some(to) = &args.to {
@@ -248,7 +252,10 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
     if let Some(to) = &args.to {
         return move_cell(context, args, (conn, config), to).await;
     }
-    let moved = CommittedMove::claim(conn, config).await?;
+    let mut moved = CommittedMove::claim(conn, config).await?;
+    if args.restored {
+        moved = moved.accepting_restored_servers();
+    }
     match &args.forward_to {
         Some(to) => forward(context, args, &moved, to).await,
         None if args.revert => revert(context, args, &moved).await,
@@ -323,7 +330,9 @@ async fn move_cell(
     {
         let mut left_open = Vec::new();
         if !args.dry_run && !args.rehearse {
-            left_open = CommittedMove::claim(conn, config).await?.complete().await?;
+            let committed = CommittedMove::claim(conn, config).await?;
+            committed.check_neighbours(&context.cells)?;
+            left_open = committed.complete().await?;
         }
         let item = event("moved").with("to", there).with("left_open", &left_open);
         say(context, item, format!("{name} has already moved to {to}"))?;
@@ -586,7 +595,7 @@ async fn revert(
         context.exit_with(PARTIAL);
     }
     print_message(format!(
-        "next, stop {to} and move their version-2 away; a configuration with that address needs the old one again"
+        "next, stop {to} and move their version-2 away; a configuration or a forwarding address with those servers needs the old ones again"
     ));
     Ok(())
 }
@@ -630,6 +639,7 @@ async fn delete_old(
     args: &SplitArgs,
     old: &CommittedMove,
 ) -> Result<(), Halt> {
+    old.check_neighbours(&context.cells)?;
     let progress = Progress::new("nodes read");
     let copy = old.old_copy(&|nodes| progress.add(nodes)).await?;
     drop(progress);
@@ -659,7 +669,7 @@ async fn delete_old(
         return Err(SplitError::Refused(format!(
             "the old subtree has {} that the new servers lack; \"zk log DATA_DIR {}\" names their writer: stop it, save them, and add --force",
             counted(changed.len(), "change"),
- copy.subtree
+            copy.subtree
         ))
         .into());
     }

@@ -453,7 +453,7 @@ fn check(troubles: &[Trouble]) {
             for seed in seeds() {
                 let (has_moved, mut violations) = simulate(seed * 1000 + number, execute(case));
                 // Faults of `zk split` must cost no session. The others' may, as they do without a move.
-                let is_of_command = !matches!(
+                let is_command_fault = !matches!(
                     trouble,
                     Trouble::KillGateway
                         | Trouble::FreezeGateway
@@ -462,7 +462,7 @@ fn check(troubles: &[Trouble]) {
                         | Trouble::StopOldServers
                         | Trouble::CutNewServers
                 );
-                if !is_of_command && seconds > 4 {
+                if !is_command_fault && seconds > 4 {
                     violations.remove(&Violation::LostSession);
                 }
                 assert!(violations.is_empty(), "seed {seed}, {case:?}: {violations:?}");

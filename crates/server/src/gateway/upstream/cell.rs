@@ -338,7 +338,9 @@ impl Upstream {
                 fence.on_link_opened(session.session_id);
                 permit.listed = Some((fence.clone(), session.session_id));
             }
-            if session.is_none() || fence.is_planned() {
+            // Only the shared link checks that forwarded servers still have the copy.
+            let is_unverified = fence.is_forwarded() && !self.is_up();
+            if session.is_none() || fence.is_planned() || is_unverified {
                 Box::pin(self.confirm_greeting(fence, deadline)).await?;
             }
         }

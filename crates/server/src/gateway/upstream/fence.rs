@@ -43,6 +43,8 @@ pub(crate) struct Arrival {
 pub(crate) struct Fence {
     pub(crate) paths: SplitPaths,
     arrival: Option<Arrival>,
+    /// Whether only a forwarding address has led here, and the configuration does not have this address yet.
+    is_forwarded: AtomicBool,
     /// The configuration, with this ensemble's address and the latest `may_move_to`.
     config: Mutex<CellConfig>,
     /// Why the cell is not served, while its state node exists.
@@ -68,6 +70,7 @@ impl Fence {
             // A copy is not served until its state has been deleted.
             closed: Mutex::new(arrival.as_ref().map(|_| "the cell has just moved".into())),
             last_pause: Mutex::new(arrival.as_ref().map(|_| Moment::now())),
+            is_forwarded: AtomicBool::new(arrival.is_some()),
             arrival,
             config: Mutex::new(config.clone()),
             is_planned: AtomicBool::new(false),
@@ -94,7 +97,13 @@ impl Fence {
             return false;
         }
         config.may_move_to = new.may_move_to.clone();
+        self.is_forwarded.store(self.arrival.is_some() && !has_caught_up, Ordering::Relaxed);
         true
+    }
+
+    /// Whether these servers must show that they have the copy, because the configuration does not name them.
+    pub(super) fn is_forwarded(&self) -> bool {
+        self.is_forwarded.load(Ordering::Relaxed)
     }
 
     pub(super) fn config(&self) -> CellConfig {

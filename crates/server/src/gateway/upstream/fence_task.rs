@@ -219,6 +219,17 @@ fn unreadable() -> Refusal {
     Refusal::new("the server did not complete a read")
 }
 
+/// Fails if a forwarding address has led to servers that lack the copy.
+async fn check_copy(fence: &Fence, access: &mut Access<'_>) -> Result<(), Refusal> {
+    if fence.is_forwarded()
+        && access.read(&fence.paths.directory).await.map_err(|_| unreadable())?.is_none()
+    {
+        fence.set_closed(Some(split::LACKS_COPY.into()));
+        return Err(Refusal::new(split::LACKS_COPY));
+    }
+    Ok(())
+}
+
 /// Waits until `link`, which has synced, watches the missing state node. Returns where the cell has moved, if it has.
 pub(crate) async fn pass(
     upstream: &Upstream,
@@ -230,6 +241,7 @@ pub(crate) async fn pass(
         let watch = Request::Exists { path: fence.paths.state.to_string(), watch: true };
         if access.call(watch).await.map_err(|_| unreadable())?.code == ErrorCode::NO_NODE {
             link.events.clear();
+            check_copy(fence, &mut Access::Link(link)).await?;
             fence.set_closed(None);
             return Ok(None);
         }
@@ -254,7 +266,11 @@ pub(crate) async fn pass_with_credentials(
         return Ok(None);
     };
     let moved = match conn.sync("/").await {
-        Ok(()) => until_decided(fence, upstream, &mut Access::Credentials(conn)).await,
+        Ok(()) => {
+            let mut access = Access::Credentials(conn);
+            check_copy(fence, &mut access).await?;
+            until_decided(fence, upstream, &mut access).await
+        }
         Err(err) if err.kind() == ErrorKind::AuthFailed => Ok(None),
         Err(_) => Err(Unavailable),
     };
