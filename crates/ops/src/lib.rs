@@ -3,7 +3,9 @@
 //!
 //! | question | function |
 //! |---|---|
-//! | Which members does a cell have, and is it sound? | [`status`] |
+//! | Which members does a cell have, and is it healthy? | [`status`] |
+//! | Is this one server ready? | [`check_readiness`] |
+//! | Which clients keep the servers busy? | [`TrafficMeter`] |
 //! | What is wrong, or soon will be? | [`doctor`], [`check_files`] |
 //! | May this member stop? Has it rejoined? | [`can_stop`], [`wait_for`], [`RollingRestart`] |
 //! | Can the members change without risk? | [`ChangePlan`] |
@@ -12,6 +14,9 @@
 //! The obvious signs mislead: a removed member says "follower", and a leader with a stalled disk looks perfect. So
 //! each member must commit a transaction through its own session. `members::survey` records what the servers say, and
 //! `members::judge` draws conclusions without I/O, so that recorded [`Survey`]s can be replayed.
+//!
+//! Every check is passed, failed, or unchecked with a reason: see [`CheckResult`]. A server that cannot be reached, does
+//! not let this client in, or replies in an unknown format is unchecked, and never down or healthy.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -30,13 +35,13 @@ mod model;
 mod reservation;
 pub mod split;
 
-pub use doctor::{check_files, check_servers, doctor};
+pub use doctor::{SavedFiles, ServerConfig, check_files, check_servers, doctor, enforces_quotas};
 pub use maintenance::{
-    Change, ChangePlan, GateOptions, MemberError, Permit, RollingRestart, can_stop, release,
-    wait_for,
+    Change, ChangePlan, ChangeRequest, GateOptions, MemberError, Permit, RollingRestart, can_stop,
+    release, wait_for,
 };
-pub use members::{Survey, status};
+pub use members::{ClientTraffic, Survey, Traffic, TrafficMeter, check_readiness, status};
 pub use model::{
-    Check, CheckOptions, Finding, Lag, MemberState, MemberStatus, Report, Role, Severity, Target,
-    Unchecked, Verdict,
+    Check, CheckOptions, CheckResult, Finding, Lag, MemberState, MemberStatus, Report, Role,
+    Severity, Target, Unchecked, Verdict,
 };

@@ -3,7 +3,7 @@
 //! ```text
 //! /zkcells/maintenance          outside any chroot, because all cells of an ensemble share its members
 //!     check-<random>            ephemeral: an operator is checking the members, or changing them
-//!     stop-<random>             persistent: an operator got a yes, and may have stopped the member
+//!     stop-<random>             persistent: an operator got approval, and may have stopped the member
 //! ```
 //!
 //! A child is created only if there is none, in a transaction that raises the version of the directory. So of two
@@ -58,7 +58,7 @@ pub(crate) struct Claim {
     pub(crate) run: Run,
 }
 
-/// What tells the run of a server that was reserved from a later one.
+/// Identifies a server process, so that a restart can be detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Run {
@@ -66,9 +66,14 @@ pub(crate) struct Run {
     pub(crate) was_down: bool,
     /// A session that it has opened.
     pub(crate) session: Option<i64>,
-    /// How often its process has looked for a leader, and how many requests it has logged. They need `mntr`.
+    /// How often its process has looked for a leader. This and the next fields need `mntr`, and `srst` resets them.
     pub(crate) elections: Option<u64>,
-    pub(crate) logged: Option<u64>,
+    /// How often it has loaded its tree.
+    pub(crate) loads: Option<u64>,
+    /// How many milliseconds that took in all, and for the snapshot. Two processes seldom have the same numbers.
+    pub(crate) load_times: [Option<u64>; 2],
+    /// How often the leader has synced a member. It shows a rejoin of a member that cannot be reached.
+    pub(crate) leader_syncs: Option<u64>,
 }
 
 impl Claim {
@@ -93,7 +98,7 @@ impl Claim {
 pub(crate) struct Reservation {
     pub(crate) path: String,
     pub(crate) claim: Claim,
-    /// Whether its operator has got a yes.
+    /// Whether its operator has got approval.
     pub(crate) is_granted: bool,
     /// Its age when it was read, by this machine's clock.
     pub(crate) age: Duration,

@@ -91,7 +91,12 @@ fn start_error(err: std::io::Error) -> Error {
 
 async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     // Before signals are handled, so that they end a long read.
+    let server_config = args.options.files.follow_server_config()?;
     let files = &args.options.files;
+    if let Subcommand::Doctor(doctor) = &mut args.subcommand {
+        doctor.offline_name = files.offline.clone();
+        doctor.server_config = server_config;
+    }
     let opened = files.offline.as_ref().map(|name| saved::open(name, &files.options()));
     let offline = match (opened, &mut args.subcommand) {
         (Some(Err(err)), Subcommand::Doctor(doctor)) if err.kind() == ErrorKind::BadData => {

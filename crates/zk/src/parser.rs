@@ -134,9 +134,6 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     if let Subcommand::Cells(cells) = &mut args.subcommand {
         cells.take_options(&args.options);
     }
-    if let Subcommand::Doctor(doctor) = &mut args.subcommand {
-        doctor.offline_name = args.options.files.offline.clone();
-    }
     let conflict =
         |why: &str| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{why}\n"));
     if let Some((system, name)) = crate::sys::LIMITED_SYSTEM.zip(args.subcommand.needs_unix()) {

@@ -9,43 +9,141 @@ use zkcells::tree::{Consistency, ScanOptions, Source as _};
 use zkcells::{Error, ZkPath};
 use zkcells_data::offline::{NumberedFile, OfflineConn};
 
-use super::nodes::{NodeChecks, TreeAge};
-use super::quotas::{self, Enforcement};
+use super::nodes::{NEED_NODES, NodeChecks, TreeAge};
+use super::quotas::{self, Enforcement, NEED_QUOTAS};
+use super::startup::{self, ServerConfig};
 use crate::model::text::{counted, grouped, rough};
-use crate::model::{Check, CheckOptions, Finding, Report};
+use crate::model::{Check, CheckOptions, Finding, Report, Severity};
 
-/// Checks the subtrees `roots` of `tree`, which was read from `name`, and the files there.
+/// The checks that need a data directory, and not only its tree.
+const NEED_DIRECTORY: [Check; 3] = [Check::LogsOnlyGrow, Check::WillNotStart, Check::DiskFull];
+
+/// The size by which a server extends its transaction log, by default.
+const LOG_STEP: u64 = 64 << 20;
+
+/// A data directory, a snapshot or a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct SavedFiles<'a> {
+    /// The directory or the file.
+    pub name: &'a Path,
+    /// The server's `dataLogDir`.
+    pub log_dir: Option<&'a Path>,
+    /// The server's `zoo.cfg`.
+    pub config: Option<&'a ServerConfig>,
+    /// The tree that was read from there, or why there is none.
+    pub tree: Result<&'a OfflineConn, &'a str>,
+}
+
+/// Checks `files`, and the subtrees `roots` of their tree.
 ///
-/// `log_dir` is the server's `dataLogDir`, and `max_request` its `jute.maxbuffer` in bytes. The function blocks while
-/// it lists files, and writes nothing. Findings about nodes have no time left, because a saved tree has no rate.
+/// `max_request` is the server's `jute.maxbuffer` in bytes. The function blocks while it lists files, and writes
+/// nothing. Findings about nodes have no time left, because a saved tree has no rate.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::offline::OfflineConn;
 /// let name = std::path::Path::new("/var/lib/zookeeper");
 /// let tree = OfflineConn::open(name, &Default::default())?;
+/// let files = zkcells_ops::SavedFiles { name, log_dir: None, config: None, tree: Ok(&tree) };
 /// let roots = [zkcells::ZkPath::root()];
-/// let report = zkcells_ops::check_files(&tree, name, None, &roots, 1 << 20, &Default::default()).await;
+/// let report = zkcells_ops::check_files(files, &roots, 1 << 20, &Default::default()).await;
 /// println!("{:?}", report.findings);
 /// # Ok(()) }
 /// ```
 pub async fn check_files(
-    tree: &OfflineConn,
-    name: &Path,
-    log_dir: Option<&Path>,
+    files: SavedFiles<'_>,
     roots: &[ZkPath],
     max_request: usize,
     options: &CheckOptions,
 ) -> Report {
-    let mut report = Report::new(name.to_string_lossy());
+    let mut report = Report::new(files.name.to_string_lossy());
+    if files.name.is_dir() {
+        check_directory(&mut report, files, options);
+    }
+    let checks = [&NEED_NODES[..], &NEED_QUOTAS, &[Check::ZxidNearEnd]].concat();
+    report.checks.require(&checks, options);
+    report.checks.require(&[Check::DamagedFile], options);
+    report.checks.complete(&[Check::DamagedFile]);
+    match files.tree {
+        Ok(tree) => {
+            check_tree(&mut report, tree, roots, max_request, options).await;
+            report.checks.complete(&checks);
+        }
+        Err(why) => {
+            report.summary = "the tree cannot be read".into();
+            let finding = Finding::new(Check::DamagedFile, why).with_severity(Severity::Failure);
+            let advice = "if the server has a dataLogDir, give its zoo.cfg to --offline; otherwise check the disk, and \
+                          let the server copy the tree from a healthy leader";
+            let is_complete =
+                files.log_dir.is_some() || files.config.is_some() || !files.name.is_dir();
+            // This finding cannot be skipped, because the other checks would seem to pass.
+            report.add(
+                if is_complete { finding } else { finding.with_advice(advice) },
+                &CheckOptions::default(),
+            );
+            report.checks.leave(&checks, "the tree cannot be read");
+        }
+    }
+    report
+}
+
+fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOptions) {
+    report.checks.require(&NEED_DIRECTORY, options);
+    let log_dir = files.log_dir.unwrap_or(files.name);
+    let last_zxid = files.tree.ok().and_then(|tree| match tree.consistency() {
+        Consistency::At(points) => points.first().map(|(_, zxid)| *zxid),
+        _ => None,
+    });
+    let (mut findings, gap) = startup::check(files.name, log_dir, files.config, last_zxid);
+    report.checks.record(Check::WillNotStart, gap);
+    for (check, result) in [
+        (
+            Check::LogsOnlyGrow,
+            check_growth(files.name, log_dir, options).map_err(|err| err.to_string()),
+        ),
+        (Check::DiskFull, check_space(files.name, log_dir)),
+    ] {
+        report.checks.record(check, result.as_ref().err().cloned());
+        findings.extend(result.ok().flatten());
+    }
+    for finding in findings {
+        report.add(finding, options);
+    }
+}
+
+/// Returns a finding if a disk has no room for two more snapshots and extensions of the log.
+fn check_space(directory: &Path, log_dir: &Path) -> Result<Option<Finding>, String> {
+    let snapshots = NumberedFile::list(directory, "snapshot").map_err(|err| err.to_string())?;
+    let sizes = snapshots.iter().rev().take(2).filter_map(|file| fs::metadata(&file.path).ok());
+    // The newest one may have been cut short by the full disk.
+    let snapshot = sizes.map(|it| it.len()).max().unwrap_or_default();
+    for (directory, needed) in [(directory, snapshot), (log_dir, LOG_STEP)] {
+        let free =
+            zkcells_os::files::free_bytes(directory).ok_or("this system does not show it")?;
+        let reserve = 2 * needed.max(LOG_STEP);
+        if free < reserve {
+            let evidence = format!(
+                "{} has {} MB free, and should have {} MB",
+                directory.display(),
+                grouped(free / 1_000_000),
+                grouped(reserve.div_ceil(1_000_000))
+            );
+            let severity = if free <= needed { Severity::Failure } else { Severity::Warning };
+            return Ok(Some(Finding::new(Check::DiskFull, evidence).with_severity(severity)));
+        }
+    }
+    Ok(None)
+}
+
+async fn check_tree(
+    report: &mut Report,
+    tree: &OfflineConn,
+    roots: &[ZkPath],
+    max_request: usize,
+    options: &CheckOptions,
+) {
     for warning in tree.warnings() {
         report.add(Finding::new(Check::DamagedFile, warning.to_string()), options);
-    }
-    if name.is_dir() {
-        match check_growth(name, log_dir.unwrap_or(name), options) {
-            Ok(finding) => finding.into_iter().for_each(|finding| report.add(finding, options)),
-            Err(err) => report.leave_unchecked(&[Check::LogsOnlyGrow], &err.to_string(), options),
-        }
     }
     let mut moment = String::new();
     if let Consistency::At(points) = tree.consistency() {
@@ -55,7 +153,7 @@ pub async fn check_files(
         }
     }
     let unchanged = Rebase::new(ZkPath::root(), ZkPath::root());
-    let mut checks = NodeChecks::new(&mut report, options, tree, unchanged, max_request as u64);
+    let mut checks = NodeChecks::new(report, options, tree, unchanged, max_request as u64);
     let mut scan = ScanOptions::default();
     scan.excluded.push(ZkPath::root().child("zookeeper"));
     let mut nodes = 0;
@@ -76,15 +174,13 @@ pub async fn check_files(
             .filter(|it| !open.contains(it))
             .for_each(|it| checks.add_abandoned(it)),
         None if owners.is_empty() => {}
-        None => checks.report.leave_unchecked(
-            &[Check::EphemeralWithoutSession],
-            "it needs a whole data directory",
-            options,
-        ),
+        None => checks
+            .report
+            .checks
+            .leave(&[Check::EphemeralWithoutSession], "it needs a whole data directory"),
     }
     checks.finish(TreeAge::Saved).await;
     report.summary = format!("{}{moment}", counted(nodes, "node"));
-    report
 }
 
 /// Returns a finding if there are more snapshots than a purge would leave.

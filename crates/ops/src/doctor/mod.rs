@@ -1,17 +1,15 @@
 //! The doctor: adds the checks of clients, settings and nodes to a survey of the members.
 
 mod cliffs;
-mod compare;
 mod files;
 mod nodes;
 mod orphans;
-mod pace;
 mod quotas;
 mod split;
+mod startup;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
@@ -23,19 +21,26 @@ use zkcells::unstable::TopLevel;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use self::cliffs::SAMPLE;
-use self::compare::{Comparison, compare};
-pub use self::files::check_files;
+pub use self::files::{SavedFiles, check_files};
 use self::nodes::{NEED_NODES, NodeChecks, TreeAge};
-use self::pace::{OnProgress, Pace};
+pub use self::quotas::enforces_quotas;
 use self::quotas::{Enforcement, NEED_QUOTAS};
-use crate::members::judge::{MANY_WATCHES, WORD_REFUSED, apply_findings};
+pub use self::startup::ServerConfig;
+use crate::members::gaps::{NEEDS_FILES, WORD_REFUSED};
+use crate::members::judge::{MANY_WATCHES, NO_SERVER};
 use crate::members::observed::{WriteTest, parse};
-use crate::members::roster::{Roster, Row};
+use crate::members::pace::{OnProgress, Pace};
+use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
-use crate::members::words::Prober;
+use crate::members::words::{Numbers, Prober};
 use crate::members::{Survey, by_servers, in_memory, in_order, max_concurrent_surveys};
 use crate::model::text::{exact, grouped, share};
-use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
+use crate::model::{
+    Check, CheckOptions, CheckResult, Finding, MemberState, Report, Role, Severity, Target,
+};
+
+/// The checks that need a server's files.
+const NEED_FILES: [Check; 2] = [Check::LogsOnlyGrow, Check::DiskFull];
 
 /// How many ensembles have their nodes read at once.
 const MAX_CONCURRENT_SCANS: usize = 8;
@@ -100,10 +105,13 @@ async fn check_group(
     // The semaphore is never closed.
     let _permit = scans.acquire().await;
     exam.list_watches().await;
-    exam.judge();
-    exam.check_zxid().await;
+    if options.wants(Check::PeerPort) {
+        exam.surveyed.survey.add_peer_ports().await;
+    }
     let mut pace = Pace::new(options, on_progress);
     exam.compare_trees(first, &mut pace).await;
+    exam.judge();
+    exam.check_zxid().await;
     let common = exam.report.clone();
     let mut reports = Vec::new();
     for (index, target) in group {
@@ -112,10 +120,11 @@ async fn check_group(
         if let Some(finding) = split::check_address(target) {
             exam.report.add(finding, options);
         }
-        if let Err(reason) = exam.check_nodes(target, &mut pace).await {
-            for checks in [&NEED_NODES[..], &NEED_QUOTAS] {
-                exam.report.leave_unchecked(checks, &reason, options);
-            }
+        let checks = [&NEED_NODES[..], &NEED_QUOTAS, &[Check::Split]].concat();
+        exam.report.checks.require(&checks, options);
+        match exam.check_nodes(target, &mut pace).await {
+            Ok(()) => exam.report.checks.complete(&checks),
+            Err(reason) => exam.report.checks.leave(&checks, &reason),
         }
         reports.push((*index, (exam.report.clone(), exam.surveyed.survey.clone())));
     }
@@ -145,7 +154,13 @@ impl<'a> Exam<'a> {
         if options.wants(Check::BusyClient) || options.wants(Check::ConnectionsNearLimit) {
             let servers: Vec<_> = surveyed.committing().collect();
             for (prober, observed) in servers {
-                observed.connections = prober.connections().await;
+                observed.connections = prober.connections().await.map(|all| {
+                    let mut counts = Numbers::new();
+                    for connection in all {
+                        *counts.entry(connection.ip().into()).or_default() += 1;
+                    }
+                    counts
+                });
             }
         }
         Exam { options, surveyed, report: in_memory() }
@@ -172,19 +187,9 @@ impl<'a> Exam<'a> {
             return;
         }
         self.report = self.surveyed.survey.judge(self.options);
-        if self.surveyed.survey.reference().is_none() {
-            let is_moot = |check: &Check| {
-                [Check::NoQuorum, Check::DamagedFile, Check::Configuration, Check::Gateway]
-                    .contains(check)
-            };
-            let is_found = |check: &Check| self.report.findings.iter().any(|it| it.check == *check);
-            let open: Vec<_> =
-                Check::ALL.iter().copied().filter(|it| !is_moot(it) && !is_found(it)).collect();
-            self.report.unchecked.clear();
-            self.report.leave_unchecked(&open, "no server could be used", self.options);
-        }
-        let reason = "servers do not show it; run zk doctor --offline DATADIR on each";
-        self.report.leave_unchecked(&[Check::LogsOnlyGrow], reason, self.options);
+        let has_server = self.surveyed.survey.reference().is_some();
+        self.report.checks.require(&NEED_FILES, self.options);
+        self.report.checks.leave(&NEED_FILES, if has_server { NEEDS_FILES } else { NO_SERVER });
     }
 
     fn leader(&self) -> Option<&Prober> {
@@ -192,9 +197,16 @@ impl<'a> Exam<'a> {
     }
 
     async fn check_zxid(&mut self) {
-        let roster = Roster::of(&self.surveyed.survey);
-        let leader = roster.leader().and_then(Row::observed).map(|it| it.latest());
-        let zxid = leader.filter(|it| it.mode == Some("leader")).and_then(|it| it.zxid);
+        if !self.has_servers() {
+            return;
+        }
+        let survey = &self.surveyed.survey;
+        // Any member shows the epoch and its counter. A standalone server just goes on after its end.
+        let server =
+            survey.reference().and_then(|index| survey.servers.get(index)).map(|it| it.latest());
+        self.report.checks.require(&[Check::ZxidNearEnd], self.options);
+        self.report.checks.record(Check::ZxidNearEnd, server.is_none().then(|| NO_SERVER.into()));
+        let zxid = server.filter(|it| it.mode != Some("standalone")).and_then(|it| it.zxid);
         let wanted = zxid.filter(|_| self.options.wants(Check::ZxidNearEnd));
         let Some(mut finding) = wanted.and_then(|zxid| zxid_finding(zxid, self.options)) else {
             return;
@@ -242,9 +254,10 @@ impl<'a> Exam<'a> {
                     "max_request is {}, but {status} has jute.maxbuffer={limit}",
                     grouped(target.max_request())
                 );
-                findings.push(
-                    Finding::new(Check::Configuration, evidence).with_severity(Severity::Warning),
-                );
+                let advice = "raise jute.maxbuffer on that member, because it drops out at a larger transaction; if \
+                              all members have this limit, set the cell's max_request to it";
+                let finding = Finding::new(Check::Configuration, evidence);
+                findings.push(finding.with_severity(Severity::Warning).with_advice(advice));
             }
         }
         for finding in findings {
@@ -252,74 +265,15 @@ impl<'a> Exam<'a> {
         }
     }
 
-    /// Connects to the server of `row` alone.
-    fn connect_to(&self, row: &Row<'_>, target: &Target) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
-        let server = row.observed().ok_or(ErrorKind::NotSent)?;
-        let address = server.address.ok_or(ErrorKind::NotSent)?;
-        let is_own_name = row.status.address.as_ref() == Some(&server.host);
-        let mut target = target.clone().with_servers(&[if is_own_name {
-            server.host.clone()
-        } else {
-            address.to_string()
-        }]);
-        target.config.follow_members = false;
-        if let Some(tls) = target.config.tls.as_mut().filter(|_| !is_own_name) {
-            let name = server.host.rsplit_once(':').map(|(name, _)| name.to_string());
-            tls.server_name = tls.server_name.take().or(name);
-        }
-        target.connect(self.options.read_timeout)
-    }
-
-    /// Names the first path in which a member differs from the leader, if there is a sign of that or if asked to.
+    /// Reads the trees of all members, if there is a sign that they differ or if asked to.
     async fn compare_trees(&mut self, target: &Target, pace: &mut Pace<'_>) {
-        let has_signs = self.report.findings.iter().any(|it| it.check == Check::TreesDiffer);
-        let roster = Roster::of(&self.surveyed.survey);
+        let result = self.surveyed.survey.judge(self.options).result(Check::TreesDiffer);
         let is_wanted =
-            (has_signs || self.options.compares_trees) && self.options.wants(Check::TreesDiffer);
-        let Some(leader) = roster.leader().filter(|_| is_wanted) else { return };
-        let others: Vec<_> =
-            roster.rows.iter().filter(|row| row.commits() && row.status != leader.status).collect();
-        let mut differences = Vec::new();
-        let mut obstacle = None;
-        for row in &others {
-            let comparison = async {
-                let (one, _) = self.connect_to(leader, target)?;
-                let (other, _) = self.connect_to(row, target)?;
-                let comparison = compare(&*one, &*other, pace).await;
-                // A session that cannot be closed expires.
-                let _ = tokio::join!(one.close(), other.close());
-                comparison
-            };
-            match comparison.await {
-                Ok(Comparison::Equal) => {}
-                Ok(Comparison::Partial(path)) => obstacle = Some(format!("{path} may not be read")),
-                Ok(Comparison::Differs(path, how)) => differences.push((&row.status, path, how)),
-                Err(err) => obstacle = Some(err.to_string()),
-            }
+            result.is_some_and(|it| it == CheckResult::Failed || self.options.compares_trees);
+        if is_wanted {
+            let trees = self.surveyed.compare_trees(target, self.options, pace).await;
+            self.surveyed.survey.trees = Some(trees);
         }
-        if roster.rows.iter().all(Row::commits) && leader.status.role == Some(Role::Leader) {
-            self.report.unchecked.retain(|it| it.check != Check::TreesDiffer);
-        } else if leader.status.role != Some(Role::Standalone) {
-            obstacle = Some("not all members could be compared".into());
-        }
-        if !differences.is_empty() {
-            self.report.findings.retain(|it| it.check != Check::TreesDiffer);
-        }
-        // If all followers differ from the leader, it is not known who is right.
-        let has_minority = differences.len() * 2 <= others.len();
-        for (status, path, how) in differences {
-            let evidence = format!(
-                "the node {path} {how} on {status}, unlike on the leader, {}",
-                leader.status
-            );
-            let finding =
-                Finding::new(Check::TreesDiffer, evidence).of(status.id.filter(|_| has_minority));
-            self.report.add(finding, self.options);
-        }
-        if let Some(reason) = obstacle {
-            self.report.leave_unchecked(&[Check::TreesDiffer], &reason, self.options);
-        }
-        apply_findings(&mut self.report);
     }
 
     /// Checks the root, the nodes and the quotas of `target`. The error says why it could not.
@@ -330,7 +284,8 @@ impl<'a> Exam<'a> {
             let row = usable.min_by_key(|row| {
                 (row.status.state != MemberState::Ok, row.status.role == Some(Role::Leader))
             });
-            self.connect_to(row.ok_or("no server could be used")?, target)
+            let (index, _) = row.and_then(|row| row.seen).ok_or(NO_SERVER)?;
+            self.surveyed.connect(index, target, self.options).await
         } else {
             target.connect(self.options.read_timeout)
         };
@@ -339,9 +294,7 @@ impl<'a> Exam<'a> {
             match split::check_state(&*conn, target).await {
                 Ok(Some(finding)) => self.report.add(finding, self.options),
                 Ok(None) => {}
-                Err(err) => {
-                    self.report.leave_unchecked(&[Check::Split], &err.to_string(), self.options)
-                }
+                Err(err) => self.report.checks.leave(&[Check::Split], &err.to_string()),
             }
         }
         let checked = self.check_tree(&*conn, root, target, pace).await;
@@ -397,7 +350,12 @@ impl<'a> Exam<'a> {
             && options.wants(Check::EphemeralWithoutSession)
             && check_sessions(&mut checks, leader).await.is_none()
         {
-            checks.report.leave_unchecked(&[Check::EphemeralWithoutSession], WORD_REFUSED, options);
+            let reason = if leader.is_some() {
+                WORD_REFUSED
+            } else {
+                "only the leader lists the sessions; list its address"
+            };
+            checks.report.checks.leave(&[Check::EphemeralWithoutSession], reason);
         }
         checks.finish(TreeAge::Live).await;
         Ok(())

@@ -174,12 +174,18 @@ impl<'a> NodeChecks<'a> {
 
     fn complete(&mut self, directory: Directory) {
         let Directory { path, children, listing_bytes, mut contenders, candidate } = directory;
+        // Whatever their names, contenders in two directories do not see each other.
+        let has_rival = candidate.is_some() && !contenders.is_empty();
         contenders.extend(candidate);
         self.measure(&path, Gauge::Listing { children }, listing_bytes, self.max_request);
         if contenders.len() > 1
             && let Some(warning) = mixed_names_warning(contenders.iter().map(String::as_str))
         {
             self.add(Finding::new(Check::MixedLockNames, warning), &path);
+        } else if has_rival {
+            let evidence = "it has contenders, and so has its child candidates; two libraries use this election, and \
+                            each can have a leader";
+            self.add(Finding::new(Check::MixedLockNames, evidence), &path);
         } else if path.name() == "candidates"
             && let Some(election) = self.ancestors.last_mut()
         {
@@ -233,7 +239,7 @@ impl<'a> NodeChecks<'a> {
                     Ok(_) => {}
                     Err(err) => {
                         let reason = format!("{}: {}", self.shown(&path), err.kind());
-                        self.report.leave_unchecked(&[Check::Orphan], &reason, self.options);
+                        self.report.checks.leave(&[Check::Orphan], &reason);
                     }
                 }
             }
@@ -299,7 +305,7 @@ impl<'a> NodeChecks<'a> {
             let first = path.map_or_else(|_| err.path().into(), |path| path.to_string());
             let reason =
                 format!("{} could not be read; {first}: {}", counted(count, "subtree"), err.kind());
-            self.report.leave_unchecked(&NEED_NODES, &reason, self.options);
+            self.report.checks.leave(&NEED_NODES, &reason);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks the quotas that concern a cell: how much of each is used, and whether servers enforce it.
 
 use zkcells::tree::{ScanOptions, scan};
-use zkcells::{ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
 use super::cliffs::Gauge;
@@ -38,11 +38,7 @@ pub(super) async fn check(checks: &mut NodeChecks<'_>, roots: &[ZkPath], enforce
             Ok(entry) => entry,
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
             Err(err) => {
-                return checks.report.leave_unchecked(
-                    &NEED_QUOTAS,
-                    &err.to_string(),
-                    checks.options,
-                );
+                return checks.report.checks.leave(&NEED_QUOTAS, &err.to_string());
             }
         };
         let Some(directory) = entry.path.parent().filter(|_| entry.path.name() == LIMITS_NODE)
@@ -56,11 +52,7 @@ pub(super) async fn check(checks: &mut NodeChecks<'_>, roots: &[ZkPath], enforce
         }
         let stats = directory.child(STATS_NODE);
         let Ok(usage) = conn.get(&stats).await else {
-            checks.report.leave_unchecked(
-                &NEED_QUOTAS,
-                &format!("{stats} cannot be read"),
-                checks.options,
-            );
+            checks.report.checks.leave(&NEED_QUOTAS, &format!("{stats} cannot be read"));
             continue;
         };
         check_one(
@@ -106,7 +98,10 @@ async fn check_one(
     }
     let enforcement = match enforcement {
         _ if !has_hard_limit || !checks.options.wants(Check::QuotaNotEnforced) => return,
-        Enforcement::Unknown if is_used_up => try_to_exceed(checks, node).await,
+        Enforcement::Unknown if is_used_up => {
+            let probe = node.child(&format!("probe-{:016x}", fastrand::u64(..)));
+            try_to_exceed(checks.conn, &probe).await
+        }
         known => known,
     };
     match enforcement {
@@ -119,19 +114,51 @@ async fn check_one(
         ),
         Enforcement::Unknown => {
             let reason = "only the admin server shows enforceQuota; give --admin-port";
-            checks.report.leave_unchecked(&[Check::QuotaNotEnforced], reason, checks.options);
+            checks.report.checks.leave(&[Check::QuotaNotEnforced], reason);
         }
         Enforcement::On | Enforcement::NotApplicable => {}
     }
 }
 
-/// Sends a create that exceeds the quota of `node`, in a transaction whose second step always fails.
-async fn try_to_exceed(checks: &NodeChecks<'_>, node: &ZkPath) -> Enforcement {
-    let probe = node.child(&format!("probe-{:016x}", fastrand::u64(..)));
+/// Returns whether the leader of the ensemble at `conn`, which has no chroot, enforces quotas; `None` if it cannot tell.
+///
+/// Servers show that setting only through the admin server. So this puts a quota of no nodes on an unused path, and
+/// tries to exceed it, in a transaction that is never applied.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() {
+/// let conn = zkcells::MemoryConn::new();
+/// assert_eq!(zkcells_ops::enforces_quotas(&conn).await, Some(false));
+/// # }
+/// ```
+///
+/// # Cancel safety
+///
+/// If the future is dropped, the servers delete that quota after the session has ended.
+pub async fn enforces_quotas(conn: &dyn Conn) -> Option<bool> {
+    let name = format!("zkcells-probe-{:016x}", fastrand::u64(..));
+    let directory = ZkPath::new(QUOTAS).ok()?.child(&name);
+    let [limits, stats] = [LIMITS_NODE, STATS_NODE].map(|name| directory.child(name));
+    let set = Multi::new()
+        .create(&directory, "", Mode::Container)
+        .create(&limits, "count=-1,bytes=-1=;byteHardLimit=-1;countHardLimit=0", Mode::Ephemeral)
+        .create(&stats, "count=0,bytes=0", Mode::Ephemeral);
+    conn.multi(set).await.ok()?;
+    let enforcement = try_to_exceed(conn, &ZkPath::root().child(&name)).await;
+    let remove = [stats, limits, directory]
+        .iter()
+        .fold(Multi::new(), |all, it| all.delete(it, Version::Any));
+    // Otherwise the nodes end with the session.
+    let _ = conn.multi(remove).await;
+    (enforcement != Enforcement::Unknown).then_some(enforcement == Enforcement::On)
+}
+
+/// Sends a create of `probe`, which exceeds a quota, in a transaction whose second step always fails.
+async fn try_to_exceed(conn: &dyn Conn, probe: &ZkPath) -> Enforcement {
     let steps = Multi::new()
-        .create(&probe, "x", Mode::Persistent)
+        .create(probe, "x", Mode::Persistent)
         .check(probe.child("missing"), Version::Any);
-    match checks.conn.multi(steps).await {
+    match conn.multi(steps).await {
         Err(err) if err.kind() == ErrorKind::QuotaExceeded => Enforcement::On,
         Err(err) if err.index() == Some(1) => Enforcement::Off,
         _ => Enforcement::Unknown,

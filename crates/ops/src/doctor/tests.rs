@@ -9,9 +9,9 @@ use zkcells::{
     Version, tree,
 };
 
-use super::compare::{Comparison, compare};
 use super::doctor;
-use super::pace::Pace;
+use crate::members::pace::Pace;
+use crate::members::trees::{Comparison, compare};
 use crate::model::{Check, CheckOptions, Report, Severity, Target};
 
 /// A cell whose `jute.maxbuffer` is 20,000 bytes, and whose root is `/app`.
@@ -113,6 +113,18 @@ async fn an_unknown_contender_is_named_if_it_shares_a_lock_or_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_election_of_kazoo_beside_one_of_this_library_is_a_failure() {
+    let (conn, targets) = small_cell();
+    let conn = std::sync::Arc::new(conn);
+    let election = zkcells::recipes::Election::new(conn.clone(), "/zk/nyc/master");
+    let _leader = election.campaign().await.unwrap();
+    assert_eq!(found(&check(&targets, &CheckOptions::default()).await), []);
+    conn.create("/zk/nyc/master/0b6e4a52__lock__", "", Mode::EphemeralSequential).await.unwrap();
+    let report = check(&targets, &CheckOptions::default()).await;
+    assert_eq!(found(&report), [(Check::MixedLockNames, "/zk/nyc/master")]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unreadable_subtree_is_unchecked() {
     let (conn, targets) = small_cell();
     tree::create_all(&conn, "/zk/nyc/private/big", vec![0; 19_000], Mode::Persistent)
@@ -120,7 +132,7 @@ async fn an_unreadable_subtree_is_unchecked() {
         .unwrap();
     conn.set_acl("/zk/nyc/private", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
     let report = check(&targets, &CheckOptions::default()).await;
-    let gap = report.unchecked.iter().find(|gap| gap.check == Check::NodeNearLimit).unwrap();
+    let gap = report.unchecked().into_iter().find(|gap| gap.check == Check::NodeNearLimit).unwrap();
     assert_eq!(gap.reason, "1 subtree could not be read; /zk/nyc/private: permission denied");
 }
 
@@ -131,7 +143,7 @@ async fn nodes_are_read_no_faster_than_the_rate() {
         tree::create_all(&conn, format!("/zk/nyc/{number}"), "", Mode::Persistent).await.unwrap();
     }
     let start = tokio::time::Instant::now();
-    check(&targets, &CheckOptions { nodes_per_second: 100, ..CheckOptions::default() }).await;
+    check(&targets, &CheckOptions { nodes_per_second: Some(100), ..CheckOptions::default() }).await;
     assert_eq!(start.elapsed().as_secs(), 10);
 }
 

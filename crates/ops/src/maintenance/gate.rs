@@ -1,30 +1,32 @@
 //! The gate around a restart: `can_stop` before it, and `wait_for` after it.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use zkcells::unstable::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
-use zkcells_wire::membership::Membership;
 
-use super::proof::{GateOptions, MemberError, Proof, without_mntr};
+use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
+use crate::members::observed::Observed;
 use crate::members::survey::survey;
-use crate::members::words::QUEUED;
+use crate::members::words::WordReply;
 use crate::model::text::exact;
-use crate::model::{Check, MemberState, MemberStatus, Target};
+use crate::model::{Check, CheckResult, MemberState, MemberStatus, Target, Unchecked};
 use crate::reservation::{self, Claim, Reservation, Run};
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// A server counts its sessions from the time at which it joined its leader, in milliseconds and shifted by 16 bits.
-/// So if two session ids are nearer than this, it has not left the quorum between them.
+/// So if two session ids are nearer than this, it has not left the quorum between them, unless its machine has rebooted.
 const SAME_TERM: u64 = 1 << 24;
 
 /// How much the clocks of this machine and of the leader may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// A yes of the gate.
+/// The approval of a gate.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Permit {
@@ -33,22 +35,34 @@ pub struct Permit {
     /// The member, as it was just seen.
     pub member: MemberStatus,
     /// What could not be checked.
+    pub unchecked: Vec<Unchecked>,
+    /// What else the operator should know.
     pub notes: Vec<String>,
+    /// Whether its stop may cause an election.
+    pub(super) may_lead: bool,
     /// The epoch of the leader. Each election raises it.
     pub(super) epoch: i64,
 }
 
 impl Permit {
-    fn new(name: &str, proof: Proof) -> Result<Self, MemberError> {
+    fn new(name: &str, proof: &Proof, options: &GateOptions) -> Result<Self, MemberError> {
         let (id, member) = proof.find(name)?;
-        Ok(Permit { id, member: member.clone(), epoch: proof.epoch, notes: proof.notes.clone() })
+        Ok(Permit {
+            id,
+            member: member.clone(),
+            unchecked: proof.unchecked(options)?,
+            notes: Vec::new(),
+            may_lead: proof.may_lead(id),
+            epoch: proof.epoch,
+        })
     }
 }
 
 /// Reserves `member`, which is an id, an address or a host, if the ensemble can spare it. Tries for `wait`.
 ///
 /// All other voters must be caught up and voting. The reservation makes the gate refuse everybody else, until
-/// [`wait_for`] or [`release`] ends it. Without `mntr`, a yes takes as long as `syncLimit`.
+/// [`wait_for`] or [`release`] ends it. Without `mntr`, that takes as long as `syncLimit`. Without
+/// digests, it compares the trees of all members.
 ///
 /// ```no_run
 /// # async fn restart(target: &zkcells_ops::Target) -> Result<(), zkcells_ops::MemberError> {
@@ -62,8 +76,8 @@ impl Permit {
 ///
 /// # Errors
 ///
-/// `Unsafe` if the answer is no. `Invalid` if there is no such member, or the ensemble is standalone or has weighted
-/// votes. `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
+/// `Unsafe` if the member cannot be spared. `Invalid` if there is no such member, if the ensemble is standalone or has
+/// weighted votes, or if strict options meet something unchecked. `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
 ///
 /// # Cancel safety
 ///
@@ -99,14 +113,19 @@ async fn try_to_reserve(
     let (session, check) = exclude_others(&first, target, &claim, &is_own).await?;
     let granted = async {
         // Only a proof from within the reservation counts: another operator may have finished just before.
-        let mut proof = Proof::start(target, None, options).await?;
-        let others: Vec<_> =
-            proof.membership.voters().map(|it| it.id).filter(|other| *other != id).collect();
+        let proof = Proof::start(target, None, options).await?;
+        let evidence =
+            if proof.may_lead(id) { TreeEvidence::Certain } else { TreeEvidence::NoAlarm };
+        let mut proof = proof.with_trees(evidence, target, None, options).await?;
+        let others = other_voters(&proof, id);
         check_spare(&proof, id, options)?;
+        if proof.may_lead(id) {
+            proof.check_election(id, &others, options).await?;
+        }
         proof.hold(&others, target, options).await?;
         check_spare(&proof, id, options)?;
         claim.run = run_of(&proof, id);
-        let permit = Permit::new(name, proof)?;
+        let permit = Permit::new(name, &proof, options)?;
         reservation::grant(&session, &check, &claim).await?;
         Ok(permit)
     };
@@ -116,17 +135,18 @@ async fn try_to_reserve(
     granted
 }
 
-/// Opens a session on the leader, and stores `claim` in it. Returns the session and its node.
+pub(super) fn other_voters(proof: &Proof, id: u64) -> Vec<u64> {
+    proof.membership.voters().map(|it| it.id).filter(|other| *other != id).collect()
+}
+
+/// Opens a session, and stores `claim` in it. Returns the session and its node.
 pub(super) async fn exclude_others(
     proof: &Proof,
     target: &Target,
     claim: &Claim,
     may_join: &(dyn Fn(&Claim) -> bool + Sync),
 ) -> Result<(ServerSession, ZkPath), MemberError> {
-    let session = proof
-        .open(proof.leader, target)
-        .await
-        .map_err(|err| MemberError::Unsafe(err.to_string()))?;
+    let session = proof.open(target).await.map_err(|err| MemberError::Unsafe(err.to_string()))?;
     let top_acl = reservation::directory_acl(&target.config);
     let err = match reservation::begin(&session, &top_acl, claim, may_join).await {
         Ok(Ok(check)) => return Ok((session, check)),
@@ -150,31 +170,64 @@ pub(super) fn in_the_way(other: &Reservation) -> MemberError {
 
 fn run_of(proof: &Proof, id: u64) -> Run {
     let server = proof.observed(id);
+    let metric = |name| server.and_then(|it| it.metric(name));
     Run {
-        was_down: proof.report.member(id).is_some_and(|it| it.state == MemberState::Down),
-        session: server.and_then(|it| it.session()),
-        elections: server.and_then(|it| it.metric("looking_count")),
-        logged: server.and_then(|it| it.metric(QUEUED)),
+        was_down: proof.has_refused(id),
+        session: server.and_then(Observed::session),
+        elections: metric("looking_count"),
+        loads: metric("cnt_dbinittime"),
+        load_times: [metric("sum_dbinittime"), metric("sum_startup_snap_load_time")],
+        leader_syncs: proof.leader_syncs(),
     }
 }
 
-/// Whether the server that had the run `before` is a new process now; `None` if that cannot be told.
+/// Whether a reserved member is a new process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Restart {
+    Yes,
+    No,
+    /// The evidence, given here, rather speaks for the old process. So the reservation stays.
+    Unclear(&'static str),
+    /// It has joined the leader anew, and no counter shows whether it is the same process.
+    Rejoined,
+}
+
+/// Compares the process of a server `now` with the one `before`.
 ///
-/// An election or a long pause also makes a server join anew. Only the counters of its process tell that from a
-/// restart. `has_rejoined` says whether its uptime is shorter than the age of the reservation.
-fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Option<bool> {
-    let is_same_term =
-        before.session.zip(now.session).is_some_and(|(one, other)| one.abs_diff(other) < SAME_TERM);
-    if is_same_term || (before.session.is_none() && has_rejoined == Some(false)) {
-        return Some(false);
+/// An election or a long pause also makes a server join anew, and `srst` resets its counters. So each sign can mislead
+/// alone. `has_rejoined` says whether its uptime is shorter than the age of the reservation.
+fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
+    if before.was_down {
+        return Restart::Yes;
     }
+    let Some(session) = now.session else {
+        let is_same = before.leader_syncs == now.leader_syncs;
+        return if is_same {
+            Restart::Unclear("the leader has synced no member since")
+        } else {
+            Restart::Rejoined
+        };
+    };
+    let is_same_term = before.session.is_some_and(|other| other.abs_diff(session) < SAME_TERM);
+    // A process loads its tree once, unless it must drop transactions.
+    let has_new_load = before.loads.is_some() && now.loads == Some(1);
+    if has_new_load && (before.loads, before.load_times) != (now.loads, now.load_times) {
+        return Restart::Yes;
+    }
+    if has_rejoined == Some(false) {
+        return Restart::No;
+    }
+    if is_same_term {
+        return Restart::Unclear("its session ids show no rejoin");
+    }
+    if now.loads.is_none_or(|loads| loads == 0) {
+        return Restart::Rejoined;
+    }
+    // The old process would have looked for a leader once more.
     match (before.elections, now.elections) {
-        (Some(earlier), Some(later)) => Some(later <= earlier || now.logged < before.logged),
-        _ if before.was_down => Some(true),
-        (None, Some(1)) => Some(true),
-        // It was frozen or not serving, and has joined more than once.
-        (None, Some(_)) if before.session.is_none() => Some(false),
-        _ => None,
+        (Some(earlier), Some(later)) if later <= earlier => Restart::Yes,
+        (None, Some(1)) => Restart::Yes,
+        _ => Restart::Unclear("it has rejoined, but its counters fit the old process, too"),
     }
 }
 
@@ -184,13 +237,11 @@ pub(super) fn check_spare(
     id: u64,
     options: &GateOptions,
 ) -> Result<(), MemberError> {
-    let mut doubts = Vec::new();
+    let mut problems = Vec::new();
     // While the files of the members differ, any of them may lead next.
     let mut memberships = proof.memberships();
     memberships.retain(|it| *it != proof.membership && options.checks.wants(Check::ConfigsDiffer));
-    let ids = |it: &Membership| it.voters().map(|voter| voter.id).collect::<Vec<_>>();
-    let differs = memberships.iter().any(|it| ids(it) != ids(&proof.membership));
-    let remark = if differs {
+    let remark = if proof.has_different_voters(options) {
         "; the members list different voters, which zk doctor explains, and --skip configs-differ ignores"
     } else {
         ""
@@ -205,30 +256,25 @@ pub(super) fn check_spare(
                 "an ensemble with {voters} voters needs all of them; add a voter first{remark}"
             )));
         }
-        doubts = others.iter().filter_map(|other| proof.doubt(*other)).collect();
-        let sound = others.len() - doubts.len();
-        if sound < needed {
-            let doubts = doubts.join("; ");
+        problems = others.iter().filter_map(|other| proof.problem(*other)).collect();
+        let healthy = others.len() - problems.len();
+        if healthy < needed {
+            let problems = problems.join("; ");
             return Err(MemberError::Unsafe(format!(
-                "a quorum needs {needed} voters, and only {sound} would remain; {doubts}{remark}"
-            )));
-        }
-    }
-    if id == proof.leader && options.checks.wants(Check::AddressesDiffer) {
-        let voters: Vec<_> = proof.membership.voters().map(|it| it.id).collect();
-        if let Some(problem) = proof.unreachable_without_leader(&voters) {
-            return Err(MemberError::Unsafe(format!(
-                "the others may not elect a leader: {problem}; correct that, or use --skip addresses-differ if all these addresses work"
+                "a quorum needs {needed} voters, and only {healthy} would remain for certain; {problems}{remark}"
             )));
         }
     }
     // Stopping an observer or a stopped voter takes nothing away. Any other may vote, though it fails this client.
     let is_down = proof.report.member(id).is_some_and(|it| it.state == MemberState::Down);
-    let is_voting = proof.membership.voters().any(|it| it.id == id) && !is_down;
-    if is_voting && !doubts.is_empty() && !options.allows_degraded {
-        let doubts = doubts.join("; ");
+    if is_down || proof.membership.voters().all(|it| it.id != id) {
+        return Ok(());
+    }
+    proof.check_others(Some(id))?;
+    if !problems.is_empty() && !options.allows_degraded {
+        let problems = problems.join("; ");
         return Err(MemberError::Unsafe(format!(
-            "{doubts}; repair that first, or accept a bare majority with --allow-degraded"
+            "{problems}; repair that first, or accept a bare majority with --allow-degraded"
         )));
     }
     Ok(())
@@ -236,7 +282,8 @@ pub(super) fn check_spare(
 
 /// Waits up to `wait` until `member` is caught up and voting, and then ends its reservation.
 ///
-/// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next yes.
+/// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next approval.
+/// If the ensemble has no quorum, [`on_message`](GateOptions::on_message) gets the remedy at once.
 /// [`can_stop`] has an example.
 ///
 /// # Errors
@@ -253,8 +300,9 @@ pub async fn wait_for(
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
     let start = Instant::now();
+    let mut seen = Seen::default();
     loop {
-        let why = match try_to_readmit(target, member, options).await {
+        let why = match try_to_readmit(target, member, &mut seen, options).await {
             Err(MemberError::Unsafe(why)) => why,
             Err(MemberError::Failed(err)) if err.is_transient() || err.may_have_applied() => {
                 err.to_string()
@@ -268,54 +316,98 @@ pub async fn wait_for(
     }
 }
 
+/// What a wait has seen in its earlier attempts.
+#[derive(Default)]
+struct Seen {
+    /// The addresses that have refused connections, so that any server there is a new process.
+    refusing: BTreeSet<SocketAddr>,
+    has_lacked_quorum: bool,
+}
+
 async fn try_to_readmit(
     target: &Target,
     name: &str,
+    seen: &mut Seen,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
-    let mut proof = Proof::start(target, None, options).await?;
+    let surveyed = Proof::survey(target, None, options).await?;
+    let refusing =
+        surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
+    seen.refusing.extend(refusing.filter_map(|it| it.address));
+    if surveyed.survey.judge(&options.checks).result(Check::NoQuorum) == Some(CheckResult::Failed) {
+        let remedy = format!(
+            "the ensemble has no quorum; if member {name} is stopped, start it again now, with its data and its old \
+             settings, because the others may be unable to elect a leader without it"
+        );
+        if !std::mem::replace(&mut seen.has_lacked_quorum, true) {
+            (options.on_message)(&remedy);
+        }
+        return Err(MemberError::Unsafe(remedy));
+    }
+    let proof = Proof::of(surveyed, options)?;
     let (id, _) = proof.find(name)?;
-    let is_sound =
-        |proof: &Proof| proof.doubt(id).map_or(Ok(()), |doubt| Err(MemberError::Unsafe(doubt)));
-    is_sound(&proof)?;
-    let session = proof.open(proof.leader, target).await?;
+    let check_healthy = |proof: &Proof| {
+        proof.problem(id).map_or(Ok(()), |problem| Err(MemberError::Unsafe(problem)))
+    };
+    check_healthy(&proof)?;
+    let session = proof.open(target).await?;
     let readmitted = async {
         let reservations = granted_for(&session, id).await?;
-        let uptime =
-            proof.observed(id).and_then(|it| it.metric("uptime")).map(Duration::from_millis);
-        for it in &reservations {
-            match has_restarted(
-                it.claim.run,
-                run_of(&proof, id),
-                uptime.map(|uptime| uptime <= it.age + CLOCK_SKEW),
-            ) {
-                Some(true) => {}
-                Some(false) => {
-                    return Err(MemberError::Unsafe(format!(
-                        "member {id} has not restarted since it was reserved; if nobody will stop it, run \"zk member release {id}\""
-                    )));
-                }
-                None => {
-                    let gap = "the member has rejoined, but that could be the old process after an election or a pause";
-                    proof.notes.push(without_mntr(gap, options)?);
-                }
-            }
-        }
+        let gap = check_restart(&proof, id, &reservations, seen)?;
+        let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, None, options).await?;
+        proof.checks.require(&[Check::NotRestarted], &options.checks);
+        proof.checks.record(Check::NotRestarted, gap);
+        proof.hold(&[id], target, options).await?;
+        check_healthy(&proof)?;
+        let mut permit = Permit::new(name, &proof, options)?;
         let others =
             proof.reservations().iter().filter(|it| it.is_granted && it.claim.member != id);
-        let others: Vec<_> = others.map(|it| format!("{it}; that reservation stays")).collect();
-        proof.notes.extend(others);
-        proof.hold(&[id], target, options).await?;
-        is_sound(&proof)?;
+        permit.notes.extend(others.map(|it| format!("{it}; that reservation stays")));
         for it in reservations {
             reservation::end(&session, &it.path).await?;
         }
-        Ok(())
+        Ok(permit)
     };
     let readmitted = readmitted.await;
     // A session that cannot be closed expires.
     let _ = session.close().await;
-    readmitted.and_then(|()| Permit::new(name, proof))
+    readmitted
+}
+
+/// Fails if the member `id` seems to be the process that has the `reservations`. Returns why that is unchecked, if it is.
+fn check_restart(
+    proof: &Proof,
+    id: u64,
+    reservations: &[Reservation],
+    seen: &Seen,
+) -> Result<Option<String>, MemberError> {
+    let server = proof.observed(id);
+    let uptime = server.and_then(|it| it.metric("uptime")).map(Duration::from_millis);
+    // A forwarded port or a load balancer refuses connections for reasons of its own.
+    let address = server.filter(|it| it.expected_id == Some(id)).and_then(|it| it.address);
+    let was_down = address.is_some_and(|address| seen.refusing.contains(&address));
+    let mut gap = None;
+    for it in reservations {
+        let before = Run { was_down: was_down || it.claim.run.was_down, ..it.claim.run };
+        let has_rejoined = uptime.map(|uptime| uptime <= it.age + CLOCK_SKEW);
+        let problem = match has_restarted(before, run_of(proof, id), has_rejoined) {
+            Restart::Yes => continue,
+            Restart::Rejoined => {
+                let why = "the member has rejoined, but so does the old process after an election or a pause; only \
+                           mntr can tell, unless srst has reset it";
+                gap = Some(why.into());
+                continue;
+            }
+            Restart::No => format!(
+                "member {id} has not restarted since it was reserved; if nobody will stop it"
+            ),
+            Restart::Unclear(why) => format!(
+                "cannot tell whether member {id} has restarted: {why}; if it has, or if nobody will stop it"
+            ),
+        };
+        return Err(MemberError::Unsafe(format!("{problem}, run \"zk member release {id}\"")));
+    }
+    Ok(gap)
 }
 
 pub(super) async fn granted_for(
@@ -344,7 +436,7 @@ pub async fn release(
     member: &str,
     options: &GateOptions,
 ) -> Result<(u64, bool), MemberError> {
-    // An id needs no sound ensemble, and may belong to a former member.
+    // An id needs no healthy ensemble, and may belong to a former member.
     let id = match member.parse() {
         Ok(id) => id,
         Err(_) => Proof::start(target, None, options).await?.find(member)?.0,
@@ -394,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn with_one_sick_member_only_that_member_may_stop() {
+    fn with_one_unhealthy_member_only_that_member_may_stop() {
         assert_eq!(spare("healthy").len(), 3);
         assert_eq!(spare("frozen"), [(MemberState::Frozen, Role::Voter)]);
         assert_eq!(spare("down-and-not-listed"), [(MemberState::Down, Role::Voter)]);
@@ -404,24 +496,42 @@ mod tests {
         assert_eq!(spare("trees-differ"), [(MemberState::Ok, Role::Follower)]);
     }
 
+    fn run(term: i64, elections: u64, loads: u64, load_time: u64) -> Run {
+        Run {
+            session: Some(term << 16),
+            elections: Some(elections),
+            loads: Some(loads),
+            load_times: [Some(load_time); 2],
+            ..Run::default()
+        }
+    }
+
     #[test]
     fn a_rejoin_of_the_old_process_is_no_restart() {
-        let run = |session: i64, elections, logged| Run {
-            was_down: false,
-            session: Some(session << 16),
-            elections,
-            logged,
-        };
-        let before = run(5000, Some(1), Some(900));
-        assert_eq!(has_restarted(before, before, None), Some(false));
-        assert_eq!(has_restarted(before, run(9000, Some(2), Some(950)), Some(true)), Some(false));
-        assert_eq!(has_restarted(before, run(9000, Some(1), Some(950)), Some(true)), Some(true));
-        assert_eq!(has_restarted(before, run(9000, Some(2), Some(10)), Some(true)), Some(true));
-        assert_eq!(has_restarted(run(5000, None, None), run(9000, None, None), None), None);
-        let frozen = Run::default();
-        assert_eq!(has_restarted(frozen, run(9000, Some(1), Some(950)), Some(false)), Some(false));
-        assert_eq!(has_restarted(frozen, run(9000, Some(2), Some(950)), Some(true)), Some(false));
-        assert_eq!(has_restarted(frozen, run(9000, Some(1), Some(10)), Some(true)), Some(true));
+        let before = run(5000, 1, 1, 80);
+        assert_eq!(has_restarted(before, before, Some(false)), Restart::No);
+        for (before, now) in
+            [(before, before), (before, run(9000, 2, 1, 80)), (Run::default(), run(9000, 2, 1, 80))]
+        {
+            assert!(matches!(has_restarted(before, now, Some(true)), Restart::Unclear(_)));
+        }
+        // `srst` has reset the counters, so they have fallen without a restart.
+        assert_eq!(has_restarted(before, run(9000, 0, 0, 0), Some(true)), Restart::Rejoined);
+        let without_mntr = |term: i64| Run { session: Some(term << 16), ..Run::default() };
+        assert_eq!(has_restarted(without_mntr(5000), without_mntr(9000), None), Restart::Rejoined);
+    }
+
+    #[test]
+    fn a_restart_is_seen_after_a_reboot_a_reset_or_another_election() {
+        for (before, now) in [
+            (run(5000, 1, 1, 80), run(5001, 1, 1, 95)),
+            (run(5000, 0, 0, 0), run(9000, 1, 1, 95)),
+            (run(5000, 1, 1, 80), run(9000, 2, 1, 95)),
+            (run(5000, 1, 1, 80), run(9000, 1, 1, 80)),
+            (Run::default(), run(9000, 1, 1, 80)),
+        ] {
+            assert_eq!(has_restarted(before, now, Some(true)), Restart::Yes, "{before:?} {now:?}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ mod gate;
 mod proof;
 mod restart;
 
-pub use self::change::{Change, ChangePlan};
+pub use self::change::{Change, ChangePlan, ChangeRequest};
 pub use self::gate::{Permit, can_stop, release, wait_for};
 pub use self::proof::{GateOptions, MemberError};
 pub use self::restart::RollingRestart;

@@ -1,30 +1,57 @@
-//! `Proof`: which members are caught up and vote, right now.
+//! `Proof`: which members are caught up and vote, right now, and what could not be checked.
 //!
-//! A member is *sound* if the leader's configuration has it, a transaction commits through its own session, and it
-//! writes its log. `mntr` shows the last. Without `mntr`, its connection must outlast `syncLimit`, after which the
-//! leader drops a follower that has acknowledged nothing. That does not test the leader's own disk.
+//! A member is *healthy* if the configuration has it, a transaction commits through its own session, and it writes its
+//! log. `mntr` shows the last. Without `mntr`, its connection must outlast `syncLimit`, after which the leader drops a
+//! follower that has acknowledged nothing. That does not test the leader's own disk.
+//!
+//! A voter that this machine cannot reach counts if the leader has all its followers, before and after `syncLimit`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use zkcells::unstable::dialer;
 use zkcells::unstable::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts};
 use zkcells_wire::membership::Membership;
 
-use crate::members::judge::{address_conflict, described};
+use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS};
+use crate::members::judge::{OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, has_opened, parse};
-use crate::members::roster::Roster;
+use crate::members::pace::Pace;
+use crate::members::roster::{Roster, voting_followers};
 use crate::members::survey::{Surveyed, survey};
-use crate::members::words::{FLUSHES, Prober};
-use crate::model::text::{exact, listed};
+use crate::members::words::{FLUSHES, Numbers, Prober, WordReply};
+use crate::model::text::{exact, grouped, listed};
 use crate::model::{
-    Check, CheckOptions, MemberState, MemberStatus, Report, Role, Severity, Target,
+    Check, CheckOptions, Checklist, Finding, MemberState, MemberStatus, Report, Role, Severity,
+    Target, Unchecked,
 };
 use crate::reservation::Reservation;
 
+/// The checks of each member on which a gate relies.
+const OF_EACH_MEMBER: [Check; 5] = [
+    Check::NotOneEnsemble,
+    Check::TreesDiffer,
+    Check::DiskStalled,
+    Check::ConfigsDiffer,
+    Check::FrequentElections,
+];
+/// The checks of the voters that must elect the next leader.
+const BEFORE_ELECTION: [Check; 5] = [
+    Check::AddressesDiffer,
+    Check::PeerPort,
+    Check::NextElection,
+    Check::CertificateExpires,
+    Check::DiskFull,
+];
+
+/// No election is caused while a voter's certificate has less time left, because it may be the quorum's, too.
+const MIN_CERTIFICATE_TIME: Duration = Duration::from_secs(600);
+/// How many nodes are compared between two messages.
+const NODES_PER_MESSAGE: usize = 500_000;
 /// The timeout of the sessions that hold a check. If `zk` is killed, others wait this long.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest `syncLimit` that a server is believed.
@@ -37,7 +64,7 @@ pub enum MemberError {
     /// It is not safe now, and nothing was changed. The text says why. A later attempt may succeed.
     #[error("{0}")]
     Unsafe(String),
-    /// The member has not rejoined in time. The text has the last doubt.
+    /// The member has not rejoined in time. The text has the last reason.
     #[error("{0}")]
     NotReady(String),
     /// The request cannot succeed as it is, or its outcome is unknown. The text says what to do.
@@ -54,14 +81,16 @@ pub enum MemberError {
 pub struct GateOptions {
     /// The deadlines of the checks. A skipped check does not close the gate, unless a member fails to commit.
     pub checks: CheckOptions,
-    /// Whether a bare majority is enough. By default, all other voters must be sound.
+    /// Whether a bare majority is enough. By default, all other voters must be healthy.
     pub allows_degraded: bool,
-    /// Whether the gates refuse if they lack `mntr`, instead of returning a note. Default: no.
+    /// Whether the gates refuse if a check that is not skipped cannot be made. Default: no.
     pub is_strict: bool,
     /// `syncLimit` plus one, times `tickTime`, for servers that do not show them. Default: 12 s.
     pub sync_limit: Duration,
     /// A name that no other operator uses. With it, a repeated request is not blocked by its own reservation.
     pub holder: Option<String>,
+    /// Gets the progress of long steps, and advice that cannot wait for the result. Default: ignores them.
+    pub on_message: fn(&str),
 }
 
 impl Default for GateOptions {
@@ -72,29 +101,38 @@ impl Default for GateOptions {
             is_strict: false,
             sync_limit: Duration::from_secs(12),
             holder: None,
+            on_message: |_| {},
         }
     }
 }
 
-/// Returns the note about `gap`, which `mntr` would close. With strict options, that is an error.
-pub(super) fn without_mntr(gap: &str, options: &GateOptions) -> Result<String, MemberError> {
-    let note = format!("{gap}; allow mntr in 4lw.commands.whitelist, or give --admin-port");
-    if options.is_strict { Err(MemberError::Invalid(note)) } else { Ok(note) }
+/// What shows that the members have the same tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TreeEvidence {
+    /// It is enough that no member reports a wrong digest, although it may have none.
+    NoAlarm,
+    /// Each member has shown a digest, or its nodes. A tree is about to be dropped, or to be copied to the others.
+    Certain,
 }
 
-/// The members of an ensemble, and the doubts about them.
+/// The members of an ensemble, and their problems.
 pub(super) struct Proof {
     surveyed: Surveyed,
     pub(super) report: Report,
     pub(super) membership: Membership,
-    pub(super) leader: u64,
+    /// `None` if it cannot be reached, or only through a load balancer.
+    pub(super) leader: Option<u64>,
     pub(super) epoch: i64,
+    /// The index in the survey of the leader, or else of another server that commits.
+    reference: usize,
     /// The index in the survey of each server that commits.
     indexes: BTreeMap<u64, usize>,
-    /// Why a server that commits is not sound.
-    doubts: BTreeMap<u64, String>,
-    /// What could not be checked.
-    pub(super) notes: Vec<String>,
+    /// Whether the leader counts all voters as its followers.
+    has_all_followers: bool,
+    /// Why a server is not healthy, although its state does not show that.
+    problems: BTreeMap<u64, String>,
+    /// The checks on which the gate has relied so far.
+    pub(super) checks: Checklist,
 }
 
 impl Proof {
@@ -104,67 +142,155 @@ impl Proof {
         newcomer: Option<(u64, Hosts)>,
         options: &GateOptions,
     ) -> Result<Proof, MemberError> {
+        Proof::of(Self::survey(target, newcomer, options).await?, options)
+    }
+
+    pub(super) async fn survey(
+        target: &Target,
+        newcomer: Option<(u64, Hosts)>,
+        options: &GateOptions,
+    ) -> Result<Surveyed, MemberError> {
         if target.hosts().is_none() {
             return Err(MemberError::Invalid("a cell in memory has no members".into()));
         }
         let mut surveyed = survey(target, newcomer, &options.checks).await;
         surveyed.add_digests().await;
-        Proof::of(surveyed, options)
+        Ok(surveyed)
     }
 
     pub(super) fn of(surveyed: Surveyed, options: &GateOptions) -> Result<Proof, MemberError> {
         let report = surveyed.survey.judge(&options.checks);
-        let mut doubts = BTreeMap::new();
+        let mut problems = BTreeMap::new();
         for finding in report.findings.iter().filter(|it| it.severity == Severity::Failure) {
             let problem = format!("{}: {}", finding.check, finding.evidence);
             match finding.member {
-                Some(member) => drop(doubts.insert(member, problem)),
-                None if finding.check == Check::Configuration => {
+                Some(member) => drop(problems.insert(member, problem)),
+                None if matches!(
+                    finding.check,
+                    Check::Configuration | Check::CertificateExpires
+                ) =>
+                {
                     return Err(MemberError::Invalid(problem));
                 }
-                None => return Err(MemberError::Unsafe(problem)),
+                None if finding.check == Check::NoQuorum => {
+                    return Err(MemberError::Unsafe(format!(
+                        "{problem}. Without a quorum, no gate is needed: {}",
+                        finding.advice
+                    )));
+                }
+                None => return Err(MemberError::Unsafe(format!("{problem}; {}", finding.advice))),
             }
         }
         let roster = Roster::of(&surveyed.survey);
-        let leader = roster.leader();
-        let epoch = leader.and_then(|row| row.observed()?.latest().zxid).map(|zxid| zxid >> 32);
-        let (membership, leader, epoch) = match (
-            &roster.membership,
-            leader.map(|it| &it.status),
-            epoch,
-        ) {
-            (_, Some(MemberStatus { role: Some(Role::Standalone), .. }), _) => {
-                return Err(MemberError::Invalid("the server is standalone, so it cannot be spared or reconfigured; an ensemble needs server lines in zoo.cfg, and standaloneEnabled=false".into()));
-            }
-            (None, Some(_), _) => {
-                return Err(MemberError::Invalid("the servers do not list their members in /zookeeper/config; this needs the addresses of ZooKeeper 3.5 or later".into()));
-            }
-            (Some(membership), ..) if membership.has_groups => {
-                return Err(MemberError::Invalid(
-                    "the votes have groups or weights, for which quorums are not computed".into(),
-                ));
-            }
-            (Some(membership), Some(MemberStatus { id: Some(leader), .. }), Some(epoch)) => {
-                (membership.clone(), *leader, epoch)
-            }
-            _ => {
-                return Err(MemberError::Unsafe(format!(
-                    "the leader could not be asked: {}",
-                    report.summary
-                )));
-            }
+        let invalid = |why: &str| Err(MemberError::Invalid(why.into()));
+        let reference = surveyed.survey.reference().and_then(|index| {
+            let server = surveyed.survey.servers.get(index).filter(|it| !it.is_gateway())?;
+            Some((index, server.latest()))
+        });
+        let Some((reference, srvr)) = reference else {
+            return Err(MemberError::Unsafe(format!(
+                "the members cannot be checked: {}",
+                report.summary
+            )));
         };
+        if srvr.mode == Some("standalone") {
+            return invalid(
+                "the server is standalone, so it cannot be spared or reconfigured; an ensemble needs server lines in zoo.cfg, and standaloneEnabled=false",
+            );
+        }
+        let (Some(membership), Some(zxid)) = (roster.membership.clone(), srvr.zxid) else {
+            return invalid(
+                "the servers do not list their members in /zookeeper/config; this needs the addresses of ZooKeeper 3.5 or later",
+            );
+        };
+        if membership.has_groups {
+            return invalid("the votes have groups or weights, for which quorums are not computed");
+        }
+        if roster.is_outnumbered() {
+            return Err(MemberError::Unsafe(OUTNUMBERED.into()));
+        }
+        let leader = roster.leader().and_then(|row| row.status.id);
         let committing = roster.rows.iter().filter(|row| row.commits());
         let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
         Ok(Proof {
+            has_all_followers: leader.is_some() && roster.lost_followers() == Some(0),
             report,
             membership,
             leader,
-            epoch,
+            epoch: zxid >> 32,
+            reference,
             indexes,
-            doubts,
-            notes: Vec::new(),
+            problems,
+            checks: Checklist::default(),
             surveyed,
+        })
+    }
+
+    /// Compares the nodes of all members, unless digests give the `evidence`. Then it surveys them again.
+    pub(super) async fn with_trees(
+        self,
+        evidence: TreeEvidence,
+        target: &Target,
+        newcomer: Option<(u64, Hosts)>,
+        options: &GateOptions,
+    ) -> Result<Proof, MemberError> {
+        if !options.checks.wants(Check::TreesDiffer) {
+            return Ok(self);
+        }
+        let uncompared = |why: &str| {
+            MemberError::Unsafe(format!(
+                "a member with another tree could erase confirmed writes, and the trees cannot be compared: {why}; \
+                 --skip trees-differ accepts that risk, and also ignores any difference that is known"
+            ))
+        };
+        let unreachable = self.membership.voters().find(|it| self.is_vouched_for(it.id));
+        if let Some(member) = unreachable.filter(|_| evidence == TreeEvidence::Certain) {
+            return Err(uncompared(&format!(
+                "member {} is unreachable; list its address",
+                member.id
+            )));
+        }
+        if self.indexes.len() < 2 || self.has(evidence) {
+            return Ok(self);
+        }
+        let say = options.on_message;
+        let nodes = self.report.members.iter().filter_map(|it| it.nodes).max().unwrap_or_default();
+        if nodes as usize >= NODES_PER_MESSAGE / 10 {
+            say(&format!(
+                "comparing {} nodes, because not all members show a digest",
+                grouped(nodes)
+            ));
+        }
+        let total = AtomicUsize::new(0);
+        let count = |nodes| {
+            let before = total.fetch_add(nodes, Ordering::Relaxed);
+            if (before + nodes) / NODES_PER_MESSAGE > before / NODES_PER_MESSAGE {
+                say(&format!("{} nodes compared", grouped((before + nodes) as u64)));
+            }
+        };
+        let mut pace = Pace::new(&options.checks, &count);
+        let trees = self.surveyed.compare_trees(target, &options.checks, &mut pace).await;
+        if let Some(gap) = trees
+            .gap
+            .as_ref()
+            .filter(|_| evidence == TreeEvidence::Certain && trees.difference.is_none())
+        {
+            return Err(uncompared(&format!("{gap}, or allow mntr and hash")));
+        }
+        // That may have taken minutes.
+        let mut surveyed = Self::survey(target, newcomer, options).await?;
+        surveyed.survey.trees = Some(trees);
+        Proof::of(surveyed, options)
+    }
+
+    /// Whether the digests of the members that commit give the `evidence`.
+    fn has(&self, evidence: TreeEvidence) -> bool {
+        let survey = &self.surveyed.survey;
+        let roster = Roster::of(survey);
+        roster.rows.iter().filter(|row| row.commits()).all(|row| {
+            let has_digests = row.observed().and_then(Observed::has_digests) == Some(true);
+            survey.gap(Check::TreesDiffer, row).is_none()
+                && (has_digests || evidence == TreeEvidence::NoAlarm)
         })
     }
 
@@ -189,22 +315,140 @@ impl Proof {
         }
     }
 
-    /// Returns why the server `id` is not sound; `None` if it is.
-    pub(super) fn doubt(&self, id: u64) -> Option<String> {
-        match self.report.member(id) {
-            None => Some(format!("server {id} could not be asked")),
-            Some(status) if status.state != MemberState::Ok => Some(described(status)),
-            Some(status) if status.role == Some(Role::Voter) => {
+    /// Returns why the server `id` is not healthy; `None` if it is.
+    pub(super) fn problem(&self, id: u64) -> Option<String> {
+        let Some(status) = self.report.member(id) else {
+            return Some(format!("server {id} could not be asked"));
+        };
+        let is_direct = self.observed(id).is_some_and(|it| !it.is_behind_balancer());
+        let is_reference = self.indexes.get(&id) == Some(&self.reference);
+        match status.state {
+            _ if self.is_vouched_for(id) => self.problems.get(&id).cloned(),
+            MemberState::Unchecked if status.address.is_none() => Some(format!(
+                "{} (list its address, or else the leader's, with mntr allowed)",
+                status.with_problem()
+            )),
+            MemberState::Ok if is_direct && status.role == Some(Role::Voter) => {
                 Some(format!("{status} neither leads nor follows"))
             }
-            Some(status)
-                if id != self.leader
+            MemberState::Ok
+                if is_direct
+                    && !is_reference
                     && self.observed(id).is_some_and(|it| it.resumption.is_none()) =>
             {
                 Some(format!("the leader could not confirm that {status} is in its ensemble"))
             }
-            Some(_) => self.doubts.get(&id).cloned(),
+            MemberState::Ok => self.problems.get(&id).cloned(),
+            _ => Some(status.with_problem()),
         }
+    }
+
+    /// Whether only the leader's count of its followers shows that the voter `id` works.
+    fn is_vouched_for(&self, id: u64) -> bool {
+        let is_unchecked =
+            |it: &MemberStatus| it.state == MemberState::Unchecked && it.role == Some(Role::Voter);
+        self.has_all_followers && self.report.member(id).is_some_and(is_unchecked)
+    }
+
+    /// Whether the member `id` refuses connections at its own address. A forwarded port may do that by itself.
+    pub(super) fn has_refused(&self, id: u64) -> bool {
+        self.report.member(id).is_some_and(|it| it.state == MemberState::Down)
+            && Roster::of(&self.surveyed.survey).rows.iter().any(|row| {
+                row.status.id == Some(id)
+                    && row.observed().is_some_and(|it| {
+                        it.expected_id == Some(id) && matches!(it.srvr, WordReply::Refused(_))
+                    })
+            })
+    }
+
+    /// Whether an election may follow if the member `id` stops, or loses its vote.
+    ///
+    /// If the leader is unknown, even a voter that refuses this machine's connections may be the one.
+    pub(super) fn may_lead(&self, id: u64) -> bool {
+        let is_possible = |it: &MemberStatus| it.role == Some(Role::Voter);
+        self.leader
+            .map_or_else(|| self.report.member(id).is_some_and(is_possible), |leader| leader == id)
+    }
+
+    /// Fails if a member other than `leaving` keeps looking for a leader, or has a wrong tree.
+    ///
+    /// No majority makes up for such a tree: its member can win the next election, and copy it to the others.
+    pub(super) fn check_others(&self, leaving: Option<u64>) -> Result<(), MemberError> {
+        let is_obstacle = |it: &&Finding| {
+            matches!(it.check, Check::FrequentElections | Check::TreesDiffer)
+                && it.member != leaving
+        };
+        self.report.findings.iter().find(is_obstacle).map_or(Ok(()), |it| Err(refusal(it)))
+    }
+
+    /// Whether the members list different voters.
+    pub(super) fn has_different_voters(&self, options: &GateOptions) -> bool {
+        let ids = |it: &Membership| it.voters().map(|voter| voter.id).collect::<Vec<_>>();
+        options.checks.wants(Check::ConfigsDiffer)
+            && self.memberships().iter().any(|it| ids(it) != ids(&self.membership))
+    }
+
+    /// Fails if `voters` could not elect a leader after `leaving` has stopped, as far as that shows from here.
+    pub(super) async fn check_election(
+        &mut self,
+        leaving: u64,
+        voters: &[u64],
+        options: &GateOptions,
+    ) -> Result<(), MemberError> {
+        if options.checks.wants(Check::AddressesDiffer)
+            && let Some(problem) = self.conflicting_address(leaving, voters)
+        {
+            return Err(MemberError::Unsafe(format!(
+                "the others may not elect a leader: {problem}; correct that, or use --skip addresses-differ if all these addresses work"
+            )));
+        }
+        if options.checks.wants(Check::PeerPort) {
+            self.surveyed.survey.add_peer_ports().await;
+        }
+        let report = self.surveyed.survey.judge(&options.checks);
+        let is_obstacle = |it: &&Finding| {
+            let is_imminent = it.seconds_left < Some(MIN_CERTIFICATE_TIME.as_secs());
+            it.member.is_some_and(|id| voters.contains(&id))
+                && (it.check == Check::PeerPort
+                    || (it.check == Check::CertificateExpires && is_imminent))
+        };
+        if let Some(finding) = report.findings.iter().find(is_obstacle) {
+            return Err(refusal(finding));
+        }
+        self.checks.require(&BEFORE_ELECTION, &options.checks);
+        self.checks.leave(&[Check::NextElection], NO_VIEW_OF_PEERS);
+        self.checks.leave(&[Check::DiskFull], NEEDS_FILES);
+        let healthy: Vec<_> =
+            voters.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
+        for check in BEFORE_ELECTION {
+            self.record(check, &healthy);
+        }
+        Ok(())
+    }
+
+    /// Records whether `check` could be made for all the servers `ids`.
+    fn record(&mut self, check: Check, ids: &[u64]) {
+        let survey = &self.surveyed.survey;
+        let roster = Roster::of(survey);
+        let mut rows =
+            roster.rows.iter().filter(|row| row.status.id.is_some_and(|id| ids.contains(&id)));
+        self.checks.record(check, rows.find_map(|row| survey.gap(check, row)));
+    }
+
+    /// Returns what the gate could not check. With strict options, that is an error.
+    pub(super) fn unchecked(&self, options: &GateOptions) -> Result<Vec<Unchecked>, MemberError> {
+        let unchecked = self.checks.unchecked();
+        if unchecked.is_empty() || !options.is_strict {
+            return Ok(unchecked);
+        }
+        let reasons: Vec<_> =
+            unchecked.iter().map(|it| format!("{} ({})", it.check, it.reason)).collect();
+        let names: Vec<_> = unchecked.iter().map(|it| it.check.name()).collect();
+        Err(MemberError::Invalid(format!(
+            "--strict refuses what is unchecked: {}; to accept that, add --skip {}",
+            reasons.join(", "),
+            names.join(",")
+        )))
     }
 
     /// Returns what the server `id` has said, if it commits.
@@ -212,17 +456,16 @@ impl Proof {
         self.surveyed.survey.servers.get(*self.indexes.get(&id)?)
     }
 
-    /// Returns the first of `voters`, other than the leader, about whose address the others disagree.
-    pub(super) fn unreachable_without_leader(&self, voters: &[u64]) -> Option<String> {
+    /// Returns the first of `voters` about whose address they and the leader `leaving` disagree.
+    fn conflicting_address(&self, leaving: u64, voters: &[u64]) -> Option<String> {
         let roster = Roster::of(&self.surveyed.survey);
-        let mut others = voters.iter().copied().filter(|id| *id != self.leader);
-        others.find_map(|id| {
+        voters.iter().copied().find_map(|id| {
             // The leader's own file may be the last to be updated. It matters only if the member does not know its address.
             let own = self.observed(id)?.membership();
             let knows_itself =
                 own.is_some_and(|it| it.member(id).is_some_and(|it| !it.has_wildcard_host()));
             address_conflict(&roster, id, |viewer| {
-                voters.contains(&viewer) && (viewer != self.leader || !knows_itself)
+                voters.contains(&viewer) || (viewer == leaving && !knows_itself)
             })
         })
     }
@@ -240,69 +483,110 @@ impl Proof {
             .collect()
     }
 
+    /// Whether a server line has several addresses for its peers. `Member` keeps only the first.
+    pub(super) fn has_several_addresses(&self) -> bool {
+        self.surveyed
+            .survey
+            .servers
+            .iter()
+            .filter_map(|it| it.config.as_ref())
+            .any(|text| text.contains('|'))
+    }
+
     /// Returns the addresses of the servers that commit.
     pub(super) fn addresses(&self) -> Vec<String> {
         let servers =
             self.indexes.values().filter_map(|index| self.surveyed.survey.servers.get(*index));
-        servers.map(|server| server.host.clone()).collect()
+        let mut addresses: Vec<_> = servers.map(|server| server.host.clone()).collect();
+        addresses.dedup();
+        addresses
     }
 
-    fn prober(&self, id: u64) -> Result<&Prober, Error> {
-        let prober = self.indexes.get(&id).and_then(|index| self.surveyed.prober(*index));
-        prober.ok_or_else(|| ErrorKind::NotSent.into())
+    fn reference_prober(&self) -> Result<&Prober, Error> {
+        self.surveyed.prober(self.reference).ok_or_else(|| ErrorKind::NotSent.into())
     }
 
-    /// Opens a session on the server `id`.
-    pub(super) async fn open(&self, id: u64, target: &Target) -> Result<ServerSession, Error> {
-        let prober = self.prober(id)?;
+    /// Opens a session on the leader, or else on another member.
+    pub(super) async fn open(&self, target: &Target) -> Result<ServerSession, Error> {
+        self.open_at(self.reference, target).await
+    }
+
+    async fn open_at(&self, index: usize, target: &Target) -> Result<ServerSession, Error> {
         let options = dialer::options(&target.config, None).with_session_timeout(SESSION_TIMEOUT);
-        let opening = timeout(prober.probe_timeout, ServerSession::open(&prober.server, &options));
-        opening.await.unwrap_or_else(|_| {
-            Err(Error::new("connect", prober.server.host(), ErrorKind::Timeout))
-        })
+        self.surveyed.open(index, &options).await
     }
 
-    /// Completes the proof for the servers `ids`, and checks that the leader has stayed.
+    /// Records what cannot be checked about those of the servers `ids` that seem healthy.
+    pub(super) fn rely_on(&mut self, ids: &[u64], options: &GateOptions) {
+        let ids: Vec<_> = ids.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
+        self.checks.require(&OF_EACH_MEMBER, &options.checks);
+        // `hold` tests the disks of all others.
+        let leaders: Vec<_> = ids.iter().copied().filter(|id| self.may_lead(*id)).collect();
+        for check in OF_EACH_MEMBER {
+            self.record(check, if check == Check::DiskStalled { &leaders } else { &ids });
+        }
+    }
+
+    /// Completes the proof for those of the servers `ids` that seem healthy, and checks that the leader has stayed.
     pub(super) async fn hold(
         &mut self,
         ids: &[u64],
         target: &Target,
         options: &GateOptions,
     ) -> Result<(), MemberError> {
-        let servers = &self.surveyed.survey.servers;
-        let observed = |id: &u64| servers.get(*self.indexes.get(id)?);
-        let shows_disk = |id: &u64| observed(id).is_some_and(|it| it.growth(FLUSHES) > Some(0));
-        if ids.contains(&self.leader) && !shows_disk(&self.leader) {
-            self.notes.push(without_mntr("the leader's disk could not be checked", options)?);
-        }
-        let stated = observed(&self.leader).and_then(|it| {
+        let ids: Vec<_> = ids.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
+        self.rely_on(&ids, options);
+        let stated = self.surveyed.survey.servers.iter().filter_map(|it| {
             it.setting("tickTime")?.checked_mul(it.setting("syncLimit")?.checked_add(1)?)
         });
         let limit = stated
+            .max()
             .map_or(options.sync_limit, |millis| Duration::from_millis(millis).min(MAX_SYNC_LIMIT));
-        let is_observer = |id: u64| self.membership.member(id).is_some_and(|it| it.is_observer);
-        let ids: Vec<_> = ids.iter().copied().filter(|id| self.doubt(*id).is_none()).collect();
-        let is_proven = |id: &u64| shows_disk(id) || *id == self.leader || is_observer(*id);
+        let is_proven = |id: &u64| {
+            self.observed(*id).is_some_and(|it| it.growth(FLUSHES) > Some(0))
+                || self.leader == Some(*id)
+                || self.membership.member(*id).is_some_and(|it| it.is_observer)
+        };
         // All are held equally long, so that no proof is old when the last one ends.
         let time = if ids.iter().all(is_proven) { Duration::ZERO } else { limit };
         let holds: Vec<_> = ids.iter().map(|id| self.hold_one(*id, time, target)).collect();
-        let doubts: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
-        self.doubts.extend(doubts);
-        let reply = self.prober(self.leader)?.srvr().await;
+        let problems: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
+        self.problems.extend(problems);
+        let reply = self.reference_prober()?.srvr().await;
         let now = parse(&reply);
-        if now.mode != Some("leader") || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {
-            return Err(MemberError::Unsafe(format!(
-                "the leader, member {}, was lost during the check",
-                self.leader
-            )));
+        let has_resigned = self.leader.is_some() && now.mode != Some("leader");
+        if has_resigned || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {
+            return Err(MemberError::Unsafe("the leader was lost during the check".into()));
         }
         Ok(())
     }
 
-    /// Commits through the server `id` before and after `time`, on one connection. Returns a doubt if that fails.
+    /// Checks that the leader has all its followers after `time`, and has not synced one again meanwhile.
+    async fn hold_by_leader(&self, time: Duration) -> Result<(), String> {
+        sleep(time).await;
+        let leader = self.reference_prober().map_err(|err| err.to_string())?;
+        let metrics = leader.metrics().await.unwrap_or_default();
+        let followers = self.membership.voters().count() as u64 - 1;
+        let is_steady = syncs_in(&metrics) == self.leader_syncs();
+        if voting_followers(&metrics) == Some(followers) && is_steady {
+            return Ok(());
+        }
+        Err(format!(
+            "it cannot be reached, and the leader has lost a follower within {}",
+            exact(time)
+        ))
+    }
+
+    /// Returns how often the leader has synced a member.
+    pub(super) fn leader_syncs(&self) -> Option<u64> {
+        syncs_in(&self.observed(self.leader?)?.metrics.as_ref()?.1)
+    }
+
+    /// Commits through the server `id` before and after `time`, on one connection. Returns why that has failed.
     async fn hold_one(&self, id: u64, time: Duration, target: &Target) -> Option<(u64, String)> {
         let holding = async {
-            let session = self.open(id, target).await.map_err(|err| err.to_string())?;
+            let Some(index) = self.indexes.get(&id) else { return self.hold_by_leader(time).await };
+            let session = self.open_at(*index, target).await.map_err(|err| err.to_string())?;
             let held = async {
                 if !has_opened(id, session.id()) {
                     return Err("its address leads to another server, too".into());
@@ -323,4 +607,15 @@ impl Proof {
         };
         holding.await.err().map(|why: String| (id, format!("member {id}: {why}")))
     }
+}
+
+fn syncs_in(metrics: &Numbers) -> Option<u64> {
+    metrics.get("diff_count")?.checked_add(*metrics.get("snap_count")?)
+}
+
+/// Returns the refusal for `finding`, which the operator can skip.
+fn refusal(Finding { check, evidence, advice, .. }: &Finding) -> MemberError {
+    MemberError::Unsafe(format!(
+        "{check}: {evidence}; {advice}; or accept that with --skip {check}"
+    ))
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::gate::{Permit, can_stop, check_spare, in_the_way, release, wait_for};
-use super::proof::{GateOptions, MemberError, Proof};
-use crate::model::{MemberState, MemberStatus, Role, Target};
+use super::gate::{Permit, can_stop, check_spare, in_the_way, other_voters, release, wait_for};
+use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
+use crate::model::{Check, MemberStatus, Role, Target};
 use crate::reservation::Claim;
 
-/// A restart of members, one at a time: sick members first, then observers and followers, and the leader last.
+/// A restart of members, one at a time: unhealthy members first, then observers and followers, and the leader last.
 ///
 /// The caller restarts each member between [`next`](Self::next) and [`rejoined`](Self::rejoined). After an error,
 /// the member that was being restarted stays reserved.
@@ -41,12 +41,12 @@ impl<'a> RollingRestart<'a> {
         members: &[String],
         options: &'a GateOptions,
     ) -> Result<Self, MemberError> {
-        let proof = Proof::start(target, None, options).await?;
+        let mut proof = Proof::start(target, None, options).await?;
         let all: Vec<_> = proof.membership.members.iter().map(|it| it.id.to_string()).collect();
         let mut remaining = Vec::new();
         for name in if members.is_empty() { &all } else { members } {
             let (_, status) = proof.find(name)?;
-            if status.address.is_none() {
+            if status.host().is_none() {
                 return Err(MemberError::Invalid(format!(
                     "the address of {status} is unknown; add it to the connect string"
                 )));
@@ -55,7 +55,8 @@ impl<'a> RollingRestart<'a> {
         }
         let is_observer = |it: &MemberStatus| it.role == Some(Role::Observer);
         remaining.sort_by_key(|it| {
-            (it.id == Some(proof.leader), it.state == MemberState::Ok, !is_observer(it), it.id)
+            let is_healthy = it.id.is_some_and(|id| proof.problem(id).is_none());
+            (it.id == proof.leader, is_healthy, !is_observer(it), it.id)
         });
         remaining.dedup();
         if let Some(first) = remaining.first().and_then(|it| it.id) {
@@ -64,6 +65,20 @@ impl<'a> RollingRestart<'a> {
             if let Some(other) = proof.reservations().iter().find(|it| !is_own(&it.claim)) {
                 return Err(in_the_way(other));
             }
+        }
+        // What would refuse the leader's stop should do so before the first restart.
+        if let Some(last) = remaining.last().and_then(|it| it.id).filter(|id| proof.may_lead(*id)) {
+            proof = proof.with_trees(TreeEvidence::Certain, target, None, options).await?;
+            // A restart is the cure for a closed port or an old certificate, so those count only at the leader's turn.
+            let mut early = options.clone();
+            early.checks.skipped.extend([
+                Check::PeerPort,
+                Check::CertificateExpires,
+                Check::AddressesDiffer,
+            ]);
+            proof.check_election(last, &other_voters(&proof, last), &early).await?;
+            proof.rely_on(&other_voters(&proof, last), &early);
+            proof.unchecked(&early)?;
         }
         Ok(RollingRestart { target, options, remaining, epoch: proof.epoch })
     }
@@ -94,7 +109,7 @@ impl<'a> RollingRestart<'a> {
         Ok(Some(permit))
     }
 
-    /// Waits up to `wait` until the member of `permit` has restarted and is sound.
+    /// Waits up to `wait` until the member of `permit` has restarted and is healthy.
     ///
     /// # Errors
     ///
@@ -109,6 +124,9 @@ impl<'a> RollingRestart<'a> {
         wait: Duration,
     ) -> Result<Permit, MemberError> {
         let rejoined = wait_for(self.target, &permit.id.to_string(), wait, self.options).await?;
+        if permit.may_lead {
+            self.epoch = rejoined.epoch;
+        }
         self.remaining.retain(|it| it.id != Some(permit.id));
         Ok(rejoined)
     }

@@ -3,16 +3,61 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::observed::{Observed, Resumption, Survey};
+use super::gaps::NO_VIEW_OF_PEERS;
+use super::observed::{Observed, PortState, Resumption, Survey};
 use super::roster::{Roster, Row};
-use super::words::FLUSHES;
-use crate::model::text::{counted, grouped, listed, share};
+use super::words::{FLUSHES, PROPERTIES, SETTINGS};
+use crate::model::text::{counted, grouped, listed, rough, share};
 use crate::model::{
     Check, CheckOptions, Finding, MemberState, MemberStatus, Report, Role, Severity, Verdict,
 };
 
-/// The reason for all checks that a refused word prevents. They share it, so that they share one line.
-pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or give --admin-port";
+/// The checks that a survey can make.
+const SURVEY_CHECKS: [Check; 26] = [
+    Check::NoQuorum,
+    Check::NotOneEnsemble,
+    Check::TwoLeaders,
+    Check::TreesDiffer,
+    Check::DiskStalled,
+    Check::MemberDown,
+    Check::MemberFrozen,
+    Check::MemberNotServing,
+    Check::MemberLagging,
+    Check::NoVote,
+    Check::ConfigsDiffer,
+    Check::AddressesDiffer,
+    Check::EvenVoters,
+    Check::MixedVersions,
+    Check::StaleConnectString,
+    Check::PeerPort,
+    Check::NextElection,
+    Check::FrequentElections,
+    Check::SettingsDiffer,
+    Check::CertificateExpires,
+    Check::Reservation,
+    Check::BusyClient,
+    Check::ConnectionsNearLimit,
+    Check::LocalSessions,
+    Check::UnsafeSetting,
+    Check::Configuration,
+];
+
+pub(crate) const NO_SERVER: &str = "no server could be used";
+
+/// Servers show how often they have looked for a leader since their start, but only the time of the last search. So
+/// elections count as frequent from this number, while the last one is this recent.
+const MANY_ELECTIONS: u64 = 4;
+const RECENT_ELECTION: Duration = Duration::from_secs(60);
+
+/// A certificate is reported this long before it expires.
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
+
+pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect string are not members of the ensemble that replies, \
+    which may be a server that has lost its data; find out which servers have the data before you change anything";
+
+/// The advice that destroys a tree. It needs a majority of the voters with another one.
+const REPLACE_TREE: &str = "a majority has the other tree; back up this member's, stop it, move version-2 out of \
+    its dataDir and its dataLogDir, and start it while one of that majority leads";
 
 /// From this age, a reservation has probably been forgotten.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
@@ -31,6 +76,7 @@ const NEED_MEMBERSHIP: [Check; 5] = [
 ];
 
 struct Judge<'a> {
+    survey: &'a Survey,
     roster: Roster<'a>,
     options: &'a CheckOptions,
     report: Report,
@@ -39,12 +85,19 @@ struct Judge<'a> {
 impl Survey {
     /// Returns the members, the verdict and the findings that follow from this survey. The report names no cell.
     pub fn judge(&self, options: &CheckOptions) -> Report {
-        let mut judge = Judge { roster: Roster::of(self), options, report: Report::new("") };
+        let mut report = Report::new("");
+        report.checks.require(&SURVEY_CHECKS, options);
+        report.client_certificate_expiry = self.client_certificate_expiry;
+        let mut judge = Judge { survey: self, roster: Roster::of(self), options, report };
+        judge.record_gaps();
         judge.states();
         judge.membership();
-        judge.reservations(self);
+        judge.next_election();
+        judge.certificates();
+        judge.reservations();
         judge.trees();
         judge.settings();
+        judge.different_settings();
         judge.clients();
         judge.report.members = judge.roster.rows.iter().map(|row| row.status.clone()).collect();
         judge.conclude();
@@ -60,113 +113,160 @@ impl Judge<'_> {
     }
 
     fn leave(&mut self, checks: &[Check], reason: &str) {
-        self.report.leave_unchecked(checks, reason, self.options);
+        self.report.checks.leave(checks, reason);
     }
 
-    /// Lists `check` as unchecked if `is_known` is false for a server that commits.
-    fn need(&mut self, check: Check, is_known: impl Fn(&Observed) -> bool) {
-        if !self.roster.committing().all(|(_, server)| is_known(server)) {
-            self.leave(&[check], WORD_REFUSED);
+    fn commits(&self) -> bool {
+        self.roster.rows.iter().any(Row::commits)
+    }
+
+    /// Whether no server commits, and too few are left unchecked to be a quorum that this machine cannot see.
+    fn lacks_quorum(&self) -> bool {
+        let rows = &self.roster.rows;
+        let unchecked =
+            rows.iter().filter(|row| row.status.state == MemberState::Unchecked).count();
+        let is_hidden = !self.roster.balancers.is_empty() || rows.iter().any(Row::rejects_client);
+        !self.commits() && !is_hidden && unchecked * 2 <= rows.len() && !rows.is_empty()
+    }
+
+    /// Records for each check whether every server could be examined.
+    fn record_gaps(&mut self) {
+        let picture = self.why_incomplete();
+        for check in SURVEY_CHECKS {
+            let gap = match check {
+                Check::NoQuorum if self.commits() || self.lacks_quorum() => None,
+                Check::NoQuorum => picture.clone(),
+                Check::Configuration => None,
+                _ if !self.commits() => Some(NO_SERVER.into()),
+                Check::Reservation => None,
+                _ if check <= Check::StaleConnectString && picture.is_some() => picture.clone(),
+                _ => self.roster.rows.iter().find_map(|row| self.survey.gap(check, row)),
+            };
+            self.report.checks.record(check, gap);
         }
     }
 
-    /// Whether each member has its own row, so that a listed address without an id is no member's.
-    fn knows_all_members(&self) -> bool {
-        self.roster.membership.is_some() && self.roster.rows.iter().all(|row| row.seen.is_some())
+    /// Returns why the survey does not show the whole ensemble, if it does not.
+    fn why_incomplete(&self) -> Option<String> {
+        let roster = &self.roster;
+        let mut unchecked =
+            roster.rows.iter().filter(|row| row.status.state == MemberState::Unchecked);
+        if let Some(row) = roster.rows.iter().find(|row| row.rejects_client()) {
+            return row.status.problem.clone();
+        }
+        if roster.rows.iter().any(|row| row.status.role == Some(Role::Gateway)) {
+            return Some(
+                "the address is a gateway's; check the cell with the addresses of its servers"
+                    .into(),
+            );
+        }
+        if let Some(server) = roster.balancers.first().filter(|_| !self.commits()) {
+            return Some(format!(
+                "{} leads to several servers; list each server's own address",
+                server.host
+            ));
+        }
+        if roster.is_outnumbered() {
+            return Some(OUTNUMBERED.into());
+        }
+        if let Some(row) = unchecked.next() {
+            let others = match unchecked.count() {
+                0 => String::new(),
+                count => format!("; {count} more cannot be checked"),
+            };
+            let is_waiting = |it: &Row<'_>| it.status.state == MemberState::NotServing;
+            let advice = if row.seen.is_none() {
+                "; list an address for each member"
+            } else if !self.commits() && roster.rows.iter().any(is_waiting) {
+                "; if those servers are off, see \"Recover a lost quorum\" in the operating guide"
+            } else {
+                ""
+            };
+            return Some(format!("{}{others}{advice}", row.status.with_problem()));
+        }
+        let is_leader_known =
+            roster.leader().is_some() || roster.rows.iter().any(Row::is_behind_balancer);
+        (!is_leader_known).then(|| "no server that was asked says that it leads".into())
     }
 
     fn states(&mut self) {
         let rows = &self.roster.rows;
-        let has_state = |state| rows.iter().filter(move |row| row.status.state == state);
         let rejection = rows.iter().find(|row| row.rejects_client());
         let mut findings = Vec::from_iter(
-            rejection.map(|row| Finding::new(Check::Configuration, described(&row.status))),
+            rejection.map(|row| Finding::new(Check::Configuration, row.status.with_problem())),
         );
-        if !rows.iter().any(Row::commits) && self.roster.balancers.is_empty() && rejection.is_none()
-        {
-            let problems: Vec<_> = rows.iter().map(|row| described(&row.status)).collect();
-            let finding = Finding::new(Check::NoQuorum, problems.join("; "));
-            let follows = |row: &Row<'_>| {
-                row.observed().is_some_and(|it| it.first().mode == Some("follower"))
-            };
-            findings.push(if rows.iter().all(|row| row.status.state == MemberState::Down) {
-                finding.with_advice("check the address and the network, and start the servers")
-            } else if rows.iter().all(|row| row.status.state == MemberState::Frozen) {
-                finding.with_advice("check the network and the machines; a port for TLS needs --tls")
-            } else if rows.iter().filter(|row| follows(row)).count() * 2 > rows.len() {
-                finding.with_advice("the followers still wait for their leader, and should elect another within syncLimit; check again")
-            } else {
-                finding
-            });
-            let stalled = has_state(MemberState::DiskStalled);
+        if self.lacks_quorum() {
+            findings.push(self.no_quorum());
+            let stalled = rows.iter().filter(|row| row.status.state == MemberState::DiskStalled);
             findings.extend(stalled.map(|it| {
-                Finding::new(Check::DiskStalled, described(&it.status)).of(it.status.id)
+                Finding::new(Check::DiskStalled, it.status.with_problem()).of(it.status.id)
             }));
             return self.add(findings);
         }
-        let foreign: Vec<_> =
-            has_state(MemberState::Foreign).filter_map(|it| it.status.address.as_ref()).collect();
+        let foreign = rows.iter().filter(|row| row.status.state == MemberState::Foreign);
+        let foreign: Vec<_> = foreign.filter_map(|it| it.status.address.as_ref()).collect();
         if !foreign.is_empty() {
             let own =
                 listed(self.roster.committing().filter_map(|(status, _)| status.address.as_ref()));
             let evidence = format!("sessions of {} are unknown to {own}", listed(foreign));
             findings.push(Finding::new(Check::NotOneEnsemble, evidence));
         }
-        for Row { status, seen, .. } in rows {
-            let is_outside = status.role == Some(Role::NonMember)
-                || (status.id.is_none() && self.knows_all_members());
-            let still_leads = seen.is_some_and(|(_, it)| {
-                it.first().mode == Some("leader") && it.later_srvr.is_some() && it.leads()
-            });
-            let check = match status.state {
-                MemberState::Ok | MemberState::Foreign | MemberState::Unchecked => continue,
-                MemberState::Lagging | MemberState::NotServing
-                    if still_leads
-                        && self.roster.leader().is_some_and(|it| it.status != *status) =>
-                {
-                    Check::TwoLeaders
-                }
-                _ if is_outside => continue,
-                MemberState::Down => Check::MemberDown,
-                MemberState::Frozen => Check::MemberFrozen,
-                MemberState::NotServing => Check::MemberNotServing,
-                MemberState::Lagging => Check::MemberLagging,
-                MemberState::DiskStalled => Check::DiskStalled,
-            };
-            let evidence = match check {
-                Check::TwoLeaders => format!(
-                    "{status} says that it leads, but another member commits the transactions"
-                ),
-                _ => described(status),
-            };
-            findings.push(Finding::new(check, evidence).of(status.id));
-        }
+        findings.extend(rows.iter().filter_map(|row| self.finding_about(row)));
+        findings.extend(self.lost_followers());
         self.add(findings);
-        self.unasked_members();
-        self.need(Check::DiskStalled, |server| server.growth(FLUSHES).is_some());
-        let untested = self.roster.committing().filter(|(_, it)| it.resumption.is_none());
-        if untested.count() > 1 {
-            self.leave(
-                &[Check::NotOneEnsemble],
-                "a session could not be resumed on another server",
-            );
+    }
+
+    fn no_quorum(&self) -> Finding {
+        let rows = &self.roster.rows;
+        let problems: Vec<_> = rows.iter().map(|row| row.status.with_problem()).collect();
+        let finding = Finding::new(Check::NoQuorum, problems.join("; "));
+        let follows =
+            |row: &&Row<'_>| row.observed().is_some_and(|it| it.first().mode == Some("follower"));
+        if rows.iter().all(|row| row.status.state == MemberState::Down) {
+            finding.with_advice("check the address and the network, and start the servers")
+        } else if rows.iter().all(|row| row.status.state == MemberState::Frozen) {
+            finding.with_advice("check the network and the machines; a port for TLS needs --tls")
+        } else if rows.iter().filter(follows).count() * 2 > rows.len() {
+            finding.with_advice("the followers still wait for their leader, and should elect another within syncLimit; check again")
+        } else {
+            finding
         }
     }
 
-    /// Reports the voters that could not be asked, if the leader lacks followers, too.
-    fn unasked_members(&mut self) {
-        if self.roster.voters().all(|row| row.status.state != MemberState::Unchecked) {
-            return;
-        }
-        let leader = self.roster.leader().and_then(Row::observed);
-        let synced = leader.and_then(|it| {
-            it.metric("synced_followers")?.checked_sub(it.metric("synced_non_voting_followers")?)
+    fn finding_about(&self, Row { status, seen, .. }: &Row<'_>) -> Option<Finding> {
+        let is_outside = status.role == Some(Role::NonMember)
+            || (status.id.is_none() && self.roster.knows_all_members());
+        let still_leads = seen.is_some_and(|(_, it)| {
+            it.first().mode == Some("leader") && it.later_srvr.is_some() && it.leads()
         });
-        let followers = self.roster.voters().count().saturating_sub(1) as u64;
-        if let Some(synced) = synced.filter(|synced| *synced < followers) {
-            let evidence = format!("the leader has {synced} of {}", counted(followers, "follower"));
-            self.add([Finding::new(Check::MemberDown, evidence)]);
-        }
+        let check = match status.state {
+            MemberState::Ok | MemberState::Foreign | MemberState::Unchecked => return None,
+            MemberState::Lagging | MemberState::NotServing
+                if still_leads && self.roster.leader().is_some_and(|it| it.status != *status) =>
+            {
+                let evidence = format!(
+                    "{status} says that it leads, but another member commits the transactions"
+                );
+                return Some(Finding::new(Check::TwoLeaders, evidence).of(status.id));
+            }
+            _ if is_outside => return None,
+            MemberState::Down => Check::MemberDown,
+            MemberState::Frozen => Check::MemberFrozen,
+            MemberState::NotServing => Check::MemberNotServing,
+            MemberState::Lagging => Check::MemberLagging,
+            MemberState::DiskStalled => Check::DiskStalled,
+        };
+        Some(Finding::new(check, status.with_problem()).of(status.id))
+    }
+
+    /// Reports that the leader has lost some of the voters that could not be checked.
+    fn lost_followers(&self) -> Option<Finding> {
+        let states = || self.roster.voters().map(|row| row.status.state);
+        states().find(|state| *state == MemberState::Unchecked)?;
+        let known = states().filter(|it| ![MemberState::Ok, MemberState::Unchecked].contains(it));
+        let lost = self.roster.lost_followers().filter(|lost| *lost > known.count())?;
+        let followers = counted(states().count() as u64 - 1, "follower");
+        Some(Finding::new(Check::MemberDown, format!("the leader has lost {lost} of {followers}")))
     }
 
     fn membership(&mut self) {
@@ -234,14 +334,8 @@ impl Judge<'_> {
 
     fn stale_connect_string(&self) -> Option<Finding> {
         let rows = &self.roster.rows;
-        let is_member = |row: &Row<'_>| row.status.role.is_some_and(|role| role != Role::NonMember);
-        let is_surplus = |row: &&Row<'_>| {
-            row.is_listed
-                && !is_member(row)
-                && (row.status.id.is_some() || self.knows_all_members())
-        };
         let surplus: Vec<_> =
-            rows.iter().filter(is_surplus).filter_map(|it| it.status.address.as_ref()).collect();
+            self.roster.surplus().filter_map(|it| it.status.address.as_ref()).collect();
         // One address may be a load balancer's, and a site may use observers only.
         let lists_voters = rows.iter().filter(|row| row.is_listed).count() > 1
             && self.roster.voters().any(|row| row.is_listed);
@@ -256,15 +350,80 @@ impl Judge<'_> {
         if !missing.is_empty() {
             parts.push(format!("the connect string lacks {}", listed(missing)));
         }
-        let current =
-            rows.iter().filter(|row| is_member(row)).filter_map(|row| row.status.address.clone());
-        let advice = format!("change it to {}", current.collect::<Vec<_>>().join(","));
-        (!parts.is_empty())
-            .then(|| Finding::new(Check::StaleConnectString, parts.join("; ")).with_advice(advice))
+        let members = rows.iter().filter(|row| row.is_member());
+        let current: Option<Vec<_>> = members.map(|row| row.status.address.clone()).collect();
+        let finding = (!parts.is_empty())
+            .then(|| Finding::new(Check::StaleConnectString, parts.join("; ")))?;
+        Some(match current {
+            // Clients that obeyed would move to an empty tree.
+            _ if self.roster.is_outnumbered() => finding.with_advice(OUTNUMBERED),
+            Some(current) => finding.with_advice(format!("change it to {}", current.join(","))),
+            None => finding,
+        })
     }
 
-    fn reservations(&mut self, survey: &Survey) {
-        let Some(reservations) = &survey.reservations else {
+    /// Looks for what would show at the next election, and for signs that it comes soon.
+    fn next_election(&mut self) {
+        let mut findings = Vec::new();
+        for (status, server) in self.roster.committing() {
+            let ports = status.id.and_then(|id| self.survey.peer_ports.get(&id));
+            let problem = match ports.map(|it| (&it.election, it.quorum.as_ref())) {
+                Some((PortState::Refused, _)) if self.survey.has_open_election_port() => {
+                    Some("its election port refuses connections, unlike that of another voter")
+                }
+                Some((_, Some(PortState::Silent | PortState::Unreachable(_)))) => {
+                    Some("its quorum port is filtered, unlike its election port")
+                }
+                _ => None,
+            };
+            findings.extend(
+                problem.map(|it| {
+                    Finding::new(Check::PeerPort, format!("{status}: {it}")).of(status.id)
+                }),
+            );
+            let since = server.metric("uptime").map(Duration::from_millis);
+            if let Some((count, since)) = server.metric("looking_count").zip(since)
+                && count >= MANY_ELECTIONS
+                && since < RECENT_ELECTION
+            {
+                let evidence = format!(
+                    "{status} has looked for a leader {count} times since its start, last {} ago",
+                    rough(since)
+                );
+                findings.push(Finding::new(Check::FrequentElections, evidence).of(status.id));
+            }
+        }
+        self.add(findings);
+        if self.roster.voters().count() > 1 {
+            self.leave(&[Check::NextElection], NO_VIEW_OF_PEERS);
+        }
+    }
+
+    fn certificates(&mut self) {
+        let finding = |owner: String, expiry: u64| {
+            let Some(left) = expiry.checked_sub(self.survey.time).map(Duration::from_secs) else {
+                let evidence = format!("the certificate of {owner} has expired");
+                return Some(
+                    Finding::new(Check::CertificateExpires, evidence)
+                        .with_severity(Severity::Failure),
+                );
+            };
+            let evidence = format!("the certificate of {owner} expires in {}", rough(left));
+            let finding = Finding::new(Check::CertificateExpires, evidence);
+            (left < CERTIFICATE_WARNING)
+                .then(|| Finding { seconds_left: Some(left.as_secs()), ..finding })
+        };
+        let own =
+            self.survey.client_certificate_expiry.and_then(|it| finding("this client".into(), it));
+        let of_member = |Row { status, .. }: &Row<'_>| {
+            Some(finding(status.to_string(), status.certificate_expiry?)?.of(status.id))
+        };
+        let findings: Vec<_> = self.roster.rows.iter().filter_map(of_member).chain(own).collect();
+        self.add(findings);
+    }
+
+    fn reservations(&mut self) {
+        let Some(reservations) = &self.survey.reservations else {
             return self.leave(&[Check::Reservation], "/zkcells/maintenance could not be read");
         };
         for it in reservations.iter().filter(|it| it.is_granted) {
@@ -275,48 +434,125 @@ impl Judge<'_> {
         }
     }
 
+    /// Uses the best evidence that there is: the nodes, the digests, the node counts, or the members' own alarms.
     fn trees(&mut self) {
-        let servers: Vec<_> = self.roster.committing().collect();
-        if servers.len() < 2 {
-            return;
-        }
-        let digests = servers.iter().flat_map(|(it, server)| {
-            server.digests.iter().flatten().map(move |(zxid, digest)| (*zxid, (*digest, *it)))
-        });
-        // Only the latest common transaction counts: a member may have been repaired since.
-        let digests = group_by(digests).into_iter().rev().find(|(_, values)| values.len() > 1);
-        let compared = digests.as_ref().map_or(0, |(_, values)| values.len());
-        let counts = servers
-            .iter()
-            .filter_map(|(it, server)| server.nodes_at.map(|(zxid, nodes)| (zxid, (nodes, *it))));
-        let mut findings = Vec::new();
-        if let Some((zxid, values)) = digests {
-            findings = disagreement(zxid, values, |digest| format!("the digest {digest}"));
-        }
-        for (zxid, values) in group_by(counts) {
+        let mut findings = self.different_nodes();
+        for evidence in [Self::different_digests, Self::different_counts, Self::digest_alarms] {
             if findings.is_empty() {
-                findings = disagreement(zxid, values, |nodes| counted(*nodes, "node"));
+                findings = evidence(self);
             }
         }
-        let alarmed =
-            servers.iter().filter(|(_, it)| it.growth("digest_mismatches_count") > Some(0));
-        let alarmed: Vec<_> = alarmed.map(|(status, _)| *status).collect();
-        if findings.is_empty() && !alarmed.is_empty() {
-            // If most followers differ from the leader, the leader's tree is the odd one.
-            let odd = if alarmed.len() * 2 < servers.len() {
-                alarmed.first().and_then(|it| it.id)
-            } else {
-                None
-            };
-            let evidence = format!("the digest of {} differs from the leader's", listed(&alarmed));
-            findings.push(
-                Finding::new(Check::TreesDiffer, evidence).of(odd.filter(|_| alarmed.len() == 1)),
-            );
+        self.add(findings);
+    }
+
+    fn different_nodes(&self) -> Vec<Finding> {
+        let Some(trees) = &self.survey.trees else { return Vec::new() };
+        let Some(difference) = &trees.difference else { return Vec::new() };
+        let ids = |group: &Vec<u64>| group.iter().copied().map(Some).collect();
+        self.blame(difference.clone(), trees.groups.iter().map(ids).collect())
+    }
+
+    fn different_digests(&self) -> Vec<Finding> {
+        let servers = self.roster.committing().filter(|(_, it)| it.has_digests() == Some(true));
+        let digests = servers.flat_map(|(it, server)| {
+            let real = server.digests.iter().flatten().filter(|(_, digest)| **digest != 0);
+            real.map(move |(zxid, digest)| (*zxid, (*digest, it)))
+        });
+        // Only the latest transaction that most members show counts: one may have been repaired since.
+        let latest =
+            group_by(digests).into_iter().max_by_key(|(zxid, values)| (values.len(), *zxid));
+        let Some((zxid, values)) = latest else { return Vec::new() };
+        self.disagreement(zxid, values, |digest| format!("the digest {digest}"))
+    }
+
+    fn different_counts(&self) -> Vec<Finding> {
+        let counts = self
+            .roster
+            .committing()
+            .filter_map(|(it, server)| server.nodes_at.map(|(zxid, nodes)| (zxid, (nodes, it))));
+        let each = group_by(counts)
+            .into_iter()
+            .map(|(zxid, values)| self.disagreement(zxid, values, |nodes| counted(*nodes, "node")));
+        each.into_iter().find(|findings| !findings.is_empty()).unwrap_or_default()
+    }
+
+    fn digest_alarms(&self) -> Vec<Finding> {
+        let mismatches = |server: &Observed| server.growth("digest_mismatches_count");
+        let alarmed = self.roster.committing().filter(|(_, it)| mismatches(it) > Some(0));
+        let alarmed: Vec<_> = alarmed.map(|(status, _)| status).collect();
+        if alarmed.is_empty() {
+            return Vec::new();
         }
-        let has_alarms =
-            servers.iter().all(|(_, it)| it.growth("digest_mismatches_count").is_some());
-        if findings.is_empty() && !has_alarms && compared < servers.len() {
-            self.leave(&[Check::TreesDiffer], "use --compare, or allow mntr");
+        // The members that differ from the leader may differ from each other, too.
+        let mut groups: Vec<_> = alarmed.iter().map(|it| vec![it.id]).collect();
+        // A member without digests raises no alarm, whatever its tree.
+        let agrees = |it: &Observed| {
+            it.leads() || (mismatches(it) == Some(0) && it.has_digests() == Some(true))
+        };
+        let agreeing = self.roster.committing().filter(|(_, it)| agrees(it));
+        groups.push(agreeing.map(|(status, _)| status.id).collect());
+        self.blame(format!("the digest of {} differs from the leader's", listed(&alarmed)), groups)
+    }
+
+    /// Returns findings if the members have different `values` after `zxid`.
+    fn disagreement<T: Ord>(
+        &self,
+        zxid: i64,
+        values: Vec<(T, &MemberStatus)>,
+        describe: impl Fn(&T) -> String,
+    ) -> Vec<Finding> {
+        let groups = group_by(values.into_iter());
+        if groups.len() < 2 {
+            return Vec::new();
+        }
+        let parts: Vec<_> = groups
+            .iter()
+            .map(|(value, members)| format!("{} on {}", describe(value), listed(members)))
+            .collect();
+        let ids = groups.values().map(|members| members.iter().map(|it| it.id).collect());
+        self.blame(format!("after {zxid:#x}: {}", parts.join("; ")), ids.collect())
+    }
+
+    /// Returns the findings about `groups` of members with different trees.
+    ///
+    /// Members are blamed only if a majority of all voters, and not only of those that were compared, has another tree.
+    fn blame(&self, evidence: String, groups: Vec<Vec<Option<u64>>>) -> Vec<Finding> {
+        let finding = Finding::new(Check::TreesDiffer, evidence);
+        let is_majority = |group: &Vec<Option<u64>>| {
+            let own = self.roster.voters().filter(|row| group.contains(&row.status.id));
+            own.count() * 2 > self.roster.voters().count()
+        };
+        if !groups.iter().any(is_majority) {
+            return vec![finding];
+        }
+        let odd: BTreeSet<_> = groups.iter().filter(|it| !is_majority(it)).flatten().collect();
+        odd.into_iter().map(|id| finding.clone().of(*id).with_advice(REPLACE_TREE)).collect()
+    }
+
+    fn different_settings(&mut self) {
+        let servers = || self.roster.committing();
+        let mut values = Vec::new();
+        for (name, _) in SETTINGS.into_iter().filter(|(name, _)| *name != "serverId") {
+            let known =
+                servers().filter_map(|(it, server)| Some((server.setting(name)?.to_string(), it)));
+            values.push((name, group_by(known)));
+        }
+        for name in PROPERTIES {
+            let known = servers().filter(|(_, server)| server.properties.is_some());
+            let known = known
+                .map(|(it, server)| (server.property(name).unwrap_or("the default").into(), it));
+            values.push((name.trim_start_matches("zookeeper."), group_by(known)));
+        }
+        let mut findings = Vec::new();
+        for (name, groups) in values.into_iter().filter(|(_, groups)| groups.len() > 1) {
+            let parts: Vec<_> = groups
+                .iter()
+                .map(|(value, members)| format!("{value} on {}", listed(members)))
+                .collect();
+            findings.push(Finding::new(
+                Check::SettingsDiffer,
+                format!("{name} is {}", parts.join("; ")),
+            ));
         }
         self.add(findings);
     }
@@ -351,25 +587,16 @@ impl Judge<'_> {
             let evidence = format!("skipACL=yes on {members}: every client has all permissions");
             findings.push(Finding::new(Check::UnsafeSetting, evidence));
         }
-        if let Some(members) = those(&|it| it.has_admin == Some(false)) {
-            let finding = Finding::new(
-                Check::Configuration,
-                format!("no admin server was found for {members}"),
-            );
-            findings.push(
-                finding
-                    .with_severity(Severity::Warning)
-                    .with_advice("check --admin-port, and admin.enableServer in zoo.cfg"),
-            );
+        if let Some(members) = those(&|it| it.admin_problem.is_some()) {
+            let why =
+                servers.iter().find_map(|(_, it)| it.admin_problem.as_deref()).unwrap_or_default();
+            let evidence = format!("no admin server was found for {members}; {why}");
+            let advice =
+                "check --admin-port, and admin.enableServer in zoo.cfg; HTTPS may need --admin-ca";
+            let finding = Finding::new(Check::Configuration, evidence);
+            findings.push(finding.with_severity(Severity::Warning).with_advice(advice));
         }
-        let has_properties = servers.iter().all(|(_, it)| it.properties.is_some());
         self.add(findings);
-        if !has_properties {
-            self.leave(
-                &[Check::UnsafeSetting],
-                "only the admin server shows all settings; give --admin-port",
-            );
-        }
     }
 
     fn clients(&mut self) {
@@ -408,10 +635,6 @@ impl Judge<'_> {
             ));
         }
         self.add(findings);
-        self.need(Check::ConnectionsNearLimit, |it| {
-            it.connections.is_some() && it.settings.is_some()
-        });
-        self.need(Check::BusyClient, |it| it.connections.is_some() && it.metrics.is_some());
         let unlisted = self
             .roster
             .committing()
@@ -428,89 +651,70 @@ impl Judge<'_> {
     fn conclude(&mut self) {
         let roster = &self.roster;
         let voters = roster.voters().count();
-        let sound = roster.voters().filter(|row| row.status.state == MemberState::Ok).count();
+        let healthy = roster.voters().filter(|row| row.status.state == MemberState::Ok).count();
         let majority =
             roster.membership.as_ref().filter(|it| !it.has_groups).map(|it| it.majority());
-        let unasked = roster.voters().any(|row| row.status.state == MemberState::Unchecked);
+        let is_counted = roster.voters().all(|row| row.status.state != MemberState::Unchecked);
         let is_standalone =
             roster.leader().is_some_and(|row| row.status.role == Some(Role::Standalone));
         self.report.voters =
             if is_standalone { Some(1) } else { roster.membership.as_ref().map(|_| voters) };
         self.report.spare_voters = match majority {
-            Some(majority) if !unasked => Some(sound.saturating_sub(majority)),
+            Some(majority) if is_counted => Some(healthy.saturating_sub(majority)),
             _ => is_standalone.then_some(0),
         };
-        let rejection = roster.rows.iter().find(|row| row.rejects_client());
-        let unasked_row = roster.rows.iter().find(|row| row.status.state == MemberState::Unchecked);
-        let doubt = if let Some(row) = rejection {
-            row.status.problem.clone()
-        } else if roster.rows.iter().any(|row| row.status.role == Some(Role::Gateway)) {
-            Some(
-                "the address is a gateway's; check the cell with the addresses of its servers"
-                    .into(),
-            )
-        } else if let (Some(server), true) =
-            (roster.balancers.first(), unasked || roster.rows.is_empty())
-        {
-            Some(format!(
-                "{} leads to several servers; list each server's own address",
-                server.host
-            ))
-        } else if let Some(row) = unasked_row {
-            Some(described(&row.status))
-        } else if roster.leader().is_none() {
-            Some("no server that was asked says that it leads".into())
-        } else {
-            None
-        };
+        let share = format!("{healthy} of {}", counted(voters as u64, "voter"));
         let summary = match self.report.spare_voters {
             _ if is_standalone => "standalone".into(),
-            Some(0) => format!("{sound} of {} ok, none to spare", counted(voters as u64, "voter")),
-            Some(spare) => {
-                format!("{sound} of {} ok, {spare} to spare", counted(voters as u64, "voter"))
+            Some(0) if Some(healthy) < majority => {
+                format!("a quorum commits, but only {share} passed all checks")
             }
-            None => format!(
-                "{} ok",
-                counted(
-                    roster.rows.iter().filter(|it| it.status.state == MemberState::Ok).count()
-                        as u64,
-                    "server"
-                )
-            ),
+            Some(0) => format!("{share} ok, none to spare"),
+            Some(spare) => format!("{share} ok, {spare} to spare"),
+            None => {
+                let servers = roster.rows.iter().filter(|it| it.status.state == MemberState::Ok);
+                format!("{} ok", counted(servers.count() as u64, "server"))
+            }
         };
-        if let Some(doubt) = &doubt {
-            let about_members =
-                |check: &Check| *check > Check::NoQuorum && *check <= Check::StaleConnectString;
-            let checks: Vec<_> = Check::ALL.iter().copied().filter(about_members).collect();
-            self.report.unchecked.retain(|it| !checks.contains(&it.check));
-            self.leave(&checks, doubt);
+        let picture = self.why_incomplete();
+        self.report.verdict = if picture.is_some() { Verdict::Unknown } else { Verdict::Healthy };
+        self.report.summary = match picture {
+            Some(why) if !is_counted && self.roster.lost_followers() == Some(0) => {
+                format!("the leader has all its followers, but {why}")
+            }
+            picture => picture.unwrap_or(summary),
+        };
+        // "Degraded" and "failing" say that the ensemble works.
+        if self.commits() || self.lacks_quorum() {
+            self.apply_findings();
         }
-        self.report.verdict = if doubt.is_some() { Verdict::Unknown } else { Verdict::Healthy };
-        self.report.summary = doubt.unwrap_or(summary);
-        apply_findings(&mut self.report);
     }
-}
 
-/// Makes the verdict of `report` as bad as its findings about members.
-pub(crate) fn apply_findings(report: &mut Report) {
-    let Some(worst) = report.findings.iter().find(|finding| finding.decides_verdict()) else {
-        return;
-    };
-    report.verdict = match (worst.check, worst.severity) {
-        (Check::NoQuorum, _) => Verdict::Down,
-        (_, Severity::Failure) => Verdict::Failing,
-        _ => Verdict::Degraded,
-    };
-    let problem = match worst.check {
-        Check::NoQuorum => "no server commits a transaction",
-        Check::NotOneEnsemble => "the servers are not one ensemble",
-        Check::TreesDiffer => "the members have different trees",
-        Check::TwoLeaders => "two servers say that they lead",
-        Check::NoVote => "a server serves clients, but is not a member",
-        Check::ConfigsDiffer => "the members have different configurations",
-        _ => return,
-    };
-    report.summary = problem.into();
+    /// Makes the verdict as bad as the findings about members.
+    fn apply_findings(&mut self) {
+        let report = &mut self.report;
+        let Some(worst) = report.findings.iter().find(|finding| finding.decides_verdict()) else {
+            return;
+        };
+        report.verdict = match (worst.check, worst.severity) {
+            (Check::NoQuorum, _) => Verdict::Down,
+            (_, Severity::Failure) => Verdict::Failing,
+            _ => Verdict::Degraded,
+        };
+        let problem = match worst.check {
+            Check::NoQuorum => "no server commits a transaction",
+            Check::NotOneEnsemble => "the servers are not one ensemble",
+            Check::TreesDiffer => "the members have different trees",
+            Check::TwoLeaders => "two servers say that they lead",
+            Check::NoVote => "a server serves clients, but is not a member",
+            Check::ConfigsDiffer => "the members have different configurations",
+            Check::MemberDown if worst.member.is_none() && report.spare_voters.is_none() => {
+                &worst.evidence
+            }
+            _ => return,
+        };
+        report.summary = problem.into();
+    }
 }
 
 /// Says how the addresses for the member `id` differ among the members for which `counts` is true, if they do.
@@ -539,41 +743,10 @@ pub(crate) fn address_conflict(
     (parts.len() > 1).then(|| format!("member {id} is at {}", parts.join(", but at ")))
 }
 
-/// Returns a server and its problem.
-pub(crate) fn described(status: &MemberStatus) -> String {
-    format!("{status}: {}", status.problem.as_deref().unwrap_or("ok"))
-}
-
 fn group_by<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
     let mut groups = BTreeMap::<K, Vec<V>>::new();
     for (key, value) in pairs {
         groups.entry(key).or_default().push(value);
     }
     groups
-}
-
-/// Returns findings if the members have different `values` after `zxid`. They blame the minority, if there is one.
-fn disagreement<T: Ord>(
-    zxid: i64,
-    values: Vec<(T, &MemberStatus)>,
-    describe: impl Fn(&T) -> String,
-) -> Vec<Finding> {
-    let total = values.len();
-    let groups = group_by(values.into_iter());
-    if groups.len() < 2 {
-        return Vec::new();
-    }
-    let parts: Vec<_> = groups
-        .iter()
-        .map(|(value, members)| format!("{} on {}", describe(value), listed(members)))
-        .collect();
-    let finding =
-        Finding::new(Check::TreesDiffer, format!("after {zxid:#x}: {}", parts.join("; ")));
-    let is_majority = |members: &Vec<&MemberStatus>| members.len() * 2 > total;
-    if !groups.values().any(is_majority) {
-        return vec![finding];
-    }
-    let odd: BTreeSet<_> =
-        groups.values().filter(|it| !is_majority(it)).flatten().map(|it| it.id).collect();
-    odd.into_iter().map(|id| finding.clone().of(id)).collect()
 }

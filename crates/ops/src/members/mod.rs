@@ -1,17 +1,25 @@
-//! The members of ensembles: asks them (`words`, `survey`), records the replies (`observed`), and draws
-//! conclusions (`roster`, `judge`).
+//! The members of ensembles: probes them (`words`, `survey`, `ports`, `trees`), records the replies (`observed`), and
+//! draws conclusions (`roster`, `gaps`, `judge`).
 
+pub(crate) mod gaps;
 pub(crate) mod judge;
 pub(crate) mod observed;
+pub(crate) mod pace;
+mod ports;
+mod readiness;
 pub(crate) mod roster;
 pub(crate) mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
+mod traffic;
+pub(crate) mod trees;
 pub(crate) mod words;
 
 use futures::stream::{self, StreamExt as _};
 
 pub use self::observed::Survey;
+pub use self::readiness::check_readiness;
+pub use self::traffic::{ClientTraffic, Traffic, TrafficMeter};
 use crate::model::{Check, CheckOptions, MemberState, MemberStatus, Report, Role, Target, Verdict};
 
 /// The file descriptors that are set aside for a survey. It takes about two for each member.
@@ -21,8 +29,13 @@ const FILES_PER_SURVEY: u64 = 16;
 const MIN_CONCURRENT_SURVEYS: usize = 128;
 
 /// The checks that explain the list of members, although they do not decide the verdict.
-const ALSO_IN_STATUS: [Check; 3] =
-    [Check::StaleConnectString, Check::Reservation, Check::Configuration];
+const ALSO_IN_STATUS: [Check; 5] = [
+    Check::StaleConnectString,
+    Check::FrequentElections,
+    Check::CertificateExpires,
+    Check::Reservation,
+    Check::Configuration,
+];
 
 /// Returns how many ensembles are surveyed at once. Without a file descriptor, a healthy member would seem down.
 pub(crate) fn max_concurrent_surveys() -> usize {
@@ -32,11 +45,11 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 
 /// Returns the members and the verdict of each of `targets`, in their order.
 ///
-/// Each member is asked for `srvr`, and for `mntr` and `conf` if it allows them. It also opens a session, and commits
+/// Each member is asked for `srvr`, and for `mntr`, `conf` and `hash` if it allows them. It also opens a session, and commits
 /// a transaction that changes no node. Targets with the same servers share one survey. The reports have only the
-/// findings about the members, and list nothing as unchecked; [`doctor`](crate::doctor) has all.
+/// checks of the members; [`doctor`](crate::doctor) has all.
 ///
-/// An unreachable ensemble is no error, but has the verdict `Down`. The [crate](crate) has an example.
+/// An ensemble that is down or unreachable is no error, but has the verdict `Down` or `Unknown`. The [crate](crate) has an example.
 ///
 /// # Cancel safety
 ///
@@ -76,10 +89,12 @@ async fn report_of(target: &Target, options: &CheckOptions) -> (Report, bool) {
     if target.hosts().is_none() {
         return (in_memory(), false);
     }
-    let survey = survey::survey(target, None, options).await.survey;
-    let mut report = survey.judge(options);
-    report.findings.retain(|it| it.decides_verdict() || ALSO_IN_STATUS.contains(&it.check));
-    report.unchecked.clear();
+    let mut surveyed = survey::survey(target, None, options).await;
+    surveyed.add_digests().await;
+    let survey = surveyed.survey;
+    let mut checks = ALSO_IN_STATUS.to_vec();
+    checks.extend(Check::ALL.iter().filter(|check| check.decides_verdict()));
+    let report = survey.judge(&options.limited_to(&checks));
     (report, survey.has_splits)
 }
 

@@ -1,5 +1,6 @@
 //! `Survey`: what the servers of an ensemble have said and done, without conclusions.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,6 +26,48 @@ pub struct Survey {
     /// Whether `zk split` has run here, so that a cell may have moved.
     #[serde(skip)]
     pub(crate) has_splits: bool,
+    /// When the survey was made, in seconds since 1970.
+    #[serde(default)]
+    pub(crate) time: u64,
+    /// When the certificate of this client expires, in seconds since 1970.
+    pub(crate) client_certificate_expiry: Option<u64>,
+    /// The metrics of the leader, if it was reached only through a load balancer.
+    pub(crate) hidden_leader: Option<Numbers>,
+    /// The ports of the voters by id, if they were tried.
+    #[serde(default)]
+    pub(crate) peer_ports: BTreeMap<u64, PeerPorts>,
+    /// `None` unless the trees were read.
+    pub(crate) trees: Option<TreeComparison>,
+}
+
+/// What became of a connection to a port that members use among themselves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PortState {
+    Open,
+    Refused,
+    Silent,
+    /// It could not be tried, for this reason.
+    Unreachable(String),
+}
+
+/// The election port and the quorum port of a voter.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PeerPorts {
+    pub(crate) election: PortState,
+    /// A follower refuses connections there. The leader's port is not tried, because it would log an error.
+    pub(crate) quorum: Option<PortState>,
+}
+
+/// The result of reading the trees of all members.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TreeComparison {
+    /// The ids of the members, grouped by their trees.
+    pub(crate) groups: Vec<Vec<u64>>,
+    /// The first difference that was found.
+    pub(crate) difference: Option<String>,
+    /// Why some nodes or members were not compared.
+    pub(crate) gap: Option<String>,
 }
 
 /// Why an address was asked.
@@ -38,6 +81,8 @@ pub(crate) enum Source {
     Guess,
     /// It is about to be added.
     Newcomer,
+    /// A load balancer has led one session to this server. Four-letter words go to any server there.
+    Balancer,
 }
 
 /// What became of a new session, and of one transaction in it.
@@ -82,8 +127,13 @@ pub(crate) struct Observed {
     /// The members in the reply to `conf`.
     pub(crate) conf_members: Option<String>,
     pub(crate) settings: Option<Numbers>,
-    /// Whether an admin server was found, if one was looked for.
-    pub(crate) has_admin: Option<bool>,
+    /// Why no admin server was found, if one was looked for.
+    pub(crate) admin_problem: Option<String>,
+    /// When its certificate expires, in seconds since 1970.
+    pub(crate) certificate_expiry: Option<u64>,
+    /// Whether sessions at this address have reached several servers.
+    #[serde(default)]
+    pub(crate) has_several_servers: bool,
     pub(crate) properties: Option<BTreeMap<String, String>>,
     /// The metrics before the write test, and when the log was written or the time was up.
     pub(crate) metrics: Option<(Numbers, Numbers)>,
@@ -98,13 +148,25 @@ pub(crate) struct Observed {
 
 impl Survey {
     /// Returns the index of the server that the others are compared with: the leader, if it commits.
+    ///
+    /// Of two ensembles, the one with more committing servers counts. So a member that has lost its data, and leads an
+    /// ensemble of its own, does not make the others look foreign.
     pub(crate) fn reference(&self) -> Option<usize> {
-        let committing = self.servers.iter().enumerate().filter(|(_, it)| it.session().is_some());
-        // Of two ensembles, the one with the first such server counts.
-        // An address that no configuration has may be a load balancer's.
-        committing
-            .min_by_key(|(_, it)| (!it.leads(), it.expected_id.is_none()))
-            .map(|(index, _)| index)
+        let commits = |it: &&Observed| it.session().is_some() && !it.has_several_servers;
+        let committing = || self.servers.iter().filter(commits);
+        let voters = |server: &Observed| {
+            Some(server.membership()?.voters().map(|it| it.id).collect::<Vec<_>>())
+        };
+        let rank = |server: &Observed| {
+            let own = voters(server);
+            let support = committing().filter(|it| own.is_some() && voters(it) == own).count();
+            let is_alone = support <= 1 && own.is_none_or(|voters| voters.len() <= 1);
+            let has_rival = is_alone && committing().any(|it| !it.leads());
+            // An address that no configuration has may be a load balancer's.
+            (has_rival, !server.leads(), Reverse(support), server.expected_id.is_none())
+        };
+        let candidates = self.servers.iter().enumerate().filter(|(_, it)| commits(it));
+        candidates.min_by_key(|(_, it)| rank(it)).map(|(index, _)| index)
     }
 
     /// Returns the server whose list of members counts: the reference server, unless a follower's is more reliable.
@@ -141,7 +203,9 @@ impl Observed {
             config: None,
             conf_members: None,
             settings: None,
-            has_admin: None,
+            admin_problem: None,
+            certificate_expiry: None,
+            has_several_servers: false,
             properties: None,
             metrics: None,
             lag: None,
@@ -154,12 +218,37 @@ impl Observed {
 
     /// Returns the first reply to `srvr`, which does not count the session of this check.
     pub(crate) fn first(&self) -> SrvrReply<'_> {
-        parse(&self.srvr)
+        self.own_part(&self.srvr)
     }
 
     pub(crate) fn latest(&self) -> SrvrReply<'_> {
-        let later = self.later_srvr.as_ref().map(parse).filter(|it| it.mode.is_some());
-        later.unwrap_or_else(|| self.first())
+        let later = self.later_srvr.as_ref().filter(|it| parse(it).mode.is_some());
+        self.own_part(later.unwrap_or(&self.srvr))
+    }
+
+    /// Parses `reply`. Behind a load balancer it is from any member, so only its zxid is of use, for the epoch.
+    fn own_part<'a>(&self, reply: &'a WordReply) -> SrvrReply<'a> {
+        let all = parse(reply);
+        if !self.is_behind_balancer() {
+            return all;
+        }
+        let mut common = SrvrReply::default();
+        common.zxid = all.zxid;
+        common
+    }
+
+    pub(crate) fn is_behind_balancer(&self) -> bool {
+        self.source == Source::Balancer
+    }
+
+    /// Whether it has committed a transaction, and four-letter words at its address reach it alone.
+    pub(crate) fn commits_directly(&self) -> bool {
+        self.session().is_some() && !self.is_behind_balancer() && !self.has_several_servers
+    }
+
+    /// Whether it computes digests of its tree; `None` if it has not shown one. Without them, it lists zeros.
+    pub(crate) fn has_digests(&self) -> Option<bool> {
+        Some(*self.digests.as_ref()?.last_key_value()?.1 != 0)
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -222,5 +311,10 @@ pub(crate) fn parse(reply: &WordReply) -> SrvrReply<'_> {
 
 /// Whether the server `id` may have opened `session`, whose top byte is that id modulo 256.
 pub(crate) fn has_opened(id: u64, session: i64) -> bool {
-    id % 256 == session.cast_unsigned() >> 56
+    id % 256 == opener_of(session)
+}
+
+/// Returns the id of the server that has opened `session`, modulo 256.
+pub(crate) fn opener_of(session: i64) -> u64 {
+    session.cast_unsigned() >> 56
 }

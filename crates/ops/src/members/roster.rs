@@ -2,8 +2,8 @@
 
 use zkcells_wire::membership::{Member, Membership};
 
-use super::observed::{Observed, Resumption, Source, Survey, WriteTest, has_opened};
-use super::words::{FLUSHES, QUEUED, WordReply};
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, has_opened, opener_of};
+use super::words::{FLUSHES, Numbers, QUEUED, WordReply};
 use crate::model::text::{counted, exact, printable};
 use crate::model::{MemberState, MemberStatus, Role};
 
@@ -13,12 +13,14 @@ pub(crate) struct Roster<'a> {
     pub(crate) rows: Vec<Row<'a>>,
     /// Addresses that lead to several servers, such as load balancers.
     pub(crate) balancers: Vec<&'a Observed>,
+    /// How many voters follow the leader, by its own count.
+    pub(crate) synced_followers: Option<u64>,
 }
 
 /// One server.
 pub(crate) struct Row<'a> {
     pub(crate) status: MemberStatus,
-    /// Its index in the survey, and what it has said; `None` for a member without a known address.
+    /// Its index in the survey, and what it has said; `None` for a member that no address leads to.
     pub(crate) seen: Option<(usize, &'a Observed)>,
     /// Whether the connect string has one of its addresses.
     pub(crate) is_listed: bool,
@@ -27,6 +29,18 @@ pub(crate) struct Row<'a> {
 impl<'a> Row<'a> {
     pub(crate) fn observed(&self) -> Option<&'a Observed> {
         self.seen.map(|(_, observed)| observed)
+    }
+
+    pub(crate) fn is_member(&self) -> bool {
+        self.status.role.is_some_and(|role| role != Role::NonMember)
+    }
+
+    pub(crate) fn is_voter(&self) -> bool {
+        matches!(self.status.role, Some(Role::Leader | Role::Follower | Role::Voter))
+    }
+
+    pub(crate) fn is_behind_balancer(&self) -> bool {
+        self.observed().is_some_and(Observed::is_behind_balancer)
     }
 
     pub(crate) fn rejects_client(&self) -> bool {
@@ -43,7 +57,8 @@ impl<'a> Row<'a> {
 impl<'a> Roster<'a> {
     pub(crate) fn of(survey: &'a Survey) -> Self {
         let membership = survey.membership();
-        let mut roster = Roster { membership, rows: Vec::new(), balancers: Vec::new() };
+        let mut roster =
+            Roster { membership, rows: Vec::new(), balancers: Vec::new(), synced_followers: None };
         for (index, server) in survey.servers.iter().enumerate() {
             if is_balancer(server) {
                 roster.balancers.push(server);
@@ -51,11 +66,16 @@ impl<'a> Roster<'a> {
                 roster.add(index, server, survey);
             }
         }
-        roster.add_missing_members();
+        roster.add_missing_members(survey);
         for row in &mut roster.rows {
             row.status.role = role_of(row, roster.membership.as_ref());
+            row.status.real_host = real_host(row, roster.membership.as_ref());
         }
         roster.find_silent_leader();
+        let metrics = roster.leader().and_then(Row::observed).and_then(|it| it.metrics.as_ref());
+        let metrics = metrics.map(|(_, later)| later).or(survey.hidden_leader.as_ref());
+        roster.synced_followers = metrics.and_then(voting_followers);
+        roster.reconcile();
         let is_outside =
             |row: &Row<'_>| row.status.id.is_none() || row.status.role == Some(Role::NonMember);
         roster.rows.sort_by_key(|row| (is_outside(row), row.status.id));
@@ -64,15 +84,20 @@ impl<'a> Roster<'a> {
 
     /// Whether only a list of members that does not count has led to `server`.
     fn is_false_lead(&self, server: &Observed, survey: &Survey) -> bool {
-        let is_there = |member: &Member| match server.source {
-            Source::Guess => server
-                .host
-                .rsplit_once(':')
-                .is_some_and(|(host, _)| host == member.host_for_clients()),
+        let is_there = |membership: &Membership, member: &Member| match server.source {
+            Source::Guess => server.host.rsplit_once(':').is_some_and(|(host, _)| {
+                [membership.host_of(member), &member.host].contains(&host)
+                    || member.tls_host.as_deref() == Some(host)
+            }),
             _ => member.client_address().as_ref() == Some(&server.host),
         };
-        let is_named = self.membership.iter().flat_map(|it| &it.members).any(is_there);
-        let is_doubtful = survey.authority().is_some_and(Observed::may_list_old_members);
+        let is_named =
+            self.membership.iter().any(|all| all.members.iter().any(|it| is_there(all, it)));
+        let confirms = |it: &Observed| {
+            it.resumption == Some(Resumption::Known) && it.membership() == self.membership
+        };
+        let is_doubtful = survey.authority().is_some_and(Observed::may_list_old_members)
+            && !survey.servers.iter().any(confirms);
         let is_foreign = server.resumption == Some(Resumption::Unknown);
         let is_own = server.session().is_some() && !is_foreign;
         let is_discovered = matches!(server.source, Source::Membership | Source::Guess);
@@ -83,12 +108,7 @@ impl<'a> Roster<'a> {
         let status = status_of(server, self.id_of(server), survey);
         let is_listed = server.source == Source::ConnectString;
         let row = Row { status, seen: Some((index, server)), is_listed };
-        // A guess that leads nowhere says nothing about the member.
-        if server.source == Source::Guess
-            && !row.commits()
-            && !server.first().is_not_serving
-            && server.first().mode.is_none()
-        {
+        if says_nothing(server, survey) {
             return;
         }
         let is_own = |row: &Row<'_>| row.status.state != MemberState::Foreign;
@@ -135,14 +155,14 @@ impl<'a> Roster<'a> {
         }
         let ids = membership.members.iter().map(|member| member.id);
         match ids.filter(|id| has_opened(*id, session)).collect::<Vec<_>>()[..] {
-            [] => Some(session.cast_unsigned() >> 56),
+            [] => Some(opener_of(session)),
             [id] => Some(id),
             _ => None,
         }
     }
 
     /// Adds the members at which no address has arrived.
-    fn add_missing_members(&mut self) {
+    fn add_missing_members(&mut self, survey: &Survey) {
         let Some(membership) = &self.membership else { return };
         let has_row = |id| {
             self.rows
@@ -162,12 +182,81 @@ impl<'a> Roster<'a> {
         }
         for id in missing {
             let mut status = MemberStatus::new(Some(id), None, MemberState::Unchecked);
-            status.problem = Some(
-                "no address that was tried leads to it; add its address to the connect string"
-                    .into(),
-            );
+            let tried = survey
+                .servers
+                .iter()
+                .find(|it| it.expected_id == Some(id) && says_nothing(it, survey));
+            let problem = tried.and_then(|it| Some((&it.host, state_of(it, survey).1?)));
+            status.problem = Some(match problem {
+                Some((host, why)) => format!("{host}: {why}"),
+                None => "no address that was tried leads to it".into(),
+            });
             self.rows.push(Row { status, seen: None, is_listed: false });
         }
+    }
+
+    /// Corrects the states of voters by what the ensemble itself shows. This machine sees only its own route to each.
+    fn reconcile(&mut self) {
+        let Some(membership) =
+            self.membership.as_ref().filter(|_| self.committing().next().is_some())
+        else {
+            return;
+        };
+        let count = |states: &[MemberState]| {
+            self.voters().filter(|row| states.contains(&row.status.state)).count()
+        };
+        let voters = self.voters().count();
+        let is_quorum_missing = !membership.has_groups
+            && voters - count(&[MemberState::Down, MemberState::Frozen]) < membership.majority();
+        let lost = self.lost_followers();
+        let suspects = count(&[MemberState::Down, MemberState::Unchecked]);
+        let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
+        for Row { status, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
+            let (state, evidence) = match status.state {
+                MemberState::Down if lost == Some(0) => {
+                    (MemberState::Unchecked, "but the leader counts it as a follower")
+                }
+                MemberState::Down | MemberState::Frozen if is_quorum_missing && !is_explained => {
+                    (MemberState::Unchecked, "but a majority of the voters commits transactions")
+                }
+                MemberState::Unchecked if is_explained => {
+                    (MemberState::Down, "and the leader has lost it")
+                }
+                _ => continue,
+            };
+            status.state = state;
+            status.problem = status.problem.take().map(|problem| format!("{problem}, {evidence}"));
+        }
+    }
+
+    /// Returns how many voters do not follow the leader, by its own count.
+    pub(crate) fn lost_followers(&self) -> Option<usize> {
+        let synced = usize::try_from(self.synced_followers?).ok()?;
+        Some(self.voters().count().checked_sub(1)?.saturating_sub(synced))
+    }
+
+    /// Whether the connect string has at least as many other servers as members that commit.
+    ///
+    /// The ensemble that replies may then be the wrong one, such as a member that has lost its data.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        let members = self.rows.iter().filter(|row| row.commits() && row.is_member());
+        // A server that is about to join, or has just left, has the same tree.
+        let strangers = self.surplus().filter(|row| !row.commits());
+        self.membership.is_some() && strangers.count() >= members.count().max(1)
+    }
+
+    /// Returns the servers of the connect string that are not members.
+    pub(crate) fn surplus(&self) -> impl Iterator<Item = &Row<'a>> {
+        self.rows.iter().filter(|row| {
+            row.is_listed
+                && !row.is_member()
+                && (row.status.id.is_some() || self.knows_all_members())
+        })
+    }
+
+    /// Whether each member has its own address, so that a listed address without an id is no member's.
+    pub(crate) fn knows_all_members(&self) -> bool {
+        self.membership.is_some() && self.rows.iter().all(|row| row.seen.is_some())
     }
 
     /// Marks the only voter that can be the leader, if it serves no clients although its followers commit.
@@ -187,9 +276,7 @@ impl<'a> Roster<'a> {
 
     /// Returns the rows of the configured voters.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Row<'a>> {
-        self.rows.iter().filter(|row| {
-            matches!(row.status.role, Some(Role::Leader | Role::Follower | Role::Voter))
-        })
+        self.rows.iter().filter(|row| row.is_voter())
     }
 
     /// Returns the rows of the servers that have committed a transaction in this ensemble.
@@ -210,10 +297,46 @@ fn is_standalone(row: &Row<'_>) -> bool {
     row.observed().is_some_and(|it| it.first().mode == Some("standalone") && !it.is_gateway())
 }
 
-/// Whether `conf` and the session came from different servers.
+/// Returns how many voters follow the leader that has these `metrics`.
+pub(crate) fn voting_followers(metrics: &Numbers) -> Option<u64> {
+    metrics.get("synced_followers")?.checked_sub(*metrics.get("synced_non_voting_followers")?)
+}
+
+/// Whether `server` is an address from a configuration that leads nowhere from here, and may be fine elsewhere.
+fn says_nothing(server: &Observed, survey: &Survey) -> bool {
+    // The same guess leads to another member, so it is right for this one, too.
+    let is_good_guess =
+        || survey.servers.iter().any(|it| it.expected_id.is_some() && it.session().is_some());
+    match (server.source, &server.srvr) {
+        (
+            Source::Membership | Source::Guess,
+            WordReply::Unreachable(_) | WordReply::NoConnection,
+        ) => true,
+        (Source::Guess, WordReply::Refused(_) | WordReply::Silent) => !is_good_guess(),
+        (Source::Guess, _) => {
+            server.session().is_none()
+                && !server.first().is_not_serving
+                && server.first().mode.is_none()
+        }
+        _ => false,
+    }
+}
+
+/// Returns the host in the server line of `row`, if the address of the row does not name the member's machine.
+fn real_host(row: &Row<'_>, membership: Option<&Membership>) -> Option<String> {
+    let member = membership?.member(row.status.id?).filter(|it| !it.has_wildcard_host())?;
+    let is_forwarded = |it: &Observed| {
+        it.expected_id.is_none() && it.address.is_some_and(|address| address.ip().is_loopback())
+    };
+    let is_indirect = row.observed().is_none_or(|it| it.is_behind_balancer() || is_forwarded(it));
+    is_indirect.then(|| member.host.clone())
+}
+
+/// Whether sessions have reached several servers, or `conf` and the session came from different ones.
 fn is_balancer(server: &Observed) -> bool {
     let stated = server.setting("serverId").filter(|_| server.membership().is_some());
-    stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
+    server.has_several_servers
+        || stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
 }
 
 /// Whether this is the IPv6 address of a host that serves on IPv4, or the reverse.
@@ -265,7 +388,8 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
     MemberStatus {
         problem,
         version: latest.version.map(printable),
-        zxid: latest.zxid.map(|zxid| format!("{zxid:#x}")),
+        certificate_expiry: server.certificate_expiry,
+        zxid: latest.zxid.filter(|_| !server.is_behind_balancer()).map(|zxid| format!("{zxid:#x}")),
         lag: server.lag.filter(|_| state != MemberState::Foreign),
         nodes: latest.nodes,
         connections: server.first().connections.map(|all| all.saturating_sub(1)),
@@ -285,11 +409,18 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         .filter(|lag| lag.millis.is_none() || (has_timed_out && lag.transactions != Some(0)));
     let (state, problem) = match (&server.srvr, &server.write) {
         (WordReply::Refused(why), _) => (MemberState::Down, why.clone()),
+        (WordReply::Unreachable(why), _) => (MemberState::Unchecked, why.clone()),
+        (WordReply::NoConnection, _) => {
+            (MemberState::Unchecked, format!("no connection within {wait}"))
+        }
         (WordReply::Silent, _) => (MemberState::Frozen, format!("no reply within {wait}")),
-        (WordReply::TooLong, _) => (MemberState::NotServing, "its reply is not ZooKeeper's".into()),
+        (WordReply::TooLong, _) => (MemberState::Unchecked, "its reply is not ZooKeeper's".into()),
         (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
         _ if server.resumption == Some(Resumption::Unknown) => {
             (MemberState::Foreign, "the other servers do not know its sessions".into())
+        }
+        _ if server.is_behind_balancer() && server.config.as_deref() == Some("") => {
+            (MemberState::Foreign, "it is behind the load balancer, but lists no members".into())
         }
         (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
         _ if server.first().mode == Some("read-only") => {
@@ -307,10 +438,14 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             let behind = behind.map_or("an epoch".into(), |it| counted(it, "transaction"));
             (MemberState::Lagging, format!("it is {behind} and more than {wait} behind the leader"))
         }
-        (WordReply::HungUp, Some(WriteTest::Failed(_))) => (
-            MemberState::NotServing,
-            "it closes connections at once, as at maxClientCnxns, or on a port for TLS".into(),
+        (WordReply::HungUp, Some(WriteTest::Failed(_) | WriteTest::TimedOut)) => (
+            MemberState::Unchecked,
+            "it closes connections at once, as at maxClientCnxns or maxCnxns, or on a port for TLS"
+                .into(),
         ),
+        (_, Some(WriteTest::Failed(_) | WriteTest::TimedOut)) if server.first().mode.is_none() => {
+            (MemberState::Unchecked, "its reply is not ZooKeeper's".into())
+        }
         (_, Some(WriteTest::Failed(why))) => {
             (MemberState::NotServing, format!("a new session fails: {why}"))
         }

@@ -2,27 +2,31 @@
 //!
 //! 1. Each address is asked for `srvr`, opens a session, reads the configuration, and commits a transaction that
 //!    changes nothing. Members that a configuration names are tried as soon as it is read.
-//! 2. The leader says its zxid, and each other server must reach it.
-//! 3. The leader resumes the session of each other server. A leader of another ensemble does not know it.
+//! 2. If some members have no usable address, more sessions show whether the connect string is a load balancer.
+//! 3. The leader says its zxid, and each other server must reach it.
+//! 4. The leader resumes the session of each other server. A leader of another ensemble does not know it.
 //!
 //! The addresses are tried concurrently, so any number of frozen servers costs one timeout.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::unstable::dialer;
 use zkcells::unstable::servers::{ProbedServer, ServerSession, Servers};
 use zkcells::unstable::split::SPLITS;
-use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions};
-use zkcells_wire::membership::{CONFIG_NODE, Transport, is_loopback};
+use zkcells::unstable::{dialer, wall_clock};
+use zkcells::{
+    Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions, WithTimeout, ZkPath,
+};
+use zkcells_wire::membership::{CONFIG_NODE, Member, is_loopback};
 
-use super::observed::{Observed, Resumption, Source, Survey, WriteTest, parse};
-use super::words::{FLUSHES, Prober, WordReply};
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, opener_of, parse};
+use super::words::{FLUSHES, Numbers, Prober, WordReply};
 use crate::model::{CheckOptions, Lag, Target};
 use crate::reservation;
 
@@ -36,6 +40,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_millis(100);
 /// How often a server may hang up on a new session before it counts as not serving.
 const MAX_HANDSHAKES: usize = 10;
+/// How many sessions are opened through a load balancer for each member, at most. With three members that are chosen
+/// at random, one in 5,000 surveys misses one.
+const SAMPLES_PER_MEMBER: usize = 8;
 /// A path whose parent never exists.
 const MISSING: &str = "/zookeeper/config/missing/probe";
 
@@ -43,7 +50,7 @@ const MISSING: &str = "/zookeeper/config/missing/probe";
 pub(crate) struct Surveyed {
     pub(crate) survey: Survey,
     /// One for each of the survey's servers; `None` for a host without an address.
-    pub(crate) probers: Vec<Option<Prober>>,
+    pub(crate) probers: Vec<Option<Arc<Prober>>>,
 }
 
 /// A host to try, and why.
@@ -57,7 +64,7 @@ struct Lead {
 /// One address after its first step.
 struct Tried {
     observed: Observed,
-    prober: Option<Prober>,
+    prober: Option<Arc<Prober>>,
     session: Option<ServerSession>,
 }
 
@@ -67,7 +74,15 @@ enum Step {
     Tried(usize, Box<Tried>),
 }
 
+/// Which servers are tried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Listed,
+    AllMembers,
+}
+
 struct Surveyor<'a> {
+    reach: Reach,
     target: &'a Target,
     options: &'a CheckOptions,
     session_options: SessionOptions,
@@ -79,28 +94,65 @@ pub(crate) async fn survey(
     newcomer: Option<(u64, Hosts)>,
     options: &CheckOptions,
 ) -> Surveyed {
-    let session_options = dialer::options(&target.config, None);
-    let surveyor = Surveyor { target, options, session_options };
-    let mut all = surveyor.try_all(newcomer).await;
-    let mut survey = Survey { probe_timeout: options.probe_timeout, ..Survey::default() };
-    survey.servers = all.iter().map(|tried| tried.observed.clone()).collect();
+    let surveyor = Surveyor::new(target, options, Reach::AllMembers);
+    let mut all = surveyor.try_all(newcomer.clone()).await;
+    // A load balancer may have chosen the one member that does not serve.
+    for _ in 1..SAMPLES_PER_MEMBER {
+        let [only] = &all[..] else { break };
+        if !only.observed.first().is_not_serving
+            && (only.observed.srvr != WordReply::HungUp || only.session.is_some())
+        {
+            break;
+        }
+        all = surveyor.try_all(newcomer.clone()).await;
+    }
+    let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
+    let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
     if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
         let splits = timeout(options.probe_timeout, session.exists(SPLITS));
         let (listed, splits) =
             futures::join!(timeout(options.probe_timeout, reservation::list(session)), splits);
-        survey.has_splits = matches!(splits, Ok(Ok(Some(_))));
+        survey.has_splits = !matches!(splits, Ok(Ok(None)));
         survey.reservations = listed.ok().and_then(Result::ok);
     }
-    if all.len() > 1 {
+    if all.len() > 1 || survey.membership().is_some() {
         surveyor.compare(&all, &mut survey).await;
     }
-    let sessions: Vec<_> = all.iter_mut().filter_map(|tried| tried.session.take()).collect();
-    // A session that cannot be closed expires.
-    let _ = timeout(options.probe_timeout, join_all(sessions.iter().map(|it| it.close()))).await;
+    surveyor.close(&mut all).await;
     Surveyed { survey, probers: all.into_iter().map(|tried| tried.prober).collect() }
 }
 
-impl Surveyor<'_> {
+/// Tries only the servers in the connect string of `target`, and does not compare them.
+pub(crate) async fn survey_listed(target: &Target, options: &CheckOptions) -> Survey {
+    let surveyor = Surveyor::new(target, options, Reach::Listed);
+    let mut all = surveyor.try_all(None).await;
+    surveyor.close(&mut all).await;
+    surveyor.record(&all)
+}
+
+impl<'a> Surveyor<'a> {
+    fn new(target: &'a Target, options: &'a CheckOptions, reach: Reach) -> Self {
+        Surveyor { reach, target, options, session_options: dialer::options(&target.config, None) }
+    }
+
+    fn record(&self, all: &[Tried]) -> Survey {
+        let mut probers = all.iter().filter_map(|tried| tried.prober.as_ref());
+        Survey {
+            probe_timeout: self.options.probe_timeout,
+            servers: all.iter().map(|tried| tried.observed.clone()).collect(),
+            time: wall_clock().as_secs(),
+            client_certificate_expiry: probers.find_map(|it| it.server.client_certificate_expiry()),
+            ..Survey::default()
+        }
+    }
+
+    async fn close(&self, all: &mut [Tried]) {
+        let sessions: Vec<_> = all.iter_mut().filter_map(|tried| tried.session.take()).collect();
+        let closing = join_all(sessions.iter().map(|it| it.close()));
+        // A session that cannot be closed expires.
+        let _ = timeout(self.options.probe_timeout, closing).await;
+    }
+
     async fn try_all(&self, newcomer: Option<(u64, Hosts)>) -> Vec<Tried> {
         let Some(hosts) = self.target.hosts() else { return Vec::new() };
         let mut steps: FuturesUnordered<BoxFuture<'_, Step>> = FuturesUnordered::new();
@@ -169,9 +221,9 @@ impl Surveyor<'_> {
 
     /// Returns the members that the configuration of `server` names.
     fn leads_of(&self, server: &Observed, listed: &[String]) -> Vec<Lead> {
-        let membership = server.membership().unwrap_or_default();
-        let transport =
-            if self.target.config.tls.is_some() { Transport::Tls } else { Transport::Plain };
+        let membership = server.membership().filter(|_| self.reach == Reach::AllMembers);
+        let membership = membership.unwrap_or_default();
+        let transport = self.target.transport();
         let is_remote = server.address.is_some_and(|address| !address.ip().is_loopback());
         let lead = |member| {
             let address = membership.address_for(member, listed, transport)?;
@@ -201,20 +253,19 @@ impl Surveyor<'_> {
         let server = match server {
             Ok(server) => server,
             Err(why) => {
-                let observed = Observed::new(host, source, WordReply::Refused(why));
+                let observed = Observed::new(host, source, WordReply::Unreachable(why));
                 return Tried { observed, prober: None, session: None };
             }
         };
         let CheckOptions { probe_timeout, read_timeout, .. } = *self.options;
         let mut prober = Prober { server, admin: None, probe_timeout, read_timeout };
-        let mut observed = Observed::new(host, source, prober.srvr().await);
+        let (srvr, certificate_expiry) = prober.srvr_and_expiry().await;
+        let mut observed = Observed { certificate_expiry, ..Observed::new(host, source, srvr) };
         observed.address = Some(prober.server.address());
         let mut session = None;
         let is_reachable = matches!(observed.srvr, WordReply::Text(_) | WordReply::HungUp);
         if is_reachable && !observed.first().is_not_serving {
-            prober.find_admin(&self.options.admin_ports, self.target.config.tls.is_some()).await;
-            observed.has_admin =
-                (!self.options.admin_ports.is_empty()).then_some(prober.admin.is_some());
+            observed.admin_problem = self.find_admin(&mut prober).await.err();
             let before = prober.metrics().await;
             let (settings, members) = prober.settings().await.unzip();
             observed.settings = settings;
@@ -244,7 +295,94 @@ impl Surveyor<'_> {
         }
         // Closing a session that commits nothing would cost another timeout.
         let session = session.filter(|_| observed.session().is_some());
-        Tried { observed, prober: Some(prober), session }
+        Tried { observed, prober: Some(Arc::new(prober)), session }
+    }
+
+    async fn find_admin(&self, prober: &mut Prober) -> Result<(), String> {
+        let CheckOptions { admin_ports, admin_ca, .. } = self.options;
+        if admin_ports.is_empty() {
+            return Ok(());
+        }
+        let mut https = self.target.config.tls.clone().unwrap_or_default();
+        https.ca = admin_ca.clone().or(https.ca);
+        prober.find_admin(admin_ports, &https, self.target.transport()).await
+    }
+
+    /// Adds the members that only a load balancer leads to. Returns the leader's metrics if some are still missing.
+    async fn look_behind_balancer(&self, all: &mut Vec<Tried>) -> Option<Numbers> {
+        let members = self.record(all).membership()?.members;
+        let has_address = |member: &Member| {
+            let is_own = |it: &&Tried| it.observed.expected_id == Some(member.id);
+            all.iter().filter(is_own).any(|it| {
+                it.observed.session().is_some()
+                    || it.observed.source == Source::Membership
+                        && matches!(it.observed.srvr, WordReply::Refused(_) | WordReply::Silent)
+            })
+        };
+        // A single member may be one that has lost its data, beside the real ensemble.
+        if self.target.hosts()?.hosts().len() > 1
+            || (members.len() > 1 && members.iter().all(has_address))
+        {
+            return None;
+        }
+        let entrance = all.iter().find(|it| {
+            let Observed { source, expected_id, .. } = it.observed;
+            source == Source::ConnectString && expected_id.is_none() && it.session.is_some()
+        })?;
+        let prober = entrance.prober.clone()?;
+        let mut found = self.sample(&entrance.observed, &prober, members.len().max(2)).await;
+        if found.len() < 2 {
+            self.close(&mut found).await;
+            return None;
+        }
+        // The name of a load balancer may have several addresses.
+        for tried in all.iter_mut().filter(|it| it.observed.source == Source::ConnectString) {
+            tried.observed.has_several_servers = true;
+        }
+        let missing = members.len().saturating_sub(found.len());
+        all.extend(found);
+        for _ in 0..missing.min(1) * SAMPLES_PER_MEMBER * members.len() {
+            let metrics = prober.metrics().await?;
+            if metrics.contains_key("synced_followers") {
+                return Some(metrics);
+            }
+        }
+        None
+    }
+
+    /// Opens sessions at the address `entrance`, until each member has one. There are at least `members`.
+    async fn sample(
+        &self,
+        entrance: &Observed,
+        prober: &Arc<Prober>,
+        mut members: usize,
+    ) -> Vec<Tried> {
+        let wait = self.options.probe_timeout;
+        let deadline = Instant::now() + 2 * wait;
+        let mut found: Vec<Tried> = Vec::new();
+        for attempt in 0..SAMPLES_PER_MEMBER * MAX_ADDRESSES {
+            let limit = SAMPLES_PER_MEMBER * if found.len() < 2 { 1 } else { members };
+            if found.len() >= members || attempt >= limit || Instant::now() > deadline {
+                break;
+            }
+            let mut observed =
+                Observed::new(entrance.host.clone(), Source::Balancer, entrance.srvr.clone());
+            observed.address = entrance.address;
+            let mut session = None;
+            let writing = self.write(&prober.server, &mut session, &mut observed.config);
+            // A server that fails does not say which one it is.
+            let Ok(Ok(write)) = timeout(wait, writing).await else { continue };
+            observed.write = Some(write);
+            members = members.max(observed.membership().map_or(0, |it| it.members.len()));
+            let mut tried = Tried { observed, prober: Some(prober.clone()), session };
+            let opener = |it: &Tried| it.observed.session().map(opener_of);
+            if found.iter().any(|other| opener(other) == opener(&tried)) {
+                self.close(std::slice::from_mut(&mut tried)).await;
+            } else {
+                found.push(tried);
+            }
+        }
+        found
     }
 
     /// Opens a session. A healthy 3.8.0 with TLS and SASL hangs up on some handshakes, and clients just try again.
@@ -281,6 +419,13 @@ impl Surveyor<'_> {
             return;
         }
         let srvr = reference.srvr().await;
+        if observed.is_behind_balancer() {
+            // Only the epoch can be learned through a load balancer.
+            if let Some(observed) = survey.servers.get_mut(index) {
+                observed.later_srvr = Some(srvr);
+            }
+            return;
+        }
         let goal = parse(&srvr).zxid.filter(|_| parse(&srvr).mode == Some("leader"));
         let mut comparisons = Vec::new();
         for (position, (tried, observed)) in all.iter().zip(&mut survey.servers).enumerate() {
@@ -298,11 +443,10 @@ impl Surveyor<'_> {
         }
         join_all(comparisons).await;
 
-        let counts = survey.servers.iter().filter(|it| it.session().is_some());
+        let counts = survey.servers.iter().filter(|it| it.commits_directly());
         let counts: HashSet<_> = counts.map(|it| it.latest().nodes).collect();
         if counts.len() > 1 {
-            let pairs =
-                all.iter().zip(&mut survey.servers).filter(|(_, it)| it.session().is_some());
+            let pairs = all.iter().zip(&mut survey.servers).filter(|(_, it)| it.commits_directly());
             let pairs =
                 pairs.filter_map(|(tried, observed)| Some((tried.prober.as_ref()?, observed)));
             let counts: Vec<_> =
@@ -323,7 +467,7 @@ impl Surveyor<'_> {
         let start = Instant::now();
         let mut looks = Looks::during(wait);
         let mut first = None;
-        while looks.next().await {
+        while !observed.is_behind_balancer() && looks.next().await {
             let reply = prober.srvr().await;
             let zxid = parse(&reply).zxid;
             observed.later_srvr = Some(reply);
@@ -406,12 +550,12 @@ impl Looks {
 }
 
 impl Surveyed {
-    /// Returns the servers that have committed a transaction, with the means to ask them.
+    /// Returns the servers that have committed a transaction, and can be asked with four-letter words.
     pub(crate) fn committing(&mut self) -> impl Iterator<Item = (&Prober, &mut Observed)> {
         let pairs = self.probers.iter().zip(&mut self.survey.servers);
         pairs
-            .filter_map(|(prober, observed)| Some((prober.as_ref()?, observed)))
-            .filter(|(_, it)| it.session().is_some())
+            .filter_map(|(prober, observed)| Some((prober.as_deref()?, observed)))
+            .filter(|(_, it)| it.commits_directly())
     }
 
     /// Asks for the recent digests of each tree.
@@ -425,6 +569,58 @@ impl Surveyed {
     }
 
     pub(crate) fn prober(&self, index: usize) -> Option<&Prober> {
-        self.probers.get(index)?.as_ref()
+        self.probers.get(index)?.as_deref()
+    }
+
+    /// Opens a session on the server `index`. Through a load balancer, it tries until that server is chosen.
+    pub(crate) async fn open(
+        &self,
+        index: usize,
+        options: &SessionOptions,
+    ) -> Result<ServerSession, Error> {
+        let server = self.survey.servers.get(index).ok_or(ErrorKind::NotSent)?;
+        let prober = self.prober(index).ok_or(ErrorKind::NotSent)?;
+        let failed = |kind| Error::new("connect", prober.server.host(), kind);
+        for _ in 0..SAMPLES_PER_MEMBER * self.survey.servers.len() {
+            let opening =
+                timeout(prober.probe_timeout, ServerSession::open(&prober.server, options));
+            let opened = opening.await.unwrap_or_else(|_| Err(failed(ErrorKind::Timeout)));
+            match opened {
+                opened if !server.is_behind_balancer() => return opened,
+                Ok(session) if server.session().map(opener_of) == Some(opener_of(session.id())) => {
+                    return Ok(session);
+                }
+                // A session that cannot be closed expires.
+                Ok(session) => drop(session.close().await),
+                Err(err) if err.kind() == ErrorKind::Timeout => return Err(err),
+                Err(_) => {}
+            }
+        }
+        Err(failed(ErrorKind::NotSent)
+            .with_detail("the load balancer no longer leads to that member"))
+    }
+
+    /// Connects to the whole tree of the server `index` alone. Also returns the root of the cell in it.
+    pub(crate) async fn connect(
+        &self,
+        index: usize,
+        target: &Target,
+        options: &CheckOptions,
+    ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
+        let server = self.survey.servers.get(index).ok_or(ErrorKind::NotSent)?;
+        let address = server.address.ok_or(ErrorKind::NotSent)?;
+        let mut target = target.clone().with_servers(&[address.to_string()]);
+        target.config.follow_members = false;
+        if let Some(tls) = &mut target.config.tls {
+            let name = server.host.rsplit_once(':').map(|(name, _)| name.trim_matches(['[', ']']));
+            tls.server_name = tls.server_name.take().or(name.map(String::from));
+        }
+        if !server.is_behind_balancer() {
+            return target.connect(options.read_timeout);
+        }
+        let root = target.hosts().ok_or(ErrorKind::NotSent)?.on_servers(target.config.mount().to());
+        // A connection that reconnects would reach any member.
+        let session = self.open(index, &dialer::options(&target.config, None)).await?;
+        Ok((Arc::new(WithTimeout::new(session, options.read_timeout)), root))
     }
 }

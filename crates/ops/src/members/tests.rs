@@ -1,4 +1,4 @@
-//! Replays what real servers have said while they were sick. `tests/long members` makes the sicknesses, and records
+//! Replays what real servers have said while they had faults. `tests/long members` makes the faults, and records
 //! them with `BLESS=1`.
 
 use std::fs;
@@ -44,7 +44,7 @@ fn a_stalled_leader_without_mntr_is_unchecked_and_not_ok() {
     let mut survey = recorded("stalled-leader");
     survey.servers.iter_mut().for_each(|server| server.metrics = None);
     let report = survey.judge(&CheckOptions::default());
-    assert!(report.unchecked.iter().any(|gap| gap.check == Check::DiskStalled));
+    assert!(report.unchecked().iter().any(|gap| gap.check == Check::DiskStalled));
 }
 
 #[test]

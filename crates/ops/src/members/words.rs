@@ -1,17 +1,21 @@
 //! Asks one server with four-letter words, or through its admin server, and parses the replies.
 //!
-//! Each reply has a deadline and a size limit. A word that the server refuses means "unknown", never "sick".
+//! Each reply has a deadline and a size limit. A word that the server refuses means "unknown", never "unhealthy".
 
 use std::collections::{BTreeMap, HashSet};
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
-use zkcells::unstable::servers::ProbedServer;
+use tokio::time::{Instant, timeout, timeout_at};
+use zkcells::unstable::servers::{ProbedServer, Servers};
+use zkcells::{Hosts, Tls};
+use zkcells_wire::membership::Transport;
 
 use crate::model::text::printable;
 
@@ -23,12 +27,17 @@ const LIST_BYTES: usize = 64 << 20;
 const CONNECTIONS_BYTES: usize = 12 << 20;
 
 /// The values of `mntr` that checks use.
-const METRICS: [&str; 10] = [
+const METRICS: [&str; 15] = [
     "looking_count",
     "uptime",
     FLUSHES,
     QUEUED,
     "cnt_fsynctime",
+    "cnt_dbinittime",
+    "sum_dbinittime",
+    "sum_startup_snap_load_time",
+    "diff_count",
+    "snap_count",
     "digest_mismatches_count",
     "local_sessions",
     "synced_followers",
@@ -41,15 +50,18 @@ pub(crate) const FLUSHES: &str = "cnt_sync_processor_queue_flush_time_ms";
 pub(crate) const QUEUED: &str = "sync_processor_request_queued";
 
 /// The settings that checks use, by their names in `conf` and in the admin server.
-const SETTINGS: [(&str, &str); 4] = [
+pub(crate) const SETTINGS: [(&str, &str); 7] = [
     ("serverId", "server_id"),
     ("tickTime", "tick_time"),
+    ("initLimit", "init_limit"),
+    ("minSessionTimeout", "min_session_timeout"),
+    ("maxSessionTimeout", "max_session_timeout"),
     ("syncLimit", "sync_limit"),
     ("maxClientCnxns", "max_client_cnxns"),
 ];
 
 /// The system properties that checks use. Others are dropped, because they may be secrets.
-const PROPERTIES: [&str; 4] =
+pub(crate) const PROPERTIES: [&str; 4] =
     ["jute.maxbuffer", "zookeeper.enforceQuota", "zookeeper.forceSync", "zookeeper.skipACL"];
 
 pub(crate) type Numbers = BTreeMap<String, u64>;
@@ -59,8 +71,12 @@ pub(crate) type Numbers = BTreeMap<String, u64>;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WordReply {
     Text(String),
-    /// No connection could be made, for this reason.
+    /// The host has refused the connection, so nothing listens on that port.
     Refused(String),
+    /// The name has no address, there is no route, or TLS has failed. That says nothing about the server.
+    Unreachable(String),
+    /// The host did not accept the connection in time.
+    NoConnection,
     /// The server closed the connection without a reply.
     HungUp,
     /// The reply did not end in time.
@@ -68,10 +84,28 @@ pub(crate) enum WordReply {
     TooLong,
 }
 
-/// The ways to ask one server.
+/// One client connection of a server, with its counters since it was opened.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Connection {
+    /// The client's `ip:port`.
+    pub(crate) client: String,
+    pub(crate) session: i64,
+    pub(crate) received: u64,
+    pub(crate) queued: u64,
+    pub(crate) mean_latency_ms: u64,
+    pub(crate) last_operation: String,
+}
+
+impl Connection {
+    pub(crate) fn ip(&self) -> &str {
+        self.client.rsplit_once(':').map_or("", |(ip, _)| ip.trim_matches(['[', ']']))
+    }
+}
+
+/// Sends four-letter words and admin commands to one server.
 pub(crate) struct Prober {
     pub(crate) server: ProbedServer,
-    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) admin: Option<ProbedServer>,
     pub(crate) probe_timeout: Duration,
     pub(crate) read_timeout: Duration,
 }
@@ -81,9 +115,9 @@ impl Prober {
         self.ask("srvr", SRVR_BYTES).await
     }
 
-    /// Returns the list of connections, if the server allows that word.
-    pub(crate) async fn cons(&self) -> Option<String> {
-        self.word("cons", LIST_BYTES).await
+    /// Like [`srvr`](Self::srvr). Also returns when the server's certificate expires, in seconds since 1970.
+    pub(crate) async fn srvr_and_expiry(&self) -> (WordReply, Option<u64>) {
+        request(&self.server, "srvr", SRVR_BYTES, self.probe_timeout).await
     }
 
     /// Returns the settings as lines of `name=value`, if the server allows that word.
@@ -92,13 +126,7 @@ impl Prober {
     }
 
     async fn ask(&self, word: &str, limit: usize) -> WordReply {
-        let asking = async {
-            match self.server.connect().await {
-                Ok(stream) => exchange(stream, word, limit).await,
-                Err(err) => WordReply::Refused(self.server.explain(&err)),
-            }
-        };
-        timeout(self.timeout_for(limit), asking).await.unwrap_or(WordReply::Silent)
+        request(&self.server, word, limit, self.timeout_for(limit)).await.0
     }
 
     fn timeout_for(&self, limit: usize) -> Duration {
@@ -115,36 +143,64 @@ impl Prober {
     }
 
     async fn command(&self, name: &str, limit: usize) -> Option<Value> {
-        admin_command(self.admin?, name, limit, self.timeout_for(limit)).await
+        admin_command(self.admin.as_ref()?, name, limit, self.timeout_for(limit)).await.ok()
     }
 
-    /// Finds the admin server among `ports`. Another server on the same host has another client port.
-    pub(crate) async fn find_admin(&mut self, ports: &[u16], has_tls: bool) {
-        let own = self.server.address();
-        let is_own = async |port: &u16| {
-            let address = SocketAddr::new(own.ip(), *port);
-            let reply =
-                admin_command(address, "configuration", SHORT_BYTES, self.probe_timeout).await?;
-            // It does not show the port for TLS.
-            let is_only = has_tls && ports.len() == 1;
-            (is_only || reply["client_port"] == own.port()).then_some(address)
-        };
-        let found = futures::future::join_all(ports.iter().map(is_own)).await;
-        self.admin = found.into_iter().flatten().next();
+    /// Finds the admin server among `ports`, with HTTP or with `https`. The error says why there is none.
+    pub(crate) async fn find_admin(
+        &mut self,
+        ports: &[u16],
+        https: &Tls,
+        transport: Transport,
+    ) -> Result<(), String> {
+        let mut attempts = Vec::new();
+        for tls in [None, Some(https)] {
+            let found = ports.iter().map(|port| self.admin_at(*port, tls));
+            attempts = join_all(found).await;
+            // Another server on the same host has another client port. The port for TLS is not shown.
+            let is_only = transport == Transport::Tls && ports.len() == 1;
+            let own_port = self.server.address().port();
+            let is_own = |it: &Result<(ProbedServer, Value), String>| {
+                it.as_ref().is_ok_and(|(_, reply)| is_only || reply["client_port"] == own_port)
+            };
+            if let Some(position) = attempts.iter().position(is_own) {
+                self.admin = attempts.swap_remove(position).ok().map(|(admin, _)| admin);
+                return Ok(());
+            }
+            if attempts.iter().all(Result::is_ok) {
+                return Err("the admin server there belongs to another client port".into());
+            }
+        }
+        let failure = attempts.into_iter().find_map(Result::err).unwrap_or_default();
+        Err(format!("with HTTPS: {}", failure.replace("tls.ca", "--admin-ca")))
+    }
+
+    /// Returns the admin server at `port` of this server's address, and its configuration.
+    async fn admin_at(
+        &self,
+        port: u16,
+        tls: Option<&Tls>,
+    ) -> Result<(ProbedServer, Value), String> {
+        let address = SocketAddr::new(self.server.address().ip(), port);
+        let mut tls = tls.cloned();
+        if let Some(tls) = tls.as_mut().filter(|tls| tls.server_name.is_none()) {
+            let host = self.server.host().rsplit_once(':').map(|(host, _)| host);
+            tls.server_name = host.map(|host| host.trim_matches(['[', ']']).into());
+        }
+        let hosts: Hosts = address.to_string().parse().map_err(|_| "it has no address")?;
+        let mut found = Servers::new(&hosts, tls).list(self.probe_timeout).await?;
+        let admin = found.pop().ok_or("it has no address")?.1?;
+        let reply = admin_command(&admin, "configuration", SHORT_BYTES, self.probe_timeout).await?;
+        Ok((admin, reply))
     }
 
     pub(crate) async fn metrics(&self) -> Option<Numbers> {
         if let Some(text) = self.word("mntr", SHORT_BYTES).await {
-            let fields = text.lines().filter_map(|line| line.strip_prefix("zk_")?.split_once('\t'));
-            return Some(numbers(fields.filter(|(name, _)| METRICS.contains(name))));
+            return Some(parse_metrics(&text));
         }
         let reply = self.command("monitor", SHORT_BYTES).await?;
-        Some(
-            METRICS
-                .iter()
-                .filter_map(|name| Some((name.to_string(), reply[name].as_u64()?)))
-                .collect(),
-        )
+        let fields = reply.as_object()?.iter();
+        Some(fields.filter_map(|(name, value)| metric(name, value.as_f64()?)).collect())
     }
 
     /// Returns the settings, and the members if `conf` shows them.
@@ -169,7 +225,7 @@ impl Prober {
     /// Returns the digest of the tree after every 128th recent transaction, by zxid.
     pub(crate) async fn digests(&self) -> Option<BTreeMap<i64, i64>> {
         match self.ask("hash", SHORT_BYTES).await {
-            // Without digests, the reply is empty.
+            // Until the first digest, the reply is empty.
             WordReply::HungUp => return Some(BTreeMap::new()),
             WordReply::Text(text) if !text.contains("whitelist") => {
                 return Some(parse_digests(&text));
@@ -181,16 +237,25 @@ impl Prober {
         Some(reply["digests"].as_array()?.iter().filter_map(digest).collect())
     }
 
-    /// Returns the number of sessions that are connected from each IP address.
-    pub(crate) async fn connections(&self) -> Option<Numbers> {
-        if let Some(text) = self.word("cons", CONNECTIONS_BYTES).await {
-            let sessions = text.lines().filter(|line| line.contains("sid=0x"));
-            return Some(count_by_ip(sessions.filter_map(|line| Some(line.rsplit_once('[')?.0))));
-        }
-        let reply = self.command("connections", CONNECTIONS_BYTES).await?;
+    /// Returns the connections that have a session. `cons` lists only those of the port that it is sent to.
+    pub(crate) async fn connections(&self) -> Option<Vec<Connection>> {
+        let Some(reply) = self.command("connections", CONNECTIONS_BYTES).await else {
+            let text = self.word("cons", CONNECTIONS_BYTES).await?;
+            return Some(text.lines().filter_map(parse_connection).collect());
+        };
         let lists = ["connections", "secure_connections"].map(|name| reply[name].as_array());
-        let all = lists.into_iter().flatten().flatten();
-        Some(count_by_ip(all.filter_map(|it| it["remote_socket_address"].as_str())))
+        let connection = |it: &Value| {
+            let number = |name: &str| it[name].as_u64().unwrap_or_default();
+            Some(Connection {
+                client: client_address(it["remote_socket_address"].as_str()?),
+                session: it["session_id"].as_i64()?,
+                received: number("packets_received"),
+                queued: number("outstanding_requests"),
+                mean_latency_ms: number("avg_latency"),
+                last_operation: printable(it["last_operation"].as_str().unwrap_or_default()),
+            })
+        };
+        Some(lists.into_iter().flatten().flatten().filter_map(connection).collect())
     }
 
     /// Returns the session with the most watches, and their number. The server lists all its watches for this.
@@ -217,54 +282,129 @@ impl Prober {
     }
 }
 
-/// Sends `request`, and reads until the server closes the connection.
+/// Sends `text` to `server`, and returns the reply. Also returns when the server's certificate expires.
+async fn request(
+    server: &ProbedServer,
+    text: &str,
+    limit: usize,
+    wait: Duration,
+) -> (WordReply, Option<u64>) {
+    let deadline = Instant::now() + wait;
+    let stream = match timeout_at(deadline, TcpStream::connect(server.address())).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => {
+            return (WordReply::Refused(server.explain(&err)), None);
+        }
+        Ok(Err(err)) => return (WordReply::Unreachable(server.explain(&err)), None),
+        Err(_) => return (WordReply::NoConnection, None),
+    };
+    let (stream, expiry) = match timeout_at(deadline, server.handshake(stream)).await {
+        Ok(Ok(encrypted)) => encrypted,
+        Ok(Err(err)) => return (WordReply::Unreachable(server.explain(&err)), None),
+        Err(_) => return (WordReply::Silent, None),
+    };
+    let reply = match timeout_at(deadline, exchange(stream, text, limit, wait / 2)).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(err)) if server.is_tls_failure(&err) => WordReply::Unreachable(server.explain(&err)),
+        Ok(Err(_)) => WordReply::HungUp,
+        Err(_) => WordReply::Silent,
+    };
+    (reply, expiry)
+}
+
+/// Sends `request`, and reads until the server closes the connection. Fails only if nothing has arrived.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
     limit: usize,
-) -> WordReply {
+    patience: Duration,
+) -> io::Result<WordReply> {
     let mut reply = Vec::new();
-    // Servers close in many ways. Only the reply counts.
+    // If the server has closed the connection, the read says why.
     let _ = stream.write_all(request.as_bytes()).await;
     let _ = stream.flush().await;
-    let _ = stream.take(limit as u64 + 1).read_to_end(&mut reply).await;
-    match reply.len() {
-        0 => WordReply::HungUp,
+    let mut stream = stream.take(limit as u64 + 1);
+    let mut read = timeout(patience, stream.read_to_end(&mut reply)).await;
+    if read.is_err() {
+        // A port for TLS waits for a fifth byte before it hangs up, and would look like a frozen server.
+        if reply.is_empty() {
+            let _ = stream.get_mut().write_all(b"\n").await;
+        }
+        read = Ok(stream.read_to_end(&mut reply).await);
+    }
+    Ok(match reply.len() {
+        0 => read?.map(|_| WordReply::HungUp)?,
         length if length > limit => WordReply::TooLong,
         _ => WordReply::Text(
             String::from_utf8(reply)
                 .unwrap_or_else(|err| String::from_utf8_lossy(err.as_bytes()).into_owned()),
         ),
-    }
+    })
 }
 
 /// Runs a command of the admin server. With HTTP/1.0, the body is simply the rest of the connection.
 async fn admin_command(
-    address: SocketAddr,
+    admin: &ProbedServer,
     name: &str,
     limit: usize,
     wait: Duration,
-) -> Option<Value> {
-    let request = format!("GET /commands/{name} HTTP/1.0\r\n\r\n");
-    let asking =
-        async { Some(exchange(TcpStream::connect(address).await.ok()?, &request, limit).await) };
-    let WordReply::Text(text) = timeout(wait, asking).await.ok()?? else { return None };
-    let reply: Value = serde_json::from_str(text.split_once("\r\n\r\n")?.1).ok()?;
-    (reply["command"] == name && reply["error"].is_null()).then_some(reply)
+) -> Result<Value, String> {
+    let text = format!("GET /commands/{name} HTTP/1.0\r\n\r\n");
+    let reply = match request(admin, &text, limit, wait).await.0 {
+        WordReply::Text(reply) => reply,
+        WordReply::Refused(why) | WordReply::Unreachable(why) => return Err(why),
+        _ => return Err("no reply".into()),
+    };
+    let body = reply.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
+    let reply = serde_json::from_str::<Value>(body).ok();
+    let reply = reply.filter(|it| it["command"] == name && it["error"].is_null());
+    Ok(reply.ok_or("the reply is not an admin server's")?)
+}
+
+fn parse_metrics(text: &str) -> Numbers {
+    let fields = text.lines().filter_map(|line| line.strip_prefix("zk_")?.split_once('\t'));
+    fields.filter_map(|(name, value)| metric(name, value.trim().parse().ok()?)).collect()
+}
+
+/// Returns a metric that checks use, by the name that ZooKeeper's default metrics provider gives it.
+///
+/// The Prometheus provider prints `12000.0` and `1.6E7`, and has `NAME_count` for `cnt_NAME`.
+fn metric(name: &str, value: f64) -> Option<(String, u64)> {
+    let is_same = |known: &&str| {
+        let summary = |prefix, suffix| {
+            known.strip_prefix(prefix).is_some_and(|it| name.strip_suffix(suffix) == Some(it))
+        };
+        name.trim_end_matches("_total") == *known
+            || summary("cnt_", "_count")
+            || summary("sum_", "_sum")
+    };
+    let known = METRICS.into_iter().find(is_same)?;
+    (value >= 0.0).then(|| (known.into(), value as u64))
 }
 
 fn numbers<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> Numbers {
     fields.filter_map(|(name, value)| Some((name.into(), value.trim().parse().ok()?))).collect()
 }
 
-/// Counts addresses such as `/10.0.0.1:4321` by their IP address.
-fn count_by_ip<'a>(addresses: impl Iterator<Item = &'a str>) -> Numbers {
-    let mut counts = Numbers::new();
-    for (ip, _) in addresses.filter_map(|address| address.rsplit_once(':')) {
-        let ip = ip.rsplit('/').next().unwrap_or(ip).trim_matches([' ', '[', ']']);
-        *counts.entry(printable(ip)).or_default() += 1;
-    }
-    counts
+/// Returns the `ip:port` of an address such as `host/10.0.0.1:4321`.
+fn client_address(text: &str) -> String {
+    printable(text.rsplit('/').next().unwrap_or(text).trim())
+}
+
+/// Parses a line such as ` /10.0.0.1:4321[1](queued=0,recved=7,sent=7,sid=0x1,lop=PING,avglat=0)`.
+fn parse_connection(line: &str) -> Option<Connection> {
+    let (address, rest) = line.rsplit_once('[')?;
+    let fields = rest.split_once('(')?.1.trim_end_matches(')');
+    let field = |name| fields.split(',').find_map(|it| it.strip_prefix(name)?.strip_prefix('='));
+    let number = |name| field(name).and_then(|it| it.parse().ok()).unwrap_or_default();
+    Some(Connection {
+        client: client_address(address),
+        session: parse_session(field("sid")?)?,
+        received: number("recved"),
+        queued: number("queued"),
+        mean_latency_ms: number("avglat"),
+        last_operation: printable(field("lop").unwrap_or_default()),
+    })
 }
 
 fn parse_digests(text: &str) -> BTreeMap<i64, i64> {
@@ -320,14 +460,33 @@ mod tests {
     #[test]
     fn watches_and_connections_are_counted_by_client() {
         assert_eq!(parse_top_watcher("0x1\n\t/a\n0x2\n\t/a\n\t/b\n\n"), Some((2, 2)));
-        let counts =
-            count_by_ip([" /10.0.0.1:1", "10.0.0.1:2", " /[0:0:0:0:0:0:0:1]:3"].into_iter());
-        assert_eq!(Vec::from_iter(counts), [("0:0:0:0:0:0:0:1".into(), 1), ("10.0.0.1".into(), 2)]);
+        let line = " /[0:0:0:0:0:0:0:1]:3[1](queued=2,recved=7,sent=5,sid=0x1f,lop=GETD,avglat=4)";
+        let connection = parse_connection(line).unwrap();
+        assert_eq!(
+            (connection.ip(), connection.session, connection.received),
+            ("0:0:0:0:0:0:0:1", 31, 7)
+        );
+        assert_eq!(parse_connection(" /10.0.0.1:2[0](queued=0,recved=1,sent=0)"), None);
+    }
+
+    /// The lines are those of ZooKeeper 3.8.3.
+    #[test]
+    fn both_metrics_providers_give_the_same_numbers() {
+        let default = "zk_watch_count\t16000000\nzk_looking_count\t1\nzk_sum_dbinittime\t9\n\
+            zk_cnt_sync_processor_queue_flush_time_ms\t1\nzk_p99_sync_processor_queue_flush_time_ms\t0\n";
+        let prometheus = "zk_watch_count\t1.6E7\nzk_looking_count\t1.0\nzk_dbinittime_sum\t9.0\nzk_uptime\tNaN\n\
+            zk_sync_processor_queue_flush_time_ms_count\t1.0\n\
+            zk_sync_processor_queue_flush_time_ms{quantile=\"0.99\"}\t0.0\n";
+        assert_eq!(parse_metrics(default).len(), 4);
+        assert_eq!(parse_metrics(prometheus), parse_metrics(default));
     }
 
     #[tokio::test]
     async fn a_reply_without_an_end_is_cut_off() {
         let endless = tokio::io::join(tokio::io::repeat(b'x'), tokio::io::sink());
-        assert_eq!(exchange(endless, "srvr", SRVR_BYTES).await, WordReply::TooLong);
+        assert_eq!(
+            exchange(endless, "srvr", SRVR_BYTES, Duration::MAX).await.unwrap(),
+            WordReply::TooLong
+        );
     }
 }

@@ -65,16 +65,16 @@ macro_rules! checks {
 
 checks! {
     NoQuorum, "no-quorum", Failure, "No server commits a transaction.",
-        "bring back a majority of the voters, with their data directories unchanged";
+        "start a majority of the voters, with their data directories unchanged; if one does not start, run \"zk doctor --offline zoo.cfg\" there; if a majority is lost for good, see \"Recover a lost quorum\" in the operating guide";
     NotOneEnsemble, "not-one-ensemble", Failure, "The servers belong to different ensembles.",
         "clients see different trees, and a lock can have two holders; list the servers of one ensemble only, and check the server lines of each zoo.cfg";
     TwoLeaders, "two-leaders", Failure, "A former leader still claims its role.",
         "its clients read old data; check its network, and restart it if this outlasts syncLimit";
     TreesDiffer, "trees-differ", Failure, "Members have different nodes after the same transactions.",
-        "find out which tree is right, and back it up; then stop the other member, move its version-2 directory away, and start it while a sound member leads";
+        "no majority shows which tree is right; back up each member with zk --server, and compare the backups before you change any";
     DiskStalled, "disk-stalled", Failure, "A member no longer writes its transaction log.",
         "it does not count for the quorum, so stop no other member; check its disk, then restart it";
-    MemberDown, "member-down", Warning, "A member refuses connections, or its name has no address.",
+    MemberDown, "member-down", Warning, "A member refuses connections, or the leader has lost it.",
         "start it, or check the network; stop no other member meanwhile";
     MemberFrozen, "member-frozen", Warning, "A member does not reply.",
         "check its machine, its garbage collector and the network; stop no other member meanwhile";
@@ -94,6 +94,18 @@ checks! {
         "finish the upgrade; \"zk member restart\" restarts one member at a time";
     StaleConnectString, "stale-connect-string", Warning, "The connect string does not match the members.",
         "list the current members in the configuration";
+    PeerPort, "peer-port", Warning, "The election port or the quorum port of a voter is closed.",
+        "this shows only at the next election, as an outage; check its firewall and its log, and restart it before the leader stops";
+    NextElection, "next-election", Warning, "The voters could not elect a leader. No client can check this.",
+        "check the firewalls between the voters, their quorum certificates, and initLimit";
+    FrequentElections, "frequent-elections", Warning, "A member has looked for a leader several times, and has just done so again.",
+        "if this repeats, look for pauses of the garbage collector, slow disks and lost packets, and check syncLimit; stop no member meanwhile";
+    SettingsDiffer, "settings-differ", Warning, "Members have different timeouts or limits.",
+        "clients are treated differently after each reconnect; give all members the same settings, and apply them with \"zk member restart\"";
+    CertificateExpires, "certificate-expires", Warning, "The certificate of a member, or of this client, expires within 14 days.",
+        "renew it; open connections outlive the expiry, and then all fail together at the next reconnect";
+    NotRestarted, "not-restarted", Warning, "A reserved member is still the old process. Only `zk member wait` checks this.",
+        "restart the member, or end its reservation with \"zk member release\"";
     Reservation, "reservation", Notice, "A member is reserved for a stop.",
         "no other member may stop meanwhile; \"zk member wait\" or \"zk member release\" ends this";
     ZxidNearEnd, "zxid-near-end", Warning, "The transaction counter of the epoch is nearly used up.",
@@ -114,6 +126,10 @@ checks! {
         "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3, or run zkCleanup.sh regularly";
     DamagedFile, "damaged-file", Warning, "A snapshot or a transaction log is damaged.",
         "check the disk; if the server does not start, let it copy the tree from a sound leader";
+    WillNotStart, "will-not-start", Failure, "The server would refuse to start from its data directory.",
+        "back the directory up, and correct that file";
+    DiskFull, "disk-full", Warning, "The disk of a data directory has little room for the next snapshot or log.",
+        "free some space; a member with a full disk exits at its next snapshot or election";
     BusyClient, "busy-client", Warning, "One client has most of the watches or connections.",
         "check that this client does not leak them; for a gateway or a proxy this is normal";
     ConnectionsNearLimit, "connections-near-limit", Warning, "A client address is near `maxClientCnxns`.",
@@ -138,6 +154,12 @@ checks! {
         "correct the cell in zk_client.json, or the options";
     Gateway, "gateway", Failure, "A gateway on this machine could not serve the cell safely.",
         "correct this before clients use the gateway";
+}
+
+impl Check {
+    pub(crate) fn decides_verdict(self) -> bool {
+        self <= Check::ConfigsDiffer
+    }
 }
 
 impl fmt::Display for Check {
@@ -188,7 +210,7 @@ impl Finding {
 
     /// Whether it is about the state of the members, which the [`Verdict`](crate::Verdict) sums up.
     pub fn decides_verdict(&self) -> bool {
-        self.check <= Check::ConfigsDiffer && self.severity > Severity::Notice
+        self.check.decides_verdict() && self.severity > Severity::Notice
     }
 
     /// Sets [`path`](Self::path).
@@ -225,14 +247,4 @@ impl Finding {
         self.evidence += &format!("; {rough} left at the present rate");
         Finding { seconds_left: Some(seconds), ..self }
     }
-}
-
-/// A check that could not be made, wholly or in part.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Unchecked {
-    /// The check.
-    pub check: Check,
-    /// Why not, and how to make it possible.
-    pub reason: String,
 }

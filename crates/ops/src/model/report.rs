@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::finding::{Check, Finding, Severity, Unchecked};
+use super::checklist::{CheckResult, Checklist, Unchecked};
+use super::finding::{Check, Finding, Severity};
 use super::target::{CheckOptions, Target};
 
 /// Implements `Display` with the name that JSON has, too.
@@ -74,11 +75,11 @@ pub enum MemberState {
     NotServing,
     /// It does not reply.
     Frozen,
-    /// It refuses connections, or has no address.
+    /// It refuses connections, or the leader has lost it.
     Down,
     /// It belongs to another ensemble.
     Foreign,
-    /// Its address is unknown, or it rejects the credentials.
+    /// It is unreachable from here, does not let this client in, or its reply is not understood.
     Unchecked,
 }
 
@@ -120,6 +121,12 @@ pub struct MemberStatus {
     pub watches: Option<u64>,
     /// Its average latency since it started, in milliseconds.
     pub latency_ms: Option<f64>,
+    /// When the certificate of its client port expires, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_expiry: Option<u64>,
+    /// The host in its server line, if `address` is a load balancer's, a forwarded port, or unknown.
+    #[serde(skip)]
+    pub(crate) real_host: Option<String>,
 }
 
 impl MemberStatus {
@@ -137,12 +144,22 @@ impl MemberStatus {
             connections: None,
             watches: None,
             latency_ms: None,
+            certificate_expiry: None,
+            real_host: None,
         }
     }
 
+    /// Names the server and its problem.
+    pub(crate) fn with_problem(&self) -> String {
+        format!("{self}: {}", self.problem.as_deref().unwrap_or("ok"))
+    }
+
     /// Returns the host of [`address`](Self::address), without brackets.
+    ///
+    /// Behind a load balancer or a forwarded port, it is the host in the member's server line.
     pub fn host(&self) -> Option<&str> {
-        Some(self.address.as_ref()?.rsplit_once(':')?.0.trim_matches(['[', ']']))
+        let of_address = || Some(self.address.as_ref()?.rsplit_once(':')?.0);
+        Some(self.real_host.as_deref().or_else(of_address)?.trim_matches(['[', ']']))
     }
 }
 
@@ -183,8 +200,11 @@ pub struct Report {
     pub findings: Vec<Finding>,
     /// How many findings of each check exceeded [`max_findings`](CheckOptions::max_findings).
     pub omitted: BTreeMap<Check, usize>,
-    /// What could not be checked.
-    pub unchecked: Vec<Unchecked>,
+    /// When the certificate of this client expires, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_certificate_expiry: Option<u64>,
+    #[serde(rename = "unchecked")]
+    pub(crate) checks: Checklist,
 }
 
 impl Report {
@@ -201,7 +221,8 @@ impl Report {
             members: Vec::new(),
             findings: Vec::new(),
             omitted: BTreeMap::new(),
-            unchecked: Vec::new(),
+            client_certificate_expiry: None,
+            checks: Checklist::default(),
         }
     }
 
@@ -225,18 +246,15 @@ impl Report {
         }
     }
 
-    /// Lists `checks` as unchecked. A check keeps its first reason.
-    pub(crate) fn leave_unchecked(
-        &mut self,
-        checks: &[Check],
-        reason: &str,
-        options: &CheckOptions,
-    ) {
-        for check in checks.iter().copied().filter(|check| options.wants(*check)) {
-            if self.unchecked.iter().all(|known| known.check != check) {
-                self.unchecked.push(Unchecked { check, reason: reason.into() });
-            }
-        }
+    /// Returns the result of `check`; `None` if it was skipped, or is not one for this kind of report.
+    pub fn result(&self, check: Check) -> Option<CheckResult> {
+        let has_failed = self.findings.iter().any(|finding| finding.check == check);
+        if has_failed { Some(CheckResult::Failed) } else { self.checks.result(check) }
+    }
+
+    /// Returns the checks that could not be made in full. One of them may have a finding, too.
+    pub fn unchecked(&self) -> Vec<Unchecked> {
+        self.checks.unchecked()
     }
 
     pub(crate) fn about(self, target: &Target) -> Self {

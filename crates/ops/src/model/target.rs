@@ -1,10 +1,12 @@
 //! `Target`: one ensemble of a cell. `CheckOptions`: deadlines and thresholds.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::unstable::{dialer, largest_request};
 use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, WithTimeout, ZkPath};
+use zkcells_wire::membership::Transport;
 
 use super::finding::Check;
 
@@ -95,6 +97,10 @@ impl Target {
         }
     }
 
+    pub(crate) fn transport(&self) -> Transport {
+        if self.config.tls.is_some() { Transport::Tls } else { Transport::Plain }
+    }
+
     /// Whether both targets have the same servers and credentials, so that one survey serves both.
     pub(crate) fn shares_servers_with(&self, other: &Target) -> bool {
         let servers = |target: &Target| target.hosts().map(Hosts::without_chroot);
@@ -135,12 +141,14 @@ pub struct CheckOptions {
     pub read_timeout: Duration,
     /// The ports at which admin servers are looked for, on the host of each member. Default: none.
     pub admin_ports: Vec<u16>,
+    /// The CA of admin servers with HTTPS. Default: the cell's, or else those of this system.
+    pub admin_ca: Option<PathBuf>,
     /// The share of a limit from which it is reported, from 0 to 1. Default: 0.8.
     pub warn_at: f64,
     /// How many snapshots a data directory may have. Default: 50.
     pub max_snapshots: usize,
-    /// How many nodes are read in a second, in each ensemble. Default: 50,000.
-    pub nodes_per_second: u32,
+    /// How many nodes are read in a second, in each ensemble. Default: no limit.
+    pub nodes_per_second: Option<u32>,
     /// How many findings of one check are kept for a cell. Default: 20.
     pub max_findings: usize,
     /// Whether the trees of all members are compared even without a sign that they differ. Default: no.
@@ -155,9 +163,10 @@ impl Default for CheckOptions {
             probe_timeout: Duration::from_secs(2),
             read_timeout: zkcells::DEFAULT_TIMEOUT,
             admin_ports: Vec::new(),
+            admin_ca: None,
             warn_at: 0.8,
             max_snapshots: 50,
-            nodes_per_second: 50_000,
+            nodes_per_second: None,
             max_findings: 20,
             compares_trees: false,
             skipped: Vec::new(),
@@ -168,6 +177,13 @@ impl Default for CheckOptions {
 impl CheckOptions {
     pub(crate) fn wants(&self, check: Check) -> bool {
         !self.skipped.contains(&check)
+    }
+
+    /// Returns these options with all checks skipped, except for `checks`.
+    pub(crate) fn limited_to(&self, checks: &[Check]) -> CheckOptions {
+        let mut options = self.clone();
+        options.skipped.extend(Check::ALL.iter().filter(|check| !checks.contains(check)));
+        options
     }
 
     pub(crate) fn is_near(&self, used: u64, limit: u64) -> bool {

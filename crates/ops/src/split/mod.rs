@@ -308,15 +308,10 @@ fn check_neighbours(
 
 /// Returns the address of each session that is connected to one of `servers`; `None` unless they allow `cons`.
 async fn clients_of(servers: &[Prober]) -> Option<BTreeMap<i64, String>> {
-    let lists: Vec<String> =
-        join_all(servers.iter().map(Prober::cons)).await.into_iter().flatten().collect();
-    let client = |line: &str| {
-        let address = line.trim().strip_prefix('/')?.rsplit_once('[')?.0;
-        let session = line.split_once("sid=0x")?.1.split([',', ')']).next()?;
-        Some((u64::from_str_radix(session, 16).ok()?.cast_signed(), printable(address)))
-    };
+    let lists: Vec<_> =
+        join_all(servers.iter().map(Prober::connections)).await.into_iter().flatten().collect();
     (!lists.is_empty())
-        .then(|| lists.iter().flat_map(|list| list.lines()).filter_map(client).collect())
+        .then(|| lists.into_iter().flatten().map(|it| (it.session, it.client)).collect())
 }
 
 /// Returns the one line about `bypassers`, of which there is at least one.

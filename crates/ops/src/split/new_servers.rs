@@ -407,7 +407,7 @@ impl NewServer {
                     WordReply::Text(_) => {
                         Some("it runs, but does not serve yet; its log says whether it is still starting, or has no quorum".into())
                     }
-                    WordReply::Refused(reason) => Some(format!("{reason}; check its log")),
+                    WordReply::Refused(reason) | WordReply::Unreachable(reason) => Some(format!("{reason}; check its log")),
                     _ => why,
                 };
             }

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::{CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_ops::{
-    Check, CheckOptions, Finding, Report, Severity, Survey, Target, check_files, doctor,
+    Check, CheckOptions, Finding, Report, SavedFiles, ServerConfig, Severity, Survey, Target,
+    Verdict, check_files, doctor,
 };
 use zkcells_server::Gateway;
 
@@ -15,10 +16,10 @@ use crate::exit::{FAILED, PARTIAL, Stop};
 use crate::input::args::PathArgs;
 use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
 use crate::input::target;
-use crate::term::describe::{counted, printable};
-use crate::term::health::{item, print_findings, print_verdict, title};
+use crate::term::describe::counted;
+use crate::term::health::{item, print_findings, print_unchecked, print_verdict, title};
 use crate::term::names::{cell_depth, display_name};
-use crate::term::output::{Output, print_message, with_causes};
+use crate::term::output::{print_message, with_causes};
 use crate::term::progress::Progress;
 
 /// The arguments of `zk doctor`.
@@ -31,13 +32,13 @@ are printed. etc/docs/operating.md describes each check.
 
 Exit codes:
   0  no finding, or only notices
-  3  warnings; with --strict, also anything unchecked
+  3  warnings, or the verdict unknown; with --strict, also anything unchecked
   1  failures
 
 Examples:
   zk doctor                                  all cells
   zk doctor nyc --admin-port 8080
-  zk doctor --offline /var/lib/zookeeper     a data directory
+  zk doctor --offline zoo.cfg                the files of this server
   zk doctor /zk/nyc/kafka --only orphan      nodes that Kafka has left behind
   zk doctor --gateway                        before a gateway starts on this machine")]
 pub(crate) struct DoctorArgs {
@@ -65,9 +66,9 @@ pub(crate) struct DoctorArgs {
     /// Report a data directory with more snapshots than this
     #[arg(long, value_name = "N", default_value_t = 50)]
     max_snapshots: usize,
-    /// Read at most this many nodes a second from each ensemble
-    #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(100..))]
-    rate: u32,
+    /// Read at most this many nodes a second from each ensemble [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(100..))]
+    rate: Option<u32>,
     /// Print at most this many findings of each check for a cell
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -79,6 +80,9 @@ pub(crate) struct DoctorArgs {
     /// The name that `--offline` has.
     #[arg(skip)]
     pub(crate) offline_name: Option<PathBuf>,
+    /// The `zoo.cfg` of those files.
+    #[arg(skip)]
+    pub(crate) server_config: Option<ServerConfig>,
     /// Why those files give no tree.
     #[arg(skip)]
     pub(crate) damage: Option<Error>,
@@ -110,23 +114,20 @@ impl DoctorArgs {
 pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), Stop> {
     let options = args.options(context);
     let places = places(context, if args.damage.is_some() { &[] } else { &args.places }).await?;
-    let mut results = match (&context.offline, &args.offline_name) {
-        (Some(tree), Some(name)) => {
+    let mut results = match &args.offline_name {
+        Some(name) => {
+            let damage = args.damage.as_ref().map(with_causes).unwrap_or_default();
+            let files = SavedFiles {
+                name,
+                log_dir: context.offline_options.log_dir.as_deref(),
+                config: args.server_config.as_ref(),
+                tree: context.offline.as_ref().ok_or(&damage),
+            };
             let roots = places.into_values().flatten().next().unwrap_or(vec![ZkPath::root()]);
-            let log_dir = context.offline_options.log_dir.as_deref();
             let limit = context.cells.cell(&CellName::local())?.max_request.unwrap_or(MAX_REQUEST);
-            vec![(check_files(tree, name, log_dir, &roots, limit, &options).await, None)]
+            vec![(check_files(files, &roots, limit, &options).await, None)]
         }
-        (None, Some(name)) => {
-            let mut report = Report::new(name.to_string_lossy());
-            report.summary = "the tree cannot be read, so nothing else was checked".into();
-            let evidence = args.damage.as_ref().map(with_causes).unwrap_or_default();
-            let finding =
-                Finding::new(Check::DamagedFile, evidence).with_severity(Severity::Failure);
-            report.add(finding, &CheckOptions::default());
-            vec![(report, None)]
-        }
-        _ => check_cells(context, places, &options).await?,
+        None => check_cells(context, places, &options).await?,
     };
     if args.gateway || args.only.contains(&Check::Gateway) {
         check_gateway(&context.cells, &mut results, &options).await;
@@ -136,7 +137,10 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
     }
 
     let reports: Vec<&Report> = results.iter().map(|(report, _)| report).collect();
-    let has_gaps = args.strict && reports.iter().any(|report| !report.unchecked.is_empty());
+    let is_unknown =
+        results.iter().any(|(it, survey)| survey.is_some() && it.verdict == Verdict::Unknown);
+    let has_gaps =
+        is_unknown || (args.strict && reports.iter().any(|it| !it.unchecked().is_empty()));
     match reports.iter().filter_map(|report| report.worst()).max() {
         Some(Severity::Failure) => context.exit_with(FAILED),
         _ if context.exit_code() == FAILED => {}
@@ -147,8 +151,7 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
     let out = &mut context.out;
     for (report, survey) in &results {
         out.item(|| {
-            let item =
-                item(report).with("omitted", &report.omitted).with("unchecked", &report.unchecked);
+            let item = item(report).with("omitted", &report.omitted);
             item.with("survey", survey.as_ref().filter(|_| args.survey))
         })?;
         if out.is_null_terminated() {
@@ -271,33 +274,4 @@ async fn check_gateway(
             report.add(finding.with_severity(Severity::Notice), options);
         }
     }
-}
-
-/// Prints what was not checked. Cells with the same gap share a line.
-fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(), Stop> {
-    const MAX_NAMED: usize = 5;
-    let mut gaps = BTreeMap::<(Vec<Check>, &str), Vec<String>>::new();
-    for report in reports {
-        let mut by_reason = BTreeMap::<&str, Vec<Check>>::new();
-        for gap in &report.unchecked {
-            by_reason.entry(&gap.reason).or_default().push(gap.check);
-        }
-        for (reason, checks) in by_reason {
-            gaps.entry((checks, reason)).or_default().push(title(report));
-        }
-    }
-    for ((checks, reason), cells) in gaps {
-        let checks = match checks.len() {
-            count if count > 12 => counted(count, "check"),
-            _ => checks.iter().map(|check| check.name()).collect::<Vec<_>>().join(", "),
-        };
-        let place = match cells.len() {
-            _ if reports.len() == 1 => String::new(),
-            count if count > MAX_NAMED => format!(" in {count} cells"),
-            _ => format!(" in {}", cells.join(", ")),
-        };
-        let line = format!("unchecked{place}: {checks}: {}", printable(reason));
-        if out.is_null_terminated() { print_message(line) } else { out.line(line)? }
-    }
-    Ok(())
 }

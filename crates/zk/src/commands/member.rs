@@ -8,15 +8,17 @@ use tokio::process::{Child, Command};
 use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{
-    Change, ChangePlan, Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart,
-    Target, can_stop, release, wait_for,
+    Change, ChangePlan, ChangeRequest, Check, GateOptions, MemberError, MemberStatus, Permit,
+    RollingRestart, Target, Unchecked, can_stop, release, wait_for,
 };
+use zkcells_wire::membership::Member;
 
 use crate::context::Context;
 use crate::exit::{FAILED, NOT_ACQUIRED, Stop};
 use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
 use crate::sys::command::resolve;
 use crate::term::describe::counted;
+use crate::term::health::by_reason;
 use crate::term::names::shell_quoted;
 use crate::term::output::print_message;
 use crate::term::prompt;
@@ -31,7 +33,10 @@ pub(crate) enum MemberCommand {
     #[command(after_help = "\
 Exits with 0 only if all other voters are caught up and voting, and no member is reserved.
 The reservation then makes every further request fail, until \"zk member wait\" or
-\"zk member release\" ends it. Exits with 5 if the answer is no. --timeout keeps trying.
+\"zk member release\" ends it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
+
+Unless the members show digests, their trees are compared. What could not be checked is
+printed; before the leader stops, that always includes next-election and disk-full.
 
 Example:
   zk member can-stop --cell nyc 2 &&
@@ -71,7 +76,7 @@ Example:
 COMMAND must stop and start one member. In its arguments, {id}, {host} and {address} stand for
 that member; they are also in $ZK_MEMBER_ID, $ZK_MEMBER_HOST and $ZK_MEMBER_ADDRESS.
 
-Each member passes the gates of \"can-stop\" and \"wait\". The restart stops at the first doubt,
+Each member passes the gates of \"can-stop\" and \"wait\". The restart stops at the first problem,
 with the exit code 5, or with 1 if COMMAND fails. --timeout, by default 5m, limits COMMAND
 and the wait after it.
 
@@ -87,10 +92,10 @@ Example:
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
-    /// Add a running server to the ensemble
+    /// Add a running server to the ensemble, or give an observer a vote
     #[command(after_help = CHANGE_HELP)]
     Add {
-        /// The new server line, such as '4=zk4:2888:3888;2181'
+        /// The new server line, such as '4=zk4:2888:3888;2181'; or the observer: its id, its address, or its host
         #[arg(value_name = "SERVER")]
         new: String,
         #[command(flatten)]
@@ -101,6 +106,9 @@ Example:
     Remove {
         /// The member: its id, its address, or its host
         member: String,
+        /// Take only its vote, and keep it as an observer
+        #[arg(long)]
+        keep_as_observer: bool,
         #[command(flatten)]
         plan: PlanArgs,
     },
@@ -122,10 +130,12 @@ This needs reconfigEnabled=true on the servers, and --auth with the super user o
 identity that may write /zookeeper/config. A new server must already run, with the current
 members and itself in its zoo.cfg.
 
-The plan is applied only if the members have not changed since, and every voter of the new
-configuration is caught up and voting. Otherwise the exit code is 5, or 1.
+A step is applied only if the members have not changed since the plan, if their trees are equal,
+and if a majority of the voters before and after it is caught up and voting. Otherwise the exit
+code is 5, or 1.
 
-Example:
+Examples:
+  zk member add --cell nyc --auth digest:super.txt 4      give the observer 4 a vote
   zk member replace --cell nyc --auth digest:super.txt 1 '4=zk4:2888:3888;2181'";
 
 /// The ensemble that a subcommand is about.
@@ -147,7 +157,7 @@ pub(crate) struct GateArgs {
     /// Accept a result that cannot survive one more failure, as long as a majority remains
     #[arg(long)]
     allow_degraded: bool,
-    /// Refuse if the leader's disk or a restart cannot be checked, which needs mntr or --admin-port
+    /// Refuse if anything cannot be checked, unless --skip names that check
     #[arg(long)]
     strict: bool,
     /// A name that only this run uses. With it, a repeated can-stop is not refused by its own reservation
@@ -156,7 +166,7 @@ pub(crate) struct GateArgs {
     /// Without mntr, how long each follower must stay connected: (syncLimit + 1) × tickTime, unless conf shows them
     #[arg(long, value_name = "DURATION", default_value = "12s", value_parser = humantime::parse_duration)]
     sync_limit: Duration,
-    /// Go on despite the findings of these checks of zk doctor, such as trees-differ
+    /// Leave out these checks of zk doctor, such as next-election; their findings are ignored, too
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     skip: Vec<Check>,
     #[command(flatten)]
@@ -205,6 +215,7 @@ impl GateArgs {
         options.is_strict = self.strict;
         options.sync_limit = self.sync_limit;
         options.holder = self.holder.clone();
+        options.on_message = |text| print_message(text);
         Ok((self.ensemble.target(context).await?, options))
     }
 }
@@ -261,13 +272,13 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
         MemberCommand::CanStop { member, gate } => {
             let (target, options) = gate.open(context.named("member can-stop")).await?;
             let permit = can_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
-            permit.notes.iter().for_each(print_message);
+            print_new_notes(&permit, &mut Vec::new());
             Ok(print_step(context, "reserved", &permit, "may stop, and is reserved")?)
         }
         MemberCommand::Wait { member, gate } => {
             let (target, options) = gate.open(context.named("member wait")).await?;
             let permit = wait_for(&target, &member, wait.unwrap_or(DEFAULT_WAIT), &options).await?;
-            permit.notes.iter().for_each(print_message);
+            print_new_notes(&permit, &mut Vec::new());
             Ok(print_step(context, "rejoined", &permit, "is caught up")?)
         }
         MemberCommand::Release { member, ensemble } => {
@@ -295,13 +306,19 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
             .await
         }
         MemberCommand::Add { new, plan } => {
-            change(context.named("member add"), Some(&new), None, &plan).await
+            change(context.named("member add"), ChangeRequest::Add(&new), &plan).await
         }
-        MemberCommand::Remove { member, plan } => {
-            change(context.named("member remove"), None, Some(&member), &plan).await
+        MemberCommand::Remove { member, keep_as_observer, plan } => {
+            let request = if keep_as_observer {
+                ChangeRequest::Demote(&member)
+            } else {
+                ChangeRequest::Remove(&member)
+            };
+            change(context.named("member remove"), request, &plan).await
         }
         MemberCommand::Replace { member, new, plan } => {
-            change(context.named("member replace"), Some(&new), Some(&member), &plan).await
+            let request = ChangeRequest::Replace { old: &member, new: &new };
+            change(context.named("member replace"), request, &plan).await
         }
     }
 }
@@ -311,7 +328,8 @@ fn print_step(context: &mut Context, event: &str, permit: &Permit, text: &str) -
         Item::default()
             .with("event", event)
             .with("member", &permit.member)
-            .with("unchecked", &permit.notes)
+            .with("unchecked", &permit.unchecked)
+            .with("notes", &permit.notes)
     })?;
     context.out.line(format!("{} {text}", permit.member))?;
     context.out.flush()
@@ -390,12 +408,18 @@ impl Drop for RestartProgress {
 }
 
 fn print_new_notes(permit: &Permit, noted: &mut Vec<String>) {
-    for note in &permit.notes {
-        if !noted.contains(note) {
-            print_message(note);
-            noted.push(note.clone());
+    for note in unchecked_lines(&permit.unchecked).into_iter().chain(permit.notes.clone()) {
+        if !noted.contains(&note) {
+            print_message(&note);
+            noted.push(note);
         }
     }
+}
+
+/// Returns one line for each reason in `unchecked`.
+fn unchecked_lines(unchecked: &[Unchecked]) -> Vec<String> {
+    let groups = by_reason(unchecked).into_iter();
+    groups.map(|(checks, reason)| format!("unchecked: {checks}: {reason}")).collect()
 }
 
 /// Returns the placeholder, the variable and the value of each thing that a command learns about `member`.
@@ -443,12 +467,11 @@ async fn finish(mut child: Child, wait: Duration) -> Result<(), String> {
 
 async fn change(
     context: &mut Context,
-    joining: Option<&str>,
-    leaving: Option<&str>,
+    request: ChangeRequest<'_>,
     args: &PlanArgs,
 ) -> Result<(), Halt> {
     let (target, options) = args.gate.open(context).await?;
-    let mut plan = ChangePlan::new(&target, joining, leaving, &options).await?;
+    let mut plan = ChangePlan::new(&target, request, &options).await?;
     let version = format!("{:x}", plan.membership().version);
     let steps: Vec<_> = plan.steps().iter().map(Change::to_string).collect();
     context.out.item(|| {
@@ -457,19 +480,22 @@ async fn change(
             .with("version", &version)
             .with("steps", &steps)
             .with("notes", plan.notes())
+            .with("unchecked", plan.unchecked())
     })?;
     for line in steps.iter().chain(plan.notes()) {
         context.out.line(format!("plan: {line}"))?;
     }
+    context.out.flush()?;
+    unchecked_lines(plan.unchecked()).iter().for_each(print_message);
     if !args.confirm(context).await? {
         return Ok(());
     }
-    let planned_notes = plan.notes().len();
+    let mut printed = plan.unchecked().len();
     let mut removed = None;
     loop {
         let step = plan.apply_next().await.inspect_err(|_| {
             if let [Change::Remove(member)] = plan.steps()
-                && joining.is_some()
+                && matches!(request, ChangeRequest::Replace { .. })
             {
                 print_message(format!(
                     "the new server was added; finish with \"zk member remove {}\"",
@@ -484,19 +510,26 @@ async fn change(
                 .with("event", "applied")
                 .with("step", step.to_string())
                 .with("version", &version)
+                .with("unchecked", plan.unchecked())
         })?;
+        let new = plan.unchecked().get(printed..).unwrap_or_default();
+        unchecked_lines(new).iter().for_each(print_message);
+        printed = plan.unchecked().len();
         context.out.line(format!("done: {step}"))?;
         context.out.flush()?;
         if let Change::Remove(member) = step {
             removed = Some(member.id);
         }
     }
-    plan.notes().iter().skip(planned_notes).for_each(print_message);
     if let Some(id) = removed {
         print_message(format!("stop server {id} now: a removed member keeps serving clients"));
     }
-    let addresses: Vec<_> =
-        plan.membership().members.iter().filter_map(|it| it.client_address()).collect();
+    let membership = plan.membership();
+    let address = |it: &Member| {
+        let stated = it.client_address().filter(|_| !membership.has_private_port(it));
+        stated.unwrap_or_else(|| it.host.clone())
+    };
+    let addresses: Vec<_> = membership.members.iter().map(address).collect();
     print_message(format!(
         "the members are now {}; update connect strings, and the server lines that your deployment writes, because a restart of all members with old files undoes this change",
         addresses.join(",")

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use zkcells_ops::{MemberStatus, Report, Verdict, status};
+use zkcells::{Error, ErrorKind};
+use zkcells_data::inspect::item::Item;
+use zkcells_ops::{CheckOptions, MemberStatus, Report, Target, Verdict, check_readiness, status};
 
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
 use crate::input::ensembles::{ProbeArgs, cells_named, targets_of};
-use crate::term::health::{item, print_findings, print_verdict};
-use crate::term::output::{Output, table_with_header};
+use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
+use crate::term::output::{Output, print_message, table};
 
 const HEADER: [&str; 9] =
     ["  ID", "ADDRESS", "ROLE", "STATE", "VERSION", "LAG", "CONNECTIONS", "WATCHES", "LATENCY"];
@@ -21,19 +23,24 @@ client connections, watches, average latency. Watches need mntr or --admin-port.
 
 Verdicts, and their exit codes:
   healthy   0  each member has committed a transaction, and none has shown a fault
-  unknown   3  no fault has shown, but some members could not be asked
+  unknown   3  some members are unreachable from here, or do not let zk in
   degraded  3  the cell works, but a member has a fault
   failing   1  the cell works, but not correctly: for example, its servers have different trees
   down      1  no server commits a transaction
 
 Members are found through /zookeeper/config. Each gets one session and one transaction, which
 changes no node. Without mntr or --admin-port, a stalled disk and different trees can go
-unnoticed; zk doctor lists what could not be checked.
+unnoticed; the last lines list what could not be checked.
+
+With --member-of, only the one server at the address is checked. The exit code is 0 if it
+commits a transaction, is in its own configuration, and lists most of the expected members
+there. Otherwise it is 1. Prefer hosts to ids, which other ensembles may have, too.
 
 Examples:
   zk status --problems        the cells that are not healthy
   zk status nyc 'eu-*'
-  zk --server zk1:2181 status")]
+  zk --server zk1:2181 status
+  zk --server localhost status --member-of zk-0,zk-1,zk-2     a readiness probe")]
 pub(crate) struct StatusArgs {
     /// The cells, or patterns for their names [default: all]
     #[arg(value_name = "CELL")]
@@ -41,6 +48,9 @@ pub(crate) struct StatusArgs {
     /// Leave out the healthy cells
     #[arg(long)]
     problems: bool,
+    /// Check only that this server is a synced member of the ensemble with these hosts or ids
+    #[arg(long, value_name = "MEMBER", value_delimiter = ',', conflicts_with = "problems")]
+    member_of: Vec<String>,
     #[command(flatten)]
     probe: ProbeArgs,
 }
@@ -50,21 +60,54 @@ pub(super) async fn run(context: &mut Context, args: StatusArgs) -> Result<(), S
     for cell in cells_named(context, &args.cells)? {
         targets.extend(targets_of(context, &cell)?);
     }
-    let reports = status(&targets, &args.probe.options(context)).await;
+    let options = args.probe.options(context);
+    if !args.member_of.is_empty() {
+        return probe_member(context, &targets, &args.member_of, &options).await;
+    }
+    let reports = status(&targets, &options).await;
     context.exit_with(match reports.iter().map(|report| report.verdict).max() {
         Some(Verdict::Healthy) => 0,
         Some(Verdict::Unknown | Verdict::Degraded) | None => PARTIAL,
         Some(Verdict::Failing | Verdict::Down) => FAILED,
     });
-    for report in reports.iter().filter(|it| !args.problems || it.verdict != Verdict::Healthy) {
+    let shown: Vec<_> =
+        reports.iter().filter(|it| !args.problems || it.verdict != Verdict::Healthy).collect();
+    for report in &shown {
         context.out.item(|| item(report))?;
         context.out.block()?;
         print_verdict(&mut context.out, report)?;
-        let rows: Vec<_> = report.members.iter().map(row).collect();
-        table_with_header(&mut context.out, &HEADER, &rows)?;
+        // Logs of automation need the header, too. Scripts read JSON.
+        let header = (!report.members.is_empty()).then(|| HEADER.map(String::from).to_vec());
+        let rows: Vec<_> = header.into_iter().chain(report.members.iter().map(row)).collect();
+        table(&mut context.out, &rows)?;
         print_findings(&mut context.out, report)?;
     }
+    print_unchecked(&mut context.out, &shown)?;
     print_totals(&mut context.out, &reports)
+}
+
+async fn probe_member(
+    context: &mut Context,
+    targets: &[Target],
+    expected: &[String],
+    options: &CheckOptions,
+) -> Result<(), Stop> {
+    let [target] = targets else {
+        let why = "--member-of checks one server; name it with --server";
+        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+    };
+    match check_readiness(target, expected, options).await {
+        Ok(member) => {
+            context.out.item(|| Item::default().with("ready", true).with("member", &member))?;
+            let role = member.role.map(|role| format!(": {role}")).unwrap_or_default();
+            context.out.line(format!("{member} is ready{role}"))
+        }
+        Err(why) => {
+            context.exit_with(FAILED);
+            print_message(format!("not ready: {why}"));
+            context.out.item(|| Item::default().with("ready", false).with("reason", &why))
+        }
+    }
 }
 
 fn print_totals(out: &mut Output, reports: &[Report]) -> Result<(), Stop> {

@@ -1,5 +1,6 @@
 //! The options with which `zk status`, `doctor` and `member` choose ensembles and ask their servers.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -20,6 +21,9 @@ pub(crate) struct ProbeArgs {
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
     #[arg(env = "ZK_ADMIN_PORT", hide_env_values = true)]
     admin_port: Vec<u16>,
+    /// The CA of admin servers with HTTPS [default: that of the cell, or of this system]
+    #[arg(long, value_name = "FILE")]
+    admin_ca: Option<PathBuf>,
 }
 
 impl ProbeArgs {
@@ -28,6 +32,7 @@ impl ProbeArgs {
         options.probe_timeout = self.probe_timeout;
         options.read_timeout = context.timeout.max(self.probe_timeout);
         options.admin_ports = self.admin_port.clone();
+        options.admin_ca = self.admin_ca.clone();
         options
     }
 }

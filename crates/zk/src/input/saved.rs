@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use jiff::tz::TimeZone;
 use zkcells::Error;
 use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
+use zkcells_ops::ServerConfig;
 
 use crate::term::output::print_error_as_typed;
 
@@ -12,7 +13,7 @@ use crate::term::output::print_error_as_typed;
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Data directories")]
 pub(crate) struct OfflineArgs {
-    /// Read a server's data directory, a snapshot or a backup, in place of --server
+    /// Read a server's data directory or zoo.cfg, a snapshot or a backup, in place of --server
     #[arg(long, global = true, value_name = "DIR|FILE", conflicts_with_all = ["server", "config"])]
     pub(crate) offline: Option<PathBuf>,
 
@@ -28,6 +29,22 @@ pub(crate) struct OfflineArgs {
 impl OfflineArgs {
     pub(crate) fn options(&self) -> OfflineOptions {
         OfflineOptions { at: self.at, log_dir: self.log_dir.clone() }
+    }
+
+    /// Takes the directories from the `zoo.cfg` that `--offline` names, or that belongs to its directory.
+    pub(crate) fn follow_server_config(&mut self) -> Result<Option<ServerConfig>, Error> {
+        let Some(name) = &self.offline else { return Ok(None) };
+        let config = if name.is_dir() {
+            ServerConfig::of_directory(name)
+        } else if name.extension().is_some_and(|it| it == "cfg" || it == "properties") {
+            let config = ServerConfig::read(name)?;
+            self.offline = Some(config.data_dir.clone());
+            Some(config)
+        } else {
+            None
+        };
+        self.log_dir = self.log_dir.take().or(config.as_ref().and_then(|it| it.log_dir.clone()));
+        Ok(config)
     }
 }
 

@@ -1,11 +1,13 @@
 //! Prints the reports of `zk status` and `zk doctor`.
 
-use zkcells_data::inspect::item::Item;
-use zkcells_ops::{Finding, Report, Severity, Verdict};
+use std::collections::BTreeMap;
 
-use super::describe::printable;
+use zkcells_data::inspect::item::Item;
+use zkcells_ops::{Finding, Report, Severity, Unchecked, Verdict};
+
+use super::describe::{counted, printable};
 use super::names::display_name;
-use super::output::{Colour, Output};
+use super::output::{Colour, Output, print_message};
 use crate::exit::Stop;
 
 /// Returns the name of the cell, with the number of the ensemble if the cell is replicated.
@@ -61,7 +63,7 @@ pub(crate) fn print_findings(out: &mut Output, report: &Report) -> Result<(), St
     Ok(())
 }
 
-/// Returns the JSON object of a report, without the lists that only `zk doctor` has.
+/// Returns the JSON object of a report, without the fields that only `zk doctor` has.
 pub(crate) fn item(report: &Report) -> Item {
     Item::default()
         .with("cell", &report.cell)
@@ -72,4 +74,43 @@ pub(crate) fn item(report: &Report) -> Item {
         .with("spare_voters", report.spare_voters)
         .with("members", &report.members)
         .with("findings", &report.findings)
+        .with("unchecked", report.unchecked())
+}
+
+/// Returns each reason in `unchecked`, after the checks that it has prevented.
+pub(crate) fn by_reason(unchecked: &[Unchecked]) -> Vec<(String, String)> {
+    const MAX_NAMED: usize = 12;
+    let mut groups: Vec<(Vec<&str>, &str)> = Vec::new();
+    for Unchecked { check, reason, .. } in unchecked {
+        match groups.iter_mut().find(|(_, known)| known == reason) {
+            Some((checks, _)) => checks.push(check.name()),
+            None => groups.push((vec![check.name()], reason)),
+        }
+    }
+    let named = |checks: Vec<&str>| match checks.len() {
+        count if count > MAX_NAMED => counted(count, "check"),
+        _ => checks.join(", "),
+    };
+    groups.into_iter().map(|(checks, reason)| (named(checks), printable(reason))).collect()
+}
+
+/// Prints what was not checked. Cells with the same gap share a line.
+pub(crate) fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(), Stop> {
+    const MAX_NAMED: usize = 5;
+    let mut gaps = BTreeMap::<(String, String), Vec<String>>::new();
+    for report in reports {
+        for gap in by_reason(&report.unchecked()) {
+            gaps.entry(gap).or_default().push(title(report));
+        }
+    }
+    for ((checks, reason), cells) in gaps {
+        let place = match cells.len() {
+            _ if reports.len() == 1 => String::new(),
+            count if count > MAX_NAMED => format!(" in {count} cells"),
+            _ => format!(" in {}", cells.join(", ")),
+        };
+        let line = format!("unchecked{place}: {checks}: {reason}");
+        if out.is_null_terminated() { print_message(line) } else { out.line(line)? }
+    }
+    Ok(())
 }

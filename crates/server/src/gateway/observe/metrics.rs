@@ -165,6 +165,10 @@ impl Page {
         });
         by_member("zkcells_member_leader", |it| Some((it.role == Some(Role::Leader)).into()));
         by_member("zkcells_member_lag_transactions", |it| it.lag?.transactions);
+        by_member("zkcells_member_certificate_expiry_seconds", |it| it.certificate_expiry);
+        self.by_ensemble("zkcells_client_certificate_expiry_seconds", reports, &|it| {
+            Vec::from_iter(it.client_certificate_expiry.map(|expiry| (String::new(), expiry)))
+        });
     }
 
     /// Writes the latencies and the errors of `replies`.

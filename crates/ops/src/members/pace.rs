@@ -10,9 +10,9 @@ use crate::model::CheckOptions;
 const STEP: u32 = 100;
 
 /// Gets the number of nodes that were read since its last call.
-pub(super) type OnProgress<'a> = &'a (dyn Fn(usize) + Sync);
+pub(crate) type OnProgress<'a> = &'a (dyn Fn(usize) + Sync);
 
-pub(super) struct Pace<'a> {
+pub(crate) struct Pace<'a> {
     step_time: Duration,
     next_step: Instant,
     nodes: u32,
@@ -20,13 +20,14 @@ pub(super) struct Pace<'a> {
 }
 
 impl<'a> Pace<'a> {
-    pub(super) fn new(options: &CheckOptions, on_progress: OnProgress<'a>) -> Self {
-        let step_time = Duration::from_secs(STEP.into()) / options.nodes_per_second.max(1);
+    pub(crate) fn new(options: &CheckOptions, on_progress: OnProgress<'a>) -> Self {
+        let time_of = |rate: u32| Duration::from_secs(STEP.into()) / rate.max(1);
+        let step_time = options.nodes_per_second.map_or(Duration::ZERO, time_of);
         Pace { step_time, next_step: Instant::now(), nodes: 0, on_progress }
     }
 
     /// Counts a node, and waits if it came too early.
-    pub(super) async fn count(&mut self) {
+    pub(crate) async fn count(&mut self) {
         self.nodes += 1;
         if self.nodes < STEP {
             return;

@@ -1,4 +1,4 @@
-//! Finds the first node in which two members differ, while clients write.
+//! Compares the trees of the members, node by node, while clients write.
 //!
 //! Two scans of a busy tree always differ. A difference counts only if one member shows the same node before and
 //! after the other member has caught up, and has shown another.
@@ -10,7 +10,11 @@ use zkcells::unstable::if_exists;
 use zkcells::unstable::tree::pairs;
 use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 
+use super::observed::TreeComparison;
 use super::pace::Pace;
+use super::roster::Roster;
+use super::survey::Surveyed;
+use crate::model::{CheckOptions, MemberStatus, Role, Target};
 
 /// How often a difference must show. A node that was created and deleted meanwhile looks unchanged.
 const CONFIRMATIONS: usize = 5;
@@ -24,7 +28,7 @@ fn content(data: Bytes, stat: &Stat) -> Content {
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     Equal,
     /// All readable nodes are equal, but this subtree could not be read.
     Partial(String),
@@ -32,7 +36,69 @@ pub(super) enum Comparison {
     Differs(ZkPath, &'static str),
 }
 
-pub(super) async fn compare(
+impl Surveyed {
+    /// Groups the members that commit by their trees.
+    pub(crate) async fn compare_trees(
+        &self,
+        target: &Target,
+        options: &CheckOptions,
+        pace: &mut Pace<'_>,
+    ) -> TreeComparison {
+        let roster = Roster::of(&self.survey);
+        let committing = roster.rows.iter().filter(|row| row.commits());
+        let mut members: Vec<_> =
+            committing.filter_map(|row| Some((row.status.id?, row.seen?.0, &row.status))).collect();
+        // The first member of a group is read once for each other one, so that should not be the leader.
+        members.sort_by_key(|(.., status)| status.role == Some(Role::Leader));
+        let mut result = TreeComparison::default();
+        // The first member of each group.
+        let mut firsts: Vec<(usize, &MemberStatus)> = Vec::new();
+        'members: for (id, index, status) in members {
+            for ((first, first_status), group) in firsts.iter().zip(&mut result.groups) {
+                match self.compare_two([*first, index], target, options, pace).await {
+                    Ok(Comparison::Differs(path, how)) => {
+                        let difference =
+                            format!("the node {path} {how} on {status}, unlike on {first_status}");
+                        result.difference.get_or_insert(difference);
+                        continue;
+                    }
+                    Ok(Comparison::Equal) => group.push(id),
+                    Ok(Comparison::Partial(path)) => {
+                        group.push(id);
+                        result.gap =
+                            Some(format!("{path}: permission denied; add credentials with --auth"));
+                    }
+                    Err(err) => result.gap = Some(format!("{status} could not be compared: {err}")),
+                }
+                continue 'members;
+            }
+            firsts.push((index, status));
+            result.groups.push(vec![id]);
+        }
+        result
+    }
+
+    async fn compare_two(
+        &self,
+        [one, other]: [usize; 2],
+        target: &Target,
+        options: &CheckOptions,
+        pace: &mut Pace<'_>,
+    ) -> Result<Comparison, Error> {
+        let (one, _) = self.connect(one, target, options).await?;
+        let (other, _) = match self.connect(other, target, options).await {
+            Ok(connected) => connected,
+            // A session that cannot be closed expires.
+            Err(err) => return one.close().await.and(Err(err)),
+        };
+        let comparison = compare(&*one, &*other, pace).await;
+        // A session that cannot be closed expires.
+        let _ = tokio::join!(one.close(), other.close());
+        comparison
+    }
+}
+
+pub(crate) async fn compare(
     one: &dyn Conn,
     other: &dyn Conn,
     pace: &mut Pace<'_>,
@@ -83,7 +149,7 @@ async fn confirm(
     }
     Ok(match (expected, found) {
         (Some(_), None) => Some("is missing"),
-        (None, Some(_)) => Some("exists only"),
+        (None, Some(_)) => Some("exists"),
         (Some(one), Some(other)) if one.0 != other.0 => Some("has other data"),
         (one, other) => (one != other).then_some("has another version or owner"),
     })

@@ -1,0 +1,285 @@
+//! Reads a server's `zoo.cfg`, and finds what would keep it from starting on its data directory.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use zkcells::unstable::parse_properties;
+use zkcells::{Error, ErrorKind};
+use zkcells_data::offline::NumberedFile;
+
+use crate::model::text::listed;
+use crate::model::{Check, Finding};
+
+/// A larger file is not a configuration.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Where packages and images keep `zoo.cfg`. Relative paths start at the data directory.
+const USUAL_PLACES: [&str; 8] = [
+    "zoo.cfg",
+    "../zoo.cfg",
+    "../conf/zoo.cfg",
+    "/etc/zookeeper/conf/zoo.cfg",
+    "/conf/zoo.cfg",
+    "/opt/zookeeper/conf/zoo.cfg",
+    "/opt/bitnami/zookeeper/conf/zoo.cfg",
+    "/etc/kafka/zookeeper.properties",
+];
+
+/// The settings of a `zoo.cfg` that concern the server's files.
+///
+/// ```no_run
+/// let config = zkcells_ops::ServerConfig::read("/etc/zookeeper/conf/zoo.cfg".as_ref())?;
+/// println!("{}", config.data_dir.display());
+/// # Ok::<(), zkcells::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServerConfig {
+    /// Its `dataDir`.
+    pub data_dir: PathBuf,
+    /// Its `dataLogDir`.
+    pub log_dir: Option<PathBuf>,
+    /// The ids in its server lines, and in those of its `dynamicConfigFile`.
+    ids: Vec<u64>,
+    /// Whether it runs as a member of an ensemble, and so needs `myid` and the files with epochs.
+    is_member: bool,
+    /// Why its `dynamicConfigFile` cannot be read. That stops a server, but a copy of its files may lack that one.
+    dynamic_problem: Option<String>,
+}
+
+impl ServerConfig {
+    /// Reads `file`. As in ZooKeeper, relative directories start at the working directory.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if the file cannot be read, or has no `dataDir`.
+    pub fn read(file: &Path) -> Result<ServerConfig, Error> {
+        let failed = |why: String| {
+            Error::new("read", file.to_string_lossy(), ErrorKind::Config).with_detail(why)
+        };
+        let settings = parse_properties(&read_text(file).map_err(|err| failed(err.to_string()))?);
+        let path = |name: &str| settings.get(name).map(|value| PathBuf::from(value.trim()));
+        let data_dir = path("dataDir").ok_or_else(|| failed("it has no dataDir".into()))?;
+        let dynamic = path("dynamicConfigFile").map(|file| {
+            let text =
+                read_text(&file).map_err(|err| format!("{} cannot be read: {err}", file.display()));
+            text.map(|text| parse_properties(&text))
+        });
+        let dynamic_problem = dynamic.clone().and_then(Result::err);
+        let names = settings.keys().chain(dynamic.iter().flatten().flat_map(|it| it.keys()));
+        let ids: Vec<_> =
+            names.filter_map(|name| name.strip_prefix("server.")?.parse().ok()).collect();
+        let may_be_alone = settings.get("standaloneEnabled").is_none_or(|it| it.trim() != "false");
+        let is_member =
+            ids.len() > 1 || dynamic_problem.is_some() || (!may_be_alone && !ids.is_empty());
+        Ok(ServerConfig { data_dir, log_dir: path("dataLogDir"), ids, is_member, dynamic_problem })
+    }
+
+    /// Looks in `$ZOOCFGDIR` and in the usual places for the `zoo.cfg` whose `dataDir` is `directory`.
+    pub fn of_directory(directory: &Path) -> Option<ServerConfig> {
+        let directory = without_version(&directory.canonicalize().ok()?).to_owned();
+        let named = std::env::var_os("ZOOCFGDIR").map(|it| Path::new(&it).join("zoo.cfg"));
+        let files = named.into_iter().chain(USUAL_PLACES.map(|place| directory.join(place)));
+        let mut configs = files.filter_map(|file| ServerConfig::read(&file).ok());
+        configs.find(|it| it.data_dir.canonicalize().is_ok_and(|own| own == directory))
+    }
+}
+
+fn read_text(file: &Path) -> io::Result<String> {
+    // Opening a pipe would block.
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    File::open(file)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn without_version(directory: &Path) -> &Path {
+    directory.parent().filter(|_| directory.ends_with("version-2")).unwrap_or(directory)
+}
+
+/// The reasons for which a server would not start.
+struct Obstacles {
+    findings: Vec<Finding>,
+    /// Why there may be more.
+    gap: Option<String>,
+}
+
+/// Returns what would stop a server on `directory`, whose tree ends at `last_zxid`, and why there may be more.
+pub(super) fn check(
+    directory: &Path,
+    log_dir: &Path,
+    config: Option<&ServerConfig>,
+    last_zxid: Option<i64>,
+) -> (Vec<Finding>, Option<String>) {
+    let directory = without_version(directory);
+    let gap = config.and_then(|it| it.dynamic_problem.clone());
+    let mut obstacles = Obstacles { findings: Vec::new(), gap };
+    obstacles.check_places(directory, without_version(log_dir));
+    let has_epochs = directory.join("version-2/currentEpoch").exists();
+    if config.map_or(has_epochs, |config| config.is_member) {
+        obstacles.check_id(directory, config);
+        obstacles.check_epochs(&directory.join("version-2"), last_zxid);
+    }
+    (obstacles.findings, obstacles.gap)
+}
+
+impl Obstacles {
+    fn add(&mut self, evidence: String, advice: impl Into<String>) {
+        self.findings.push(Finding::new(Check::WillNotStart, evidence).with_advice(advice));
+    }
+
+    /// Returns the number in the first line of `file`; `None` if the file is missing or has none.
+    fn number_in(&mut self, file: &Path, advice: &str) -> Option<i64> {
+        let text = match read_text(file) {
+            Ok(text) => text,
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
+            Err(err) => {
+                self.gap = Some(format!("{} cannot be read: {err}", file.display()));
+                return None;
+            }
+        };
+        // ZooKeeper accepts no spaces either.
+        let number = text.lines().next().and_then(|line| line.parse().ok());
+        if number.is_none() {
+            self.add(format!("{} holds no number", file.display()), advice);
+        }
+        number
+    }
+
+    /// With a separate `dataLogDir`, ZooKeeper refuses files in the wrong directory.
+    fn check_places(&mut self, directory: &Path, log_dir: &Path) {
+        if directory.canonicalize().ok() == log_dir.canonicalize().ok() {
+            return;
+        }
+        for (wrong, kind, right) in [(directory, "log", log_dir), (log_dir, "snapshot", directory)]
+        {
+            if let Some(file) = NumberedFile::list(wrong, kind).unwrap_or_default().first() {
+                let advice = format!("move all {kind}.* files to version-2 in {}", right.display());
+                self.add(format!("{} is in the wrong directory", file.path.display()), advice);
+            }
+        }
+    }
+
+    fn check_id(&mut self, directory: &Path, config: Option<&ServerConfig>) {
+        let file = directory.join("myid");
+        let advice = "write the number of this server's line in zoo.cfg into that file";
+        let id = self.number_in(&file, advice).map(i64::cast_unsigned);
+        match (config, id) {
+            (None, _) if !file.exists() => {
+                self.gap = Some(
+                    "there is no myid, which a member needs; give zoo.cfg to --offline".into(),
+                );
+            }
+            (Some(_), _) if !file.exists() => {
+                self.add(format!("{} is missing", file.display()), advice)
+            }
+            (Some(ServerConfig { ids, .. }), Some(id)) if !ids.is_empty() && !ids.contains(&id) => {
+                let evidence = format!(
+                    "{} is {id}, but the server lines have {}",
+                    file.display(),
+                    listed(ids)
+                );
+                self.add(evidence, advice);
+            }
+            _ => {}
+        }
+    }
+
+    fn check_epochs(&mut self, store: &Path, last_zxid: Option<i64>) {
+        let [current_file, accepted_file] =
+            ["currentEpoch", "acceptedEpoch"].map(|name| store.join(name));
+        let rejoin = "if the other members have a quorum, move version-2 out of dataDir and dataLogDir, so that this server copies their tree";
+        let current = self.number_in(&current_file, rejoin);
+        let accepted = self.number_in(&accepted_file, rejoin);
+        let Some(logged) = last_zxid.map(|zxid| zxid >> 32) else {
+            self.gap =
+                Some("the last transaction is unknown, so the epochs were not compared".into());
+            return;
+        };
+        // A server writes a missing file anew, and completes a write that a crash has interrupted.
+        let is_interrupted = store.join("currentEpoch.tmp").exists();
+        let current =
+            current.filter(|current| !is_interrupted || *current >= logged).unwrap_or(logged);
+        let mut too_old = |file: &Path, epoch: i64, what: &str, needed: i64| {
+            let evidence = format!("{} is {epoch}, but {what} {needed}", file.display());
+            self.add(
+                evidence,
+                format!(
+                    "{rejoin}; otherwise back the directory up, and write {needed} into that file"
+                ),
+            );
+        };
+        let accepted = accepted.unwrap_or(logged);
+        if current < logged {
+            too_old(&current_file, current, "the last transaction is of epoch", logged);
+        } else if accepted < current {
+            too_old(&accepted_file, accepted, "the current epoch is", current);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Returns the evidence about a member in epoch 5, after `file` has got `text`, or was deleted for none.
+    fn evidence(file: &str, text: Option<&str>) -> String {
+        let home = tempfile::tempdir().unwrap();
+        let [data, logs] = ["data", "logs"].map(|name| home.path().join(name));
+        let config = format!(
+            "dataDir={}\ndataLogDir={}\nserver.1=a:1:2\nserver.2=b:1:2\n",
+            data.display(),
+            logs.display()
+        );
+        for directory in [&data, &logs] {
+            fs::create_dir_all(directory.join("version-2")).unwrap();
+        }
+        for (file, text) in [
+            ("../zoo.cfg", &*config),
+            ("myid", "1\n"),
+            ("version-2/currentEpoch", "5"),
+            ("version-2/acceptedEpoch", "5"),
+        ] {
+            fs::write(data.join(file), text).unwrap();
+        }
+        text.map_or_else(
+            || fs::remove_file(data.join(file)),
+            |text| fs::write(data.join(file), text),
+        )
+        .unwrap();
+        let config = ServerConfig::of_directory(&data.join("version-2")).unwrap();
+        let (findings, gap) =
+            check(&data, config.log_dir.as_ref().unwrap(), Some(&config), Some(5 << 32));
+        assert_eq!(gap, None);
+        findings.into_iter().map(|it| it.evidence).collect()
+    }
+
+    /// `tests/long members` starts real servers on such directories.
+    #[test]
+    fn each_file_that_stops_a_server_is_named() {
+        assert_eq!(evidence("version-2/currentEpoch", None), "");
+        for (file, text, expected) in [
+            (
+                "version-2/currentEpoch",
+                Some("0"),
+                "currentEpoch is 0, but the last transaction is of epoch 5",
+            ),
+            ("version-2/currentEpoch", Some(""), "currentEpoch holds no number"),
+            (
+                "version-2/acceptedEpoch",
+                Some("4"),
+                "acceptedEpoch is 4, but the current epoch is 5",
+            ),
+            ("version-2/log.1", Some(""), "log.1 is in the wrong directory"),
+            ("myid", None, "myid is missing"),
+            ("myid", Some("3"), "myid is 3, but the server lines have 1, 2"),
+        ] {
+            assert!(evidence(file, text).ends_with(expected), "{}", evidence(file, text));
+        }
+    }
+}

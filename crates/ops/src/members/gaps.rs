@@ -1,0 +1,139 @@
+//! Says why a check cannot be made for one server. Reports and gates ask the same question, for different servers.
+
+use super::observed::{Observed, PortState, Survey};
+use super::roster::Row;
+use super::words::FLUSHES;
+use crate::model::{Check, MemberState};
+
+/// The reason for all checks that a refused word prevents. They share it, so that they share one line.
+pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or give --admin-port";
+
+pub(crate) const BEHIND_BALANCER: &str =
+    "a load balancer sends four-letter words to any member; list the address of each";
+
+/// Why `Check::NextElection` is never made.
+pub(crate) const NO_VIEW_OF_PEERS: &str = "no client can see whether the voters reach each other, accept each other's \
+    quorum certificates, and catch up within initLimit";
+
+/// Why `Check::DiskFull` and its siblings are not made for running servers.
+pub(crate) const NEEDS_FILES: &str =
+    "servers do not show it; run zk doctor --offline zoo.cfg on each";
+
+/// The checks that need four-letter words from the server itself.
+const NEED_WORDS: [Check; 12] = [
+    Check::NotOneEnsemble,
+    Check::TwoLeaders,
+    Check::DiskStalled,
+    Check::MemberLagging,
+    Check::MixedVersions,
+    Check::FrequentElections,
+    Check::SettingsDiffer,
+    Check::CertificateExpires,
+    Check::BusyClient,
+    Check::ConnectionsNearLimit,
+    Check::LocalSessions,
+    Check::UnsafeSetting,
+];
+
+impl Survey {
+    /// Returns why `check` cannot be made for `row`. A server that is known to be out of order has its own finding.
+    pub(crate) fn gap(&self, check: Check, row: &Row<'_>) -> Option<String> {
+        if row.status.state == MemberState::Unchecked {
+            return Some(row.status.with_problem());
+        }
+        let (index, server) = row.seen.filter(|_| row.commits())?;
+        let is_alone = server.first().mode == Some("standalone");
+        let word = |is_known: bool| (!is_known).then(|| WORD_REFUSED.to_string());
+        let metric = |is_known: bool| match server.metrics {
+            Some(_) if !is_known => Some("the reply to mntr lacks a metric that this needs".into()),
+            _ => word(is_known),
+        };
+        match check {
+            Check::NotOneEnsemble if server.resumption.is_some() => None,
+            Check::CertificateExpires
+                if self.servers.iter().all(|it| it.certificate_expiry.is_none()) =>
+            {
+                None
+            }
+            _ if server.is_behind_balancer() && NEED_WORDS.contains(&check) => {
+                Some(BEHIND_BALANCER.into())
+            }
+            Check::NotOneEnsemble if self.reference() != Some(index) => {
+                Some("a session could not be resumed on another server".into())
+            }
+            Check::TreesDiffer
+            | Check::FrequentElections
+            | Check::SettingsDiffer
+            | Check::PeerPort
+                if is_alone =>
+            {
+                None
+            }
+            Check::TreesDiffer => self.tree_gap(row, server),
+            Check::DiskStalled => metric(server.growth(FLUSHES).is_some()),
+            Check::FrequentElections => metric(server.metric("looking_count").is_some()),
+            Check::SettingsDiffer => word(server.settings.is_some()),
+            Check::PeerPort if row.is_voter() => self.port_gap(row),
+            Check::ConnectionsNearLimit => {
+                word(server.connections.is_some() && server.settings.is_some())
+            }
+            Check::BusyClient => word(server.connections.is_some())
+                .or(metric(server.metric("watch_count").is_some())),
+            Check::UnsafeSetting if server.properties.is_none() => {
+                Some("only the admin server shows all settings; give --admin-port".into())
+            }
+            _ => None,
+        }
+    }
+
+    fn tree_gap(&self, row: &Row<'_>, server: &Observed) -> Option<String> {
+        if let Some(trees) = &self.trees {
+            let is_compared = trees.groups.iter().flatten().any(|id| row.status.id == Some(*id));
+            return trees
+                .gap
+                .clone()
+                .or((!is_compared).then(|| format!("{} was not compared", row.status)));
+        }
+        let others =
+            self.servers.iter().filter(|it| it.session().is_some() && !it.has_several_servers);
+        if others.count() < 2 {
+            return None;
+        }
+        if server.has_digests() == Some(false) {
+            return Some(format!(
+                "{} has digest.enabled=false; use zk doctor --compare",
+                row.status
+            ));
+        }
+        // A follower compares its digest with the leader's after each transaction, and counts the mismatches.
+        let has_alarm = server.growth("digest_mismatches_count").is_some();
+        let has_common_digest =
+            server.has_digests() == Some(true) && self.common_digests().is_some();
+        (!has_alarm && !has_common_digest).then(|| "use zk doctor --compare, or allow mntr".into())
+    }
+
+    /// Returns the latest zxid after which all servers that compute digests have one.
+    pub(crate) fn common_digests(&self) -> Option<i64> {
+        let lists = self.servers.iter().filter(|it| it.has_digests() == Some(true));
+        let lists: Vec<_> = lists.filter_map(|it| it.digests.as_ref()).collect();
+        let (first, others) = lists.split_first().filter(|(_, others)| !others.is_empty())?;
+        first.keys().rev().copied().find(|zxid| others.iter().all(|it| it.contains_key(zxid)))
+    }
+
+    fn port_gap(&self, row: &Row<'_>) -> Option<String> {
+        let why = match self.peer_ports.get(&row.status.id?).map(|ports| &ports.election) {
+            None => return Some("only zk doctor and the gates try these ports".into()),
+            Some(PortState::Open) => return None,
+            Some(PortState::Refused) if self.has_open_election_port() => return None,
+            Some(PortState::Refused) => "all election ports refuse this machine",
+            Some(PortState::Silent) => "it does not reply to this machine",
+            Some(PortState::Unreachable(why)) => why,
+        };
+        Some(format!("the election port of {} cannot be tried: {why}", row.status))
+    }
+
+    /// Whether this machine may connect to election ports at all, so that a refusal means something.
+    pub(crate) fn has_open_election_port(&self) -> bool {
+        self.peer_ports.values().any(|ports| ports.election == PortState::Open)
+    }
+}

@@ -1,0 +1,96 @@
+//! The readiness of one server. It contacts no other, so it does not fail because another member is down.
+
+use zkcells_wire::membership::{Member, Membership};
+
+use super::roster::Roster;
+use super::survey::survey_listed;
+use crate::model::text::listed;
+use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
+
+/// Checks that the one server of `target` is a synced member of the ensemble with the members `expected`.
+///
+/// Each of `expected` is a server id, a host, or the first labels of a host. The server must commit a transaction, be
+/// in its own configuration, and list a majority of `expected` there. So it stays ready while members are replaced.
+/// A standalone server is ready only if one member is expected.
+///
+/// ```no_run
+/// # async fn probe(target: &zkcells_ops::Target) -> Result<(), String> {
+/// let expected = ["zk-0", "zk-1", "zk-2"].map(String::from);
+/// let member = zkcells_ops::check_readiness(target, &expected, &Default::default()).await?;
+/// println!("{member} is ready");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// Why the server is not ready, in one line.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, its session expires.
+pub async fn check_readiness(
+    target: &Target,
+    expected: &[String],
+    options: &CheckOptions,
+) -> Result<MemberStatus, String> {
+    let one_server = "name one server, as with --server localhost:2181";
+    target.hosts().filter(|hosts| hosts.hosts().len() == 1).ok_or(one_server)?;
+    let survey = survey_listed(target, options).await;
+    let roster = Roster::of(&survey);
+    let rows: Vec<_> = roster.rows.iter().filter(|row| row.seen.is_some()).collect();
+    if let Some(row) = rows.iter().find(|row| row.status.state != MemberState::Ok) {
+        return Err(row.status.with_problem());
+    }
+    let [row] = rows[..] else {
+        return Err(format!("the address leads to several servers; {one_server}"));
+    };
+    let status = row.status.clone();
+
+    match (status.role, &roster.membership) {
+        (Some(Role::Standalone), _) if expected.len() == 1 => Ok(status),
+        (Some(Role::Standalone), _) => Err(format!("{status} is standalone")),
+        (Some(Role::Leader | Role::Follower | Role::Observer), Some(membership)) => {
+            if lists_majority(membership, status.id, expected) {
+                return Ok(status);
+            }
+            let members = membership.members.iter().map(|it| format!("{}={}", it.id, it.host));
+            Err(format!("{status} is in another ensemble, with the members {}", listed(members)))
+        }
+        _ => Err(format!("{status} serves clients, but is not a member of an ensemble")),
+    }
+}
+
+/// Whether `membership`, which is that of the server `own`, has a majority of `expected`.
+fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]) -> bool {
+    let is_expected = |member: &Member| {
+        let host = member.host.to_lowercase();
+        let is_named = |name: &String| {
+            let rest = host.strip_prefix(&name.to_lowercase());
+            match name.parse::<u64>() {
+                Ok(id) => id == member.id,
+                Err(_) => rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
+            }
+        };
+        // A server often has 0.0.0.0 in its own line.
+        expected.iter().any(is_named) || (member.has_wildcard_host() && Some(member.id) == own)
+    };
+    membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_must_list_a_majority_of_the_expected_members() {
+        let lists = |lines: &str, expected: &str| {
+            let lines: Vec<_> = lines.split(' ').map(|it| format!("server.{it}:1:2")).collect();
+            let expected: Vec<_> = expected.split(',').map(String::from).collect();
+            lists_majority(&lines.join("\n").parse().unwrap(), Some(1), &expected)
+        };
+        assert!(lists("1=0.0.0.0 2=zk-1.zk.svc 4=zk-3.zk.svc", "zk-0,zk-1,zk-2"));
+        assert!(lists("1=a 2=b 3=c", "1,2,3"));
+        assert!(!lists("1=zk-0.zk.svc", "zk-0,zk-1,zk-2"));
+        assert!(!lists("1=0.0.0.0 2=zk-10 3=zk-20", "zk-0,zk-1,zk-2"));
+    }
+}
