@@ -156,7 +156,10 @@ async fn top_names_a_client_whose_requests_get_no_reply() {
     client.send(&[set("/a", "1"), set("/a", "2")]).await;
     until("the stalled requests", || async {
         let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
-        let output = command.args(["top", &running.http, "--once", "--json"]).output().await;
+        let output = command
+            .args(["top", "--gateway-url", &running.http, "--once", "--json"])
+            .output()
+            .await;
         let report: Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
         report["clients"][0]["stalled"] == 2
     })
@@ -278,7 +281,9 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
     let ids = [&flooder, &watcher].map(|client| format!("{:#x}", client.session.session_id));
     let top = async |options: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
-        let output = command.args(["top", &running.http, "--once"]).args(options.split(' '));
+        let output = command
+            .args(["top", "--gateway-url", &running.http, "--once"])
+            .args(options.split(' '));
         let output = soon("zk top", output.output()).await.unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()

@@ -256,7 +256,7 @@ impl Subcommand {
         let trees = match self {
             Self::Log(_) => return true,
             Self::Cells(args) => return args.is_add(),
-            Self::Top(_) => return true,
+            Self::Top(args) => return args.gateway_url().is_some(),
             Self::Undo(args) => return args.list,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
             Self::Mv(args) => args.sources.iter().chain([&args.destination]).collect(),

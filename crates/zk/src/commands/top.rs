@@ -1,5 +1,6 @@
-//! `zk top`: shows the busiest clients and paths of a gateway, from its HTTP port.
+//! `zk top`: shows the busiest clients of a cell's servers, or the busiest clients and paths of a gateway.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,25 +9,37 @@ use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum as _;
+use futures::future::join_all;
 use hyper_util::rt::TokioIo;
 use zkcells::unstable::servers::connect_to_host;
 use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
 use zkcells_data::inspect::item::Item;
+use zkcells_ops::{ClientTraffic, Traffic, TrafficMeter};
 use zkcells_server::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
 
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::ensembles::{ProbeArgs, cells_named, targets_of};
 use crate::term::describe::{printable, short_text};
 use crate::term::output::{Output, print_error, table};
 
 /// The size limit of a report.
 const MAX_REPLY: usize = 4 << 20;
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The arguments of `zk top`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The figures cover the last one to two seconds of one gateway's ZooKeeper ports. Clients
-that connect to a cell directly, and HTTP clients, are not seen.
+Without --gateway-url, it reads the counters of each connection from the cell's servers, which must
+allow the four-letter word cons, or have --admin-port. That covers all clients of the ensemble,
+also those of other cells. The row \"all\" includes connections that have closed between two reports.
+
+  QUEUED   requests that wait for a reply
+  MEAN     latency since the connection was opened
+  LAST     the last operation of the busiest connection
+
+With --gateway-url, the figures cover the last one to two seconds of that gateway's ZooKeeper ports.
+Clients that connect to a cell directly, and HTTP clients, are not seen.
 
   REQ/S    requests, pings and handshakes included; a multi counts once, for its first path
   BYTES/S  bytes of requests, replies and events
@@ -40,13 +53,15 @@ requests, or else a recent one. An https URL uses the --tls options. With --json
 report is one line.
 
 Examples:
-  zk top
-  zk top https://gateway.example:8080 --token-file token --by bytes
+  zk top nyc
+  zk top --gateway-url https://gateway.example:8080 --token-file token --by bytes
   zk top --once --connections --json")]
 pub(crate) struct TopArgs {
-    /// The address that the gateway has for --http
-    #[arg(default_value = "http://127.0.0.1:8080", env = "ZK_GATEWAY_URL", hide_env_values = true)]
-    url: String,
+    /// The cell whose servers are asked [default: the local cell]
+    cell: Option<String>,
+    /// Ask the gateway with this --http address instead, which also shows paths, bytes and watches
+    #[arg(long, value_name = "URL", env = "ZK_GATEWAY_URL", hide_env_values = true)]
+    gateway_url: Option<String>,
     /// What to sort by
     #[arg(long, value_enum, value_name = "MEASURE", default_value = "requests")]
     by: TopOrder,
@@ -70,6 +85,15 @@ pub(crate) struct TopArgs {
     /// Log in with the user:password in this file
     #[arg(long, value_name = "FILE", conflicts_with = "token_file")]
     password_file: Option<PathBuf>,
+    #[command(flatten)]
+    probe: ProbeArgs,
+}
+
+impl TopArgs {
+    /// Returns the gateway that is asked. A cell on the command line overrides the variable.
+    pub(super) fn gateway_url(&self) -> Option<&str> {
+        self.gateway_url.as_deref().filter(|_| self.cell.is_none())
+    }
 }
 
 /// The HTTP port of a gateway.
@@ -83,10 +107,10 @@ struct Source {
 }
 
 impl Source {
-    fn new(args: &TopArgs, tls: Option<Tls>) -> Result<Self, String> {
+    fn new(url: &str, args: &TopArgs, tls: Option<Tls>) -> Result<Self, String> {
         let expected = "expected a URL without credentials, such as http://gateway.example:8080";
-        let scheme = if args.url.contains("://") { "" } else { "http://" };
-        let url: Uri = [scheme, &args.url].concat().parse().map_err(|_| expected)?;
+        let scheme = if url.contains("://") { "" } else { "http://" };
+        let url: Uri = [scheme, url].concat().parse().map_err(|_| expected)?;
         let authority = url.authority().filter(|it| !it.as_str().contains('@')).ok_or(expected)?;
         let (tls, default_port) = match url.scheme_str() {
             Some("http") if !scheme.is_empty() => (None, 8080),
@@ -173,16 +197,139 @@ fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
 }
 
 pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop> {
+    match args.gateway_url() {
+        Some(url) => show_gateway(context, url, &args).await,
+        None => show_servers(context, &args).await,
+    }
+}
+
+async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop> {
+    let usage = |why: &str| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
+    if matches!(args.by, TopOrder::Bytes | TopOrder::Watches) {
+        return Err(usage(
+            "servers count no bytes or watches for a connection; that needs --gateway-url",
+        ));
+    }
+    if args.cell.as_ref().is_some_and(|name| name.contains(':')) {
+        return Err(usage(
+            "expected a cell; name a gateway with --gateway-url, or servers with --server",
+        ));
+    }
+    let names = match &args.cell {
+        None if context.cells.known().len() > 1 => vec![CellName::local().to_string()],
+        cell => Vec::from_iter(cell.clone()),
+    };
+    let [cell] = &cells_named(context, &names)?[..] else { return Err(usage("name one cell")) };
+    let options = args.probe.options(context);
+    let mut meters = Vec::new();
+    for target in targets_of(context, cell)? {
+        let started = TrafficMeter::start(&target.located(context.timeout).await?, &options).await;
+        meters.push(
+            started
+                .map_err(|why| Error::new("top", "", ErrorKind::Unsupported).with_detail(why))?,
+        );
+    }
+    loop {
+        tokio::time::sleep(args.interval.max(MIN_INTERVAL)).await;
+        let samples = join_all(meters.iter_mut().map(TrafficMeter::sample)).await;
+        print_servers(&mut context.out, args, samples)?;
+        if args.once {
+            return Ok(());
+        }
+    }
+}
+
+/// The connections from one address, or one connection.
+#[derive(serde::Serialize)]
+struct ClientRow {
+    name: String,
+    connections: usize,
+    requests_per_second: f64,
+    queued: u64,
+    busiest: ClientTraffic,
+}
+
+/// Returns the first rows in the order of `args`. Connections with the same `name` share one.
+fn client_rows(
+    all: &[ClientTraffic],
+    name: fn(&ClientTraffic) -> &String,
+    args: &TopArgs,
+) -> Vec<ClientRow> {
+    let mut rows = BTreeMap::new();
+    for it in all {
+        let row = rows.entry(name(it)).or_insert_with(|| ClientRow {
+            name: name(it).clone(),
+            connections: 0,
+            requests_per_second: 0.0,
+            queued: 0,
+            busiest: it.clone(),
+        });
+        row.connections += 1;
+        row.requests_per_second += it.requests_per_second;
+        row.queued += it.queued;
+        if it.requests_per_second > row.busiest.requests_per_second {
+            row.busiest = it.clone();
+        }
+    }
+    let rank = |row: &ClientRow| match args.by {
+        TopOrder::Latency => row.busiest.mean_latency_ms as f64,
+        _ => row.requests_per_second + row.queued as f64,
+    };
+    let mut rows: Vec<_> = rows.into_values().collect();
+    rows.sort_by(|one, other| rank(other).total_cmp(&rank(one)));
+    rows.truncate(args.limit.into());
+    rows
+}
+
+fn print_servers(out: &mut Output, args: &TopArgs, samples: Vec<Traffic>) -> Result<(), Stop> {
+    let total: f64 = samples.iter().map(|it| it.requests_per_second).sum();
+    let unchecked: Vec<_> = samples.iter().flat_map(|it| it.unchecked.clone()).collect();
+    let all: Vec<_> = samples.into_iter().flat_map(|it| it.connections).collect();
+    let clients = client_rows(&all, |it| &it.ip, args);
+    let connections = client_rows(&all, |it| &it.client, args);
+    out.item(|| {
+        let item = Item::default().with("requests_per_second", total).with("clients", &clients);
+        item.with("connections", &connections).with("unchecked", &unchecked)
+    })?;
+    if !args.once {
+        out.clear()?;
+    }
+    let header = "CLIENT CONNECTIONS REQ/S QUEUED MEAN LAST SESSION SERVER".split(' ');
+    let queued: u64 = all.iter().map(|it| it.queued).sum();
+    let sums = ["all".into(), all.len().to_string(), short_count(total), queued.to_string()];
+    let dashes = std::iter::repeat_n("-".to_string(), 4);
+    let mut rows =
+        vec![header.map(String::from).collect(), sums.into_iter().chain(dashes).collect()];
+    for row in if args.connections { connections } else { clients } {
+        let ClientTraffic { mean_latency_ms, last_operation, session, server, .. } = row.busiest;
+        rows.push(vec![
+            row.name,
+            row.connections.to_string(),
+            short_count(row.requests_per_second),
+            row.queued.to_string(),
+            format!("{mean_latency_ms}ms"),
+            last_operation,
+            session,
+            server,
+        ]);
+    }
+    out.block()?;
+    table(out, &rows)?;
+    unchecked.iter().try_for_each(|why| out.line(format!("unchecked: {}", printable(why))))?;
+    out.flush()
+}
+
+async fn show_gateway(context: &mut Context, url: &str, args: &TopArgs) -> Result<(), Stop> {
     let tls = context.cells.cell(&CellName::local()).ok().and_then(|cell| cell.tls);
     let failed = |host: &str, why| Error::new("top", host, ErrorKind::Io).with_detail(why);
-    let source = Source::new(&args, tls)
+    let source = Source::new(url, args, tls)
         .map_err(|why| Error::new("top", "", ErrorKind::BadArguments).with_detail(why))?;
     let mut has_report = false;
     loop {
         let fetched = tokio::time::timeout(context.timeout, source.fetch()).await;
         let late = || format!("no reply within {}", humantime::format_duration(context.timeout));
         match fetched.unwrap_or_else(|_| Err(late())) {
-            Ok(report) => print(&mut context.out, &args, &report)?,
+            Ok(report) => print(&mut context.out, args, &report)?,
             // The gateway may be restarting.
             Err(why) if has_report => print_error(&failed(&source.host, why)),
             Err(why) => return Err(failed(&source.host, why).into()),
@@ -191,7 +338,7 @@ pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop
             return Ok(());
         }
         has_report = true;
-        tokio::time::sleep(args.interval.max(Duration::from_millis(100))).await;
+        tokio::time::sleep(args.interval.max(MIN_INTERVAL)).await;
     }
 }
 
@@ -234,17 +381,20 @@ fn print(out: &mut Output, args: &TopArgs, report: &TopReport) -> Result<(), Sto
     out.flush()
 }
 
-fn figures(row: &TopRow) -> [String; 5] {
-    let count = |value: f64| match value {
+fn short_count(value: f64) -> String {
+    match value {
         1e9.. => format!("{:.1}G", value / 1e9),
         1e6.. => format!("{:.1}M", value / 1e6),
         1e4.. => format!("{:.1}k", value / 1e3),
         _ => format!("{value:.0}"),
-    };
+    }
+}
+
+fn figures(row: &TopRow) -> [String; 5] {
     [
-        count(row.requests_per_second),
-        count(row.bytes_per_second),
-        count(row.watches_per_second),
+        short_count(row.requests_per_second),
+        short_count(row.bytes_per_second),
+        short_count(row.watches_per_second),
         format!("{:.2}ms", row.mean_latency_ms),
         format!("{:.2}ms", row.max_latency_ms),
     ]
