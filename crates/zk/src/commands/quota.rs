@@ -2,18 +2,21 @@
 //!
 //! Quotas are stored below `/zookeeper/quota`, outside every chroot. `zkcells_wire::quota` describes their nodes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use zkcells::tree::{self, Entry};
 use zkcells::unstable::if_exists;
-use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath};
+use zkcells::{
+    Address, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath,
+};
 use zkcells_change::Depth;
 use zkcells_change::journal::Change;
 use zkcells_change::rollout::{Edit, plan_create, read_with_acl};
 use zkcells_data::inspect::item::Item;
+use zkcells_ops::enforces_quotas;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
 use crate::change::routes::{Route, Routes, quota_root};
@@ -22,8 +25,8 @@ use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
-use crate::term::names::display_name;
-use crate::term::output::table;
+use crate::term::names::{cell_depth, display_name};
+use crate::term::output::{print_message, table};
 
 /// How many paths are searched at the same time. Cells that are down cost one deadline for this many.
 const MAX_CONCURRENT_PATHS: usize = 512;
@@ -35,7 +38,7 @@ const MAX_CONCURRENT_READS: usize = 64;
 #[command(after_help = "\
 A quota limits the number of nodes in a subtree, and the size of their data. Quotas
 cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and only
-with enforceQuota=true. A single transaction can exceed a limit. In-memory cells
+with enforceQuota=true; \"set\" warns if they do not. A single transaction can exceed a limit. In-memory cells
 count usage, but do not enforce limits.
 
 A plan shows a quota as the node zookeeper_limits below its path.
@@ -264,7 +267,48 @@ async fn change(
         planner.add_all(reads.collect(), Depth::Node).await;
         planner.execute(context).await?;
     }
+    let is_hard =
+        |it: &LimitArgs| [it.nodes, it.bytes].iter().flatten().any(|limit| *limit != NO_LIMIT);
+    if limits.is_some_and(is_hard)
+        && !args.confirm.dry_run
+        && args.save.is_none()
+        && context.exit_code() == 0
+    {
+        warn_unless_enforced(&context.cells, &routes, &targets).await;
+    }
     Ok(())
+}
+
+/// Prints the cells of `targets` whose servers do not enforce hard limits, or do not show it.
+async fn warn_unless_enforced(all: &Cells, routes: &Routes, targets: &[NodeTarget]) {
+    // No setting would help a cell in memory.
+    let has_servers = |target: &&NodeTarget| {
+        let name =
+            if cell_depth() == 0 { Ok(CellName::local()) } else { Cells::cell_of(&target.path) };
+        name.and_then(|name| all.cell(&name))
+            .is_ok_and(|it| !matches!(it.address, Address::Memory(_)))
+    };
+    let found =
+        targets.iter().filter(has_servers).filter_map(|target| routes.of(&target.path).ok());
+    let cells: BTreeMap<_, _> = found.map(|route| (route.rebase.from(), route)).collect();
+    let probes: Vec<_> = cells.values().map(|route| enforces_quotas(&*route.conn)).collect();
+    let results: Vec<_> = stream::iter(probes).buffered(MAX_CONCURRENT_PATHS).collect().await;
+    for (result, problem) in [
+        (Some(false), "the quota is not enforced"),
+        (None, "it is unknown whether the quota is enforced"),
+    ] {
+        let mut those = cells.keys().zip(&results).filter(|(_, it)| **it == result);
+        if let Some((first, _)) = those.next() {
+            let place = match those.count() {
+                _ if first.is_root() => String::new(),
+                0 => format!(" in {}", display_name(first)),
+                more => format!(" in {} and {more} more", display_name(first)),
+            };
+            print_message(format!(
+                "warning: {problem}{place}; servers reject writes only from ZooKeeper 3.7 on, with enforceQuota=true"
+            ));
+        }
+    }
 }
 
 /// Plans the edits on `routes` for one command.
