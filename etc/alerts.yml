@@ -23,13 +23,35 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach the cell {{ $labels.cell }}."
 
-      # Each gateway checks all members. `max` makes that one alert. A member that any gateway reaches is not sick.
-      - alert: ZkcellsMemberSick
+      # Each gateway checks all members. `max` makes that one alert. A member that any gateway reaches is healthy.
+      - alert: ZkcellsMemberUnhealthy
         expr: max by (cell, ensemble, member) (zkcells_member_ok) == 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.member }} of {{ $labels.cell }} is down, lags or has a stalled disk; run zk status."
+
+      # Without mntr, a member whose machine is off looks like one behind a firewall, and has no zkcells_member_ok.
+      - alert: ZkcellsEnsembleUnchecked
+        expr: >-
+          max by (cell, ensemble) (zkcells_ensemble_verdict{verdict="unknown"})
+          unless max by (cell, ensemble) (zkcells_ensemble_verdict{verdict!="unknown"})
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "No gateway can check all members of {{ $labels.cell }}; run zk status."
+
+      - alert: ZkcellsMemberCertificateExpires
+        expr: min by (cell, ensemble, member) (zkcells_member_certificate_expiry_seconds) - time() < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of member {{ $labels.member }} of {{ $labels.cell }} expires within a week."
+
+      - alert: ZkcellsClientCertificateExpires
+        expr: zkcells_client_certificate_expiry_seconds - time() < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The client certificate of {{ $labels.instance }} for {{ $labels.cell }} expires within a week."
 
       - alert: ZkcellsNoSpareVoter
         expr: >-
@@ -48,7 +70,7 @@ groups:
           summary: "{{ $labels.cell }} has the failure {{ $labels.check }}; run zk doctor."
 
       - alert: ZkcellsEnsembleWarning
-        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="warning",check!~"member-.*"}) > 0
+        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="warning",check!~"member-.*|certificate-expires"}) > 0
         for: 20m
         labels: { severity: warning }
         annotations:
@@ -103,7 +125,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "A client of {{ $labels.instance }} is at the rate limit; zk top names it."
+          summary: "A client of {{ $labels.instance }} is at the rate limit; zk top --gateway-url names it."
 
       - alert: ZkcellsAuditLinesDropped
         expr: increase(zkcells_gateway_audit_dropped_total[10m]) > 0

@@ -84,7 +84,7 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
-            exp_annotations: { summary: "A client of a is at the rate limit; zk top names it." }
+            exp_annotations: { summary: "A client of a is at the rate limit; zk top --gateway-url names it." }
       - alertname: ZkcellsAuditLinesDropped
         eval_time: 25m
         exp_alerts:
@@ -118,9 +118,17 @@ tests:
       - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="disk-stalled",severity="failure"}', values: 1x30 }
       - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="member-down",severity="warning"}', values: 1x30 }
       - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="no-vote",severity="warning"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="a",cell="nyc",ensemble="1",verdict="degraded"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="b",cell="nyc",ensemble="1",verdict="unknown"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="a",cell="lab",ensemble="1",verdict="unknown"}', values: 1x30 }
     alert_rule_test:
       - eval_time: 25m
-        alertname: ZkcellsMemberSick
+        alertname: ZkcellsEnsembleUnchecked
+        exp_alerts:
+          - exp_labels: { severity: warning, cell: lab, ensemble: "1" }
+            exp_annotations: { summary: "No gateway can check all members of lab; run zk status." }
+      - eval_time: 25m
+        alertname: ZkcellsMemberUnhealthy
         exp_alerts:
           - exp_labels: { severity: warning, cell: nyc, ensemble: "1", member: "1" }
             exp_annotations: { summary: "Member 1 of nyc is down, lags or has a stalled disk; run zk status." }
