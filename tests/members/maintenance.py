@@ -1,48 +1,12 @@
 """Restarts and replaces the members of real ensembles with `zk member`, while clients write and hold locks."""
 
 import json
-import socket
 import subprocess
-import sys
 import threading
 import time
 
-from servers import ALL_WORDS, RECONFIG, SUPERUSER, WORK, Ensemble, free_port
-from support import Load, background, client, command, main, zk
-
-# syncLimit plus one, times tickTime.
-SYNC_LIMIT = "--sync-limit=5500ms"
-tests = []
-
-
-def test(function):
-    tests.append(function)
-    return function
-
-
-def superuser():
-    file = WORK / "superuser"
-    file.write_text(SUPERUSER)
-    file.chmod(0o600)
-    return f"--auth=digest:{file}"
-
-
-def restarter(ensemble):
-    """Returns a command that restarts the member `{id}`, and the list of the ids that it has restarted."""
-    restarted = []
-    listener = socket.create_server(("127.0.0.1", 0))
-
-    def serve():
-        while True:
-            with listener.accept()[0] as stream:
-                restarted.append(int(stream.recv(100)))
-                (server,) = [it for it in ensemble.servers if it.id == restarted[-1]]
-                server.kill()
-                server.start()
-
-    threading.Thread(target=serve, daemon=True).start()
-    script = f"import socket; s = socket.create_connection({listener.getsockname()}); s.send(b'{{id}}'); s.recv(1)"
-    return [sys.executable, "-c", script], restarted
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port
+from support import SYNC_LIMIT, Load, background, client, command, main, restarter, superuser, test, zk
 
 
 def configuration(address, **settings):
@@ -67,7 +31,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
         restart, restarted = restarter(ensemble)
         assert "--yes" in zk(ensemble.address, "member", "restart", "--", *restart, code=1) and not restarted
         output = zk(ensemble.address, "member", "restart", "--yes", SYNC_LIMIT, "--", *restart)
-        assert ("disk could not be checked" in output) == (not settings)
+        assert ("unchecked: disk-stalled" in output) == (not settings)
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
         assert ensemble.epoch() == epoch + 1
         load.stop()
@@ -82,10 +46,10 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
 
 
 @test
-def a_restart_stops_at_the_first_doubt():
+def a_restart_stops_at_the_first_problem():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     first = ensemble.followers()[0].id
-    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "has not restarted"):
+    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "restarted"):
         assert text in zk(ensemble.address, "--timeout", "2s", "member", "restart", "--yes", "--", restart, code=code)
         assert "reservation" in zk(ensemble.address, "status")
         zk(ensemble.address, "member", "restart", "--dry-run", "--", restart, code=5)
@@ -104,7 +68,7 @@ def the_old_process_does_not_end_a_reservation_when_it_rejoins():
         time.sleep(7)
         member.thaw()
         ensemble.until_all_serve()
-        assert "has not restarted" in zk(ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
+        assert "cannot tell" in zk(ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
         member.kill()
         member.start()
         zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)
@@ -140,7 +104,7 @@ def a_member_that_fails_while_another_is_being_held_closes_the_gate():
 
 
 @test
-def two_operators_never_both_get_a_yes():
+def two_operators_are_never_both_approved():
     ensemble = Ensemble(ids=(129, 130, 131), settings=ALL_WORDS).start()
     for _ in range(10):
         # Cells with different chroots share the members.
@@ -163,7 +127,7 @@ def a_stalled_disk_closes_the_gate():
             assert f"member {stalled.id}" in zk(ensemble.address, "member", "can-stop", other.id, SYNC_LIMIT, code=5)
             stalled.mend_disk()
             zk(ensemble.address, "member", "wait", stalled.id, SYNC_LIMIT)
-        zk(ensemble.address, "member", "can-stop", other.id, "--strict", code=0 if settings else 1)
+        zk(ensemble.address, "member", "can-stop", other.id, SYNC_LIMIT, "--strict", code=0 if settings else 1)
 
 
 @test
@@ -225,4 +189,4 @@ def without_reconfiguration_the_setting_is_named():
 
 
 if __name__ == "__main__":
-    main(tests)
+    main()

@@ -6,6 +6,7 @@ import random
 import shutil
 import signal
 import socket
+import ssl
 import struct
 import subprocess
 import tempfile
@@ -17,7 +18,8 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 JETTY = [f"jetty9-{part}" for part in "server servlet util util-ajax http io security".split()]
 ADMIN_JARS = [*JETTY, "jackson-core", "jackson-databind", "jackson-annotations", "servlet-api"]
-ADMIN = "".join(f":/usr/share/java/{name}.jar" for name in ADMIN_JARS)
+# Debian's jar does not name netty-codec.jar, without which TLS does not work.
+ADMIN = "".join(f":/usr/share/java/{name}.jar" for name in [*ADMIN_JARS, "netty-codec"])
 DEBIAN = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
 CLASS_PATH = os.environ.get("ZKCELLS_CLASS_PATH", DEBIAN)
 SUPERUSER = "replicator:local"
@@ -32,8 +34,9 @@ taken_ports = set()
 
 def build_helpers():
     """Compiles the server's main class, and the library that stalls a disk."""
+    sources = [REPOSITORY / "cells/Server.java", Path(__file__).with_name("PrometheusFormat.java")]
     javac = ["java", "-m", "jdk.compiler/com.sun.tools.javac.Main", "-proc:none", "-cp", DEBIAN]
-    subprocess.run([*javac, "-d", WORK, REPOSITORY / "cells/Server.java"], check=True, stderr=subprocess.DEVNULL)
+    subprocess.run([*javac, "-d", WORK, *sources], check=True, stderr=subprocess.DEVNULL)
     subprocess.run(["cc", "-shared", "-fPIC", "-o", WORK / "stall.so", Path(__file__).with_name("stall.c")], check=True)
 
 
@@ -55,13 +58,34 @@ def until(what, condition, seconds=60):
     return result
 
 
+def certificate(name, days=365):
+    """Returns a PEM file with a key and a certificate for loopback addresses, which the CA in WORK/ca.pem has signed."""
+    request = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]
+    make = lambda file, *words: subprocess.run([*request, "-keyout", file, "-out", file, *words], check=True, capture_output=True)
+    if not (WORK / "ca.pem").exists():
+        make(WORK / "ca-key.pem", "-subj", "/CN=ca", "-days", "365")
+        subprocess.run(["openssl", "x509", "-in", WORK / "ca-key.pem", "-out", WORK / "ca.pem"], check=True)
+    names = ",".join(f"IP:127.0.0.{number}" for number in range(1, 10))
+    extensions = ["-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:FALSE"]
+    file = WORK / f"{name}.pem"
+    make(file, "-subj", f"/CN={name}", "-days", str(days), "-CA", WORK / "ca-key.pem", *extensions)
+    return file
+
+
+def key_stores(prefix, days=365):
+    """Returns the settings that give a server a certificate. `prefix` is `ssl` or `ssl.quorum`."""
+    stores = {"keyStore": certificate(f"server-{free_port()}", days), "trustStore": WORK / "ca.pem"}
+    return {f"{prefix}.{store}.{key}": value for store, file in stores.items() for key, value in {"location": file, "type": "PEM"}.items()}
+
+
 class Server:
     """One server. Settings that are not given have ZooKeeper's defaults, except for the tick."""
 
     def __init__(self, number, settings=(), properties=()):
         self.id = number
         self.port, self.quorum_port, self.election_port, self.admin_port = (free_port() for _ in range(4))
-        self.address = f"127.0.0.1:{self.port}"
+        self.ip = self.host = "127.0.0.1"
+        self.tls = None
         self.settings = {"tickTime": 500, "initLimit": 20, "syncLimit": 10, "admin.enableServer": "false", **dict(settings)}
         self.properties = list(properties)
         self.role = "participant"
@@ -73,14 +97,26 @@ class Server:
         (self.data / "myid").write_text(str(number))
         started.append(self)
 
+    @property
+    def address(self):
+        return f"{self.ip}:{self.port}"
+
+    def use_tls(self, days=365):
+        """Makes its client port one for TLS only."""
+        self.settings |= key_stores("ssl", days) | {"serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory"}
+        self.tls = ssl.create_default_context(cafile=WORK / "ca.pem")
+        self.tls.load_cert_chain(certificate("probe"))
+
     def line(self, has_client_port=True):
-        client = f";{self.address}" if has_client_port else ""
-        return f"server.{self.id}=127.0.0.1:{self.quorum_port}:{self.election_port}:{self.role}{client}"
+        client = f";{self.host}:{self.port}" if has_client_port else ""
+        return f"server.{self.id}={self.host}:{self.quorum_port}:{self.election_port}:{self.role}{client}"
 
     def configure(self, lines):
-        settings = {"dataDir": self.data, "admin.serverPort": self.admin_port, "admin.serverAddress": "127.0.0.1", **self.settings}
-        if not any(";" in line for line in lines):
-            settings |= {"clientPort": self.port, "clientPortAddress": "127.0.0.1"}
+        settings = {"dataDir": self.data, "admin.serverPort": self.admin_port, "admin.serverAddress": self.ip, **self.settings}
+        if self.tls:
+            settings |= {"secureClientPort": self.port, "secureClientPortAddress": self.ip}
+        elif not any(";" in line for line in lines):
+            settings |= {"clientPort": self.port, "clientPortAddress": self.ip}
         text = [f"{key}={value}" for key, value in settings.items()]
         (self.directory / "zoo.cfg").write_text("\n".join(text + lines) + "\n")
         return self
@@ -117,6 +153,10 @@ class Server:
         for name in "acceptedEpoch", "currentEpoch":
             (files / name).write_text("5")
 
+    def restart(self):
+        self.kill()
+        return self.start()
+
     def kill(self):
         if self.process:
             self.process.kill()
@@ -136,7 +176,8 @@ class Server:
 
     def ask(self, word):
         try:
-            with socket.create_connection(("127.0.0.1", self.port), timeout=2) as stream:
+            with socket.create_connection((self.ip, self.port), timeout=2) as plain:
+                stream = self.tls.wrap_socket(plain, server_hostname=self.ip) if self.tls else plain
                 stream.sendall(word.encode())
                 return stream.makefile().read()
         except OSError:
@@ -155,9 +196,13 @@ class Ensemble:
         self.servers = [Server(number, settings, properties) for number in (*ids, *observers)]
         for server in self.servers[len(ids):]:
             server.role = "observer"
-        lines = [server.line(has_client_ports) for server in self.servers]
+        self.configure(lambda server: server.line(has_client_ports))
+
+    def configure(self, line=Server.line):
+        lines = list(map(line, self.servers))
         for server in self.servers:
             server.configure(lines if len(lines) > 1 else [])
+        return self
 
     def start(self):
         for server in self.servers:
@@ -203,7 +248,10 @@ class SlowLink:
 
     def accept(self, ports):
         while True:
-            near, _ = self.listener.accept()
+            try:
+                near, _ = self.listener.accept()
+            except OSError:
+                return
             if self.is_abandoned:
                 near.close()
                 continue
@@ -216,11 +264,17 @@ class SlowLink:
             threading.Thread(target=self.forward, args=(near, far, lambda: 0), daemon=True).start()
             threading.Thread(target=self.forward, args=(far, near, lambda: self.delay), daemon=True).start()
 
+    def close(self):
+        """Refuses new connections."""
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+
     def abandon(self):
         """Disconnects the near side, and leaves the far side connected to nobody."""
         self.is_abandoned = True
         for near, _ in self.pairs:
-            near.shutdown(socket.SHUT_RDWR)
+            with contextlib.suppress(OSError):
+                near.shutdown(socket.SHUT_RDWR)
 
     def forward(self, source, target, delay):
         try:

@@ -1,4 +1,4 @@
-"""Makes each sickness on real servers, and checks that `zk doctor` names it, and nothing else.
+"""Makes each fault on real servers, and checks that `zk doctor` names it, and nothing else.
 
 With BLESS=1, what the servers said is saved in tests/data/surveys, where the tests of zkcells-ops replay it.
 """
@@ -6,31 +6,12 @@ With BLESS=1, what the servers said is saved in tests/data/surveys, where the te
 import json
 import os
 import shutil
-import subprocess
 import time
 
 from servers import ALL_WORDS, CLASS_PATH, DEBIAN, RECONFIG, REPOSITORY, SUPERUSER, Ensemble, SlowLink, until
-from support import Load, client, doctor, main, zk
+from support import Load, client, doctor, evidence, found, main, offline, test, unchecked, zk
 
 LAST = 2**31 - 1
-tests = []
-
-
-def test(function):
-    tests.append(function)
-    return function
-
-
-def found(report):
-    return sorted([finding["check"], finding["member"]] for finding in report["findings"])
-
-
-def evidence(report, check):
-    return " ".join(f"{it['path']} {it['evidence']}" for it in report["findings"] if it["check"] == check)
-
-
-def unchecked(report):
-    return {gap["check"] for gap in report["unchecked"]}
 
 
 def expect(name, address, verdict, findings, *arguments):
@@ -187,7 +168,7 @@ def a_balancer_does_not_stand_in_for_a_member():
 
 
 @test
-def a_leader_that_serves_no_clients_is_not_called_sick():
+def a_leader_that_serves_no_clients_is_not_called_unhealthy():
     ensemble = Ensemble(settings={"leaderServes": "no"})
     for server in ensemble.servers:
         server.start()
@@ -241,13 +222,8 @@ def an_ephemeral_node_without_a_session():
     for server in ensemble.servers:
         server.seed({"/app": {}, "/app/ghost": {"owner": 0x77}})
     client(ensemble.start().address).create("/app/alive", ephemeral=True)
-    for report in doctor(ensemble.address), offline(ensemble.followers()[0]):
+    for report in doctor(ensemble.address), offline(ensemble.followers()[0].data):
         assert evidence(report, "ephemeral-without-session") == "/app/ghost its session 0x77 has ended, and still owns 1 node", report
-
-
-def offline(server, *arguments):
-    done = subprocess.run(["zk", "--json", "doctor", "--offline", server.data, *arguments], capture_output=True)
-    return json.loads(done.stdout)[0]
 
 
 @test
@@ -262,7 +238,7 @@ def cliffs_have_the_time_left():
     (zxid,) = doctor(ensemble.address, "--only", "zxid-near-end", "--warn-at", "0.000001")["findings"]
     assert zxid["seconds_left"] > 0
     until("there are snapshots", lambda: len(list(ensemble.servers[0].data.glob("*/snapshot.*"))) > 4)
-    assert "left at the present rate" in evidence(offline(ensemble.servers[0], "--max-snapshots", "3"), "logs-only-grow")
+    assert "left at the present rate" in evidence(offline(ensemble.servers[0].data, "--max-snapshots", "3"), "logs-only-grow")
 
 
 @test
@@ -309,7 +285,7 @@ def the_admin_server_replaces_four_letter_words():
     # The first request loads many classes.
     doctor(ensemble.address, "--admin-port", ports, "--probe-timeout", "20s")
     report = expect("admin-server", ensemble.address, "healthy", [("unsafe-setting", None)] * 2, "--admin-port", ports)
-    assert unchecked(report) == {"logs-only-grow"}, report["unchecked"]
+    assert unchecked(report) == {"logs-only-grow", "disk-full", "next-election"}, report["unchecked"]
     assert "replicator" not in json.dumps(report)
 
 
@@ -324,4 +300,4 @@ def a_healthy_ensemble_under_load_has_no_finding():
 
 
 if __name__ == "__main__":
-    main(tests)
+    main()

@@ -14,15 +14,9 @@ from kazoo.recipe.lock import Lock
 from kazoo.security import make_acl, make_digest_acl
 from moves import ROOT, SETTINGS, TIMEOUT, Move, client
 from servers import REPOSITORY, WORK, until
-from support import background, cleanups, main
+from support import background, cleanups, main, test
 
 CURATOR = "/usr/share/java/curator-recipes.jar:/usr/share/java/slf4j-nop.jar"
-tests = []
-
-
-def test(function):
-    tests.append(function)
-    return function
 
 
 class Writer:
@@ -594,4 +588,4 @@ def a_cell_that_demands_authentication_moves_where_its_configuration_allows():
     watcher.check(move.new.address)
 
 
-main(tests)
+main()

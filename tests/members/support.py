@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -15,6 +16,14 @@ from kazoo.exceptions import KazooException
 
 logging.disable(logging.CRITICAL)
 cleanups = []
+tests = []
+# syncLimit plus one, times tickTime.
+SYNC_LIMIT = "--sync-limit=5500ms"
+
+
+def test(function):
+    tests.append(function)
+    return function
 
 
 def command(address, *arguments):
@@ -33,6 +42,51 @@ def zk(address, *arguments, code=0):
 def doctor(address, *arguments):
     (report,) = json.loads(zk(address, "--json", "doctor", *arguments, code=None))
     return report
+
+
+def found(report):
+    return sorted([finding["check"], finding["member"]] for finding in report["findings"])
+
+
+def evidence(report, check):
+    return " ".join(f"{it['path']} {it['evidence']}" for it in report["findings"] if it["check"] == check)
+
+
+def unchecked(report):
+    return {gap["check"] for gap in report["unchecked"]}
+
+
+def offline(name, *arguments):
+    done = subprocess.run(["zk", "--json", "doctor", "--offline", name, *arguments], capture_output=True)
+    return json.loads(done.stdout)[0]
+
+
+def tls_options(days=365):
+    return ["--tls-ca", servers.WORK / "ca.pem", "--tls-cert", servers.certificate(f"client-{days}", days)]
+
+
+def superuser():
+    file = servers.WORK / "superuser"
+    file.write_text(servers.SUPERUSER)
+    file.chmod(0o600)
+    return f"--auth=digest:{file}"
+
+
+def restarter(ensemble):
+    """Returns a command that restarts the member `{id}`, and the list of the ids that it has restarted."""
+    restarted = []
+    listener = socket.create_server(("127.0.0.1", 0))
+
+    def serve():
+        while True:
+            with listener.accept()[0] as stream:
+                restarted.append(int(stream.recv(100)))
+                (server,) = [it for it in ensemble.servers if it.id == restarted[-1]]
+                server.restart()
+
+    threading.Thread(target=serve, daemon=True).start()
+    script = f"import socket; s = socket.create_connection({listener.getsockname()}); s.send(b'{{id}}'); s.recv(1)"
+    return [sys.executable, "-c", script], restarted
 
 
 def background(*words):
@@ -79,8 +133,8 @@ class Load:
         self.thread.join(40)
 
 
-def main(tests):
-    """Runs the `tests` whose names contain an argument; all, without arguments."""
+def main():
+    """Runs the tests whose names contain an argument; all, without arguments."""
     servers.build_helpers()
     chosen = [test for test in tests if not sys.argv[1:] or any(part in test.__name__ for part in sys.argv[1:])]
     failed = []

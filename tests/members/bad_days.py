@@ -1,0 +1,228 @@
+"""Faults from post-mortems, at which a wrong verdict, wrong advice or a wrong approval does harm."""
+
+import json
+import shutil
+import time
+
+from kazoo.security import make_digest_acl
+from servers import ALL_WORDS, RECONFIG, Ensemble, SlowLink, until
+from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, main, offline
+from support import restarter, superuser, test, tls_options, unchecked, zk
+
+
+def start_with_last_as_leader(ensemble):
+    first, second, last = ensemble.servers
+    for server in first, last:
+        server.start()
+    ensemble.leader()
+    second.start()
+    return ensemble.until_all_serve()
+
+
+@test
+def no_gate_lets_another_tree_replace_confirmed_writes():
+    ensemble = Ensemble(settings=RECONFIG)
+    for server in ensemble.servers:
+        server.seed({"/owner": {"data": "old" if server.id == 1 else "new"}})
+    start_with_last_as_leader(ensemble)
+    restart, restarted = restarter(ensemble)
+    for words in ["can-stop", 3], ["can-stop", 2], ["remove", 2, "--yes", "--allow-degraded"], ["restart", "--only", "2,3", "--yes"]:
+        more = ["--", *restart] if "restart" in words else []
+        assert "/owner has other data" in zk(ensemble.address, superuser(), "member", *words, SYNC_LIMIT, *more, code=5)
+    assert not restarted
+    # A tree that cannot be read is no proof either.
+    client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
+    zk(ensemble.address, "set", "/owner", "newer")
+    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, SYNC_LIMIT, code=5)
+
+
+@test
+def the_leader_stops_only_after_the_checks_that_are_possible():
+    ensemble = Ensemble(settings=ALL_WORDS)
+    first, second, leader = ensemble.servers
+    # The others reach the election port of the second member through a proxy, which can close.
+    proxy = SlowLink(second.election_port)
+    for server in first, leader:
+        server.configure([it.line().replace(f":{second.election_port}:", f":{proxy.port}:") for it in ensemble.servers])
+    start_with_last_as_leader(ensemble)
+    can_stop = lambda *words, code: zk(ensemble.address, "member", "can-stop", 3, "--skip", "addresses-differ", *words, code=code)
+    assert "--skip next-election,disk-full" in can_stop("--strict", code=1)
+    can_stop("--strict", "--skip", "next-election,disk-full", code=0)
+    zk(ensemble.address, "member", "release", 3)
+    proxy.close()
+    assert "its election port refuses" in can_stop(code=5)
+    assert ["peer-port", 2] in found(doctor(ensemble.address))
+
+
+@test
+def wait_names_the_member_to_start_when_no_quorum_returns():
+    ensemble = Ensemble(settings=ALL_WORDS)
+    first, second, leader = ensemble.servers
+    proxies = {server: SlowLink(server.election_port) for server in (first, second)}
+    for server, other in (first, second), (second, first):
+        server.configure([it.line().replace(f":{other.election_port}:", f":{proxies[other].port}:") for it in ensemble.servers])
+    start_with_last_as_leader(ensemble)
+    for proxy in proxies.values():
+        proxy.close()
+        proxy.abandon()
+    assert "unchecked: next-election" in zk(ensemble.address, "member", "can-stop", 3, "--skip", "addresses-differ,peer-port")
+    leader.kill()
+    waiting = background(*command(ensemble.address, "--timeout", "120s", "member", "wait", 3))
+    start = time.monotonic()
+    assert "start it again now" in waiting.stdout.readline() and time.monotonic() - start < 20
+    assert "no gate is needed" in zk(ensemble.address, "member", "can-stop", 1, code=5)
+    leader.start()
+    assert waiting.wait(120) == 0, waiting.stdout.read()
+
+
+@test
+def five_voters_with_two_dead_are_repaired_and_shrink_to_one():
+    ensemble = Ensemble(ids=(1, 2, 3, 4, 5), settings={**RECONFIG, **ALL_WORDS}).start()
+    one, other, observer, last = ensemble.followers()
+    leader = ensemble.leader()
+    load = Load(leader.address)
+    change = lambda *words, code=0: zk(leader.address, superuser(), "member", *words, "--yes", code=code)
+    one.kill()
+    other.kill()
+    assert "only 2 are healthy" in change("remove", last.id, "--allow-degraded", code=5)
+    change("remove", one.id)
+    change("remove", other.id)
+    assert "3 of 3 voters ok" in zk(leader.address, "status")
+    change("remove", observer.id, "--keep-as-observer", "--allow-degraded")
+    until("it observes", lambda: observer.mode() == "observer")
+    change("add", observer.id)
+    until("it votes", lambda: observer.mode() == "follower")
+    assert "already a voter" in change("add", observer.line(), code=1)
+    change("remove", observer.id, "--allow-degraded")
+    assert "cannot tolerate" in change("remove", last.id, code=5)
+    assert "one voter" in change("remove", last.id, "--allow-degraded")
+    assert "1 of 1 voter ok" in zk(leader.address, "status")
+    load.stop()
+    assert int(load.kazoo.get("/load/last")[0]) >= load.confirmed > 0
+
+
+@test
+def a_member_that_has_lost_its_data_is_blamed_and_not_ready():
+    ensemble = start_with_last_as_leader(Ensemble(settings={"standaloneEnabled": "false"}))
+    wiped, second, third = ensemble.servers
+    ready = lambda server, code: zk(server.address, "status", "--member-of", "1,2,3", code=code)
+    ready(wiped, 0)
+    wiped.kill()
+    ready(second, 0)
+    ready(third, 0)
+    assert "connection refused" in ready(wiped, 1)
+    shutil.rmtree(wiped.data / "version-2")
+    until("it serves alone", wiped.configure([wiped.line()]).start().mode)
+    assert "another ensemble" in ready(wiped, 1)
+    for address in ensemble.address, second.address:
+        report = doctor(address)
+        foreign = [it["address"] for it in report["members"] if it["state"] == "foreign"]
+        assert (report["verdict"], foreign) == ("failing", [wiped.address]), report
+        assert f"change it to {wiped.address}" not in json.dumps(report)
+    second.kill()
+    until("the pair has no quorum", lambda: not third.mode())
+    assert "change it to" not in zk(ensemble.address, "doctor", code=3)
+    assert "lost its data" in zk(ensemble.address, "member", "can-stop", 2, code=5)
+
+
+@test
+def a_lost_quorum_is_recovered_as_the_guide_says():
+    ensemble = Ensemble(settings={**RECONFIG, **ALL_WORDS}).start()
+    survivor, *lost = ensemble.servers
+    zk(ensemble.address, "create", "/kept", "confirmed")
+    for server in ensemble.servers:
+        server.kill()
+    assert "after 0x1" in offline(survivor.directory / "zoo.cfg")["summary"]
+    until("it serves", survivor.configure([survivor.line()]).start().mode)
+    ensemble.servers = [survivor]
+    for number in 4, 5:
+        new = ensemble.newcomer(number)
+        zk(survivor.address, superuser(), "member", "add", new.line(), "--yes")
+        ensemble.servers.append(new)
+    assert "3 of 3 voters ok" in zk(ensemble.address, "status") and zk(new.address, "cat", "/kept") == "confirmed"
+
+
+@test
+def the_doctor_explains_why_a_server_does_not_start():
+    ensemble = Ensemble()
+    server = ensemble.servers[0]
+    server.settings["dataLogDir"] = server.directory / "logs"
+    zk(ensemble.configure().start().address, "create", "/node")
+    for other in ensemble.servers:
+        other.kill()
+    for name in server.data, server.directory / "zoo.cfg":
+        report = offline(name)
+        assert (found(report), unchecked(report)) == ([], set()), report
+    for name, text in ("version-2/currentEpoch", "0"), ("version-2/acceptedEpoch", "0"), ("myid", "7"), ("myid", "1 "):
+        file = server.data / name
+        before = file.read_text()
+        file.write_text(text)
+        assert name in evidence(offline(server.data), "will-not-start")
+        assert server.start().process.wait(60) != 0
+        file.write_text(before)
+
+
+@test
+def wait_sees_a_restart_after_a_reset_of_the_statistics_and_after_an_election():
+    ensemble = start_with_last_as_leader(Ensemble(settings=ALL_WORDS))
+    member, _, leader = ensemble.servers
+    for has_election in False, True:
+        if not has_election:
+            member.ask("srst")
+        zk(ensemble.address, "member", "can-stop", member.id)
+        until("it has restarted", member.restart().mode)
+        if has_election:
+            leader.restart()
+        kazoo = client(ensemble.until_all_serve().address)
+        for _ in range(100):
+            kazoo.set("/", b"")
+        assert "not-restarted" not in zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)
+
+
+@test
+def frequent_elections_and_different_settings_are_found():
+    ensemble = Ensemble(settings={**ALL_WORDS, "syncLimit": 4})
+    ensemble.servers[0].settings["maxSessionTimeout"] = 40_000
+    report = doctor(ensemble.configure().start().address)
+    assert found(report) == [["settings-differ", None]] and "maxSessionTimeout is" in evidence(report, "settings-differ")
+    for _ in range(3):
+        leader = ensemble.leader()
+        others = [server for server in ensemble.servers if server is not leader]
+        leader.freeze()
+        until("another server leads", lambda: "leader" in [server.mode() for server in others])
+        leader.thaw()
+        until("it follows", lambda: leader.mode() == "follower")
+    assert "frequent-elections" in zk(ensemble.until_all_serve().address, "doctor", code=3)
+    assert "frequent-elections" in zk(ensemble.address, "member", "can-stop", leader.id, code=5)
+
+
+@test
+def certificates_that_expire_soon_are_found():
+    ensemble = Ensemble(ids=(1,))
+    ensemble.servers[0].use_tls(days=3)
+    report = doctor(ensemble.configure().start().address, *tls_options(days=5))
+    assert [round(it["seconds_left"] / 86_400) for it in report["findings"]] == [3, 5], report
+
+
+@test
+def quota_set_says_when_the_quota_is_not_enforced():
+    for is_enforced in True, False:
+        ensemble = Ensemble(ids=(1,), settings={"enforceQuota": str(is_enforced).lower()}).start()
+        zk(ensemble.address, "create", "/app")
+        output = zk(ensemble.address, "quota", "set", "--nodes", 3, "/app")
+        assert ("is not enforced" in output, "warning" in output) == (not is_enforced, not is_enforced), output
+        assert zk(ensemble.address, "ls", "/zookeeper/quota").split() == ["app"]
+
+
+@test
+def top_names_the_busiest_client_without_a_gateway():
+    ensemble = Ensemble(settings=ALL_WORDS).start()
+    client(ensemble.address)
+    load = Load(ensemble.followers()[0].address)
+    report = json.loads(zk(ensemble.leader().address, "--json", "top", "--once"))
+    assert report["connections"][0]["busiest"]["session"] == hex(load.session), report
+    assert hex(load.session) in zk(ensemble.address, "top", "--once").splitlines()[2]
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,138 @@
+"""Healthy ensembles as public charts and roles set them up. Each must get the right verdict, and a rolling restart.
+
+To add one, write a function that changes a stopped ensemble and returns the options of `zk`, and add a row.
+"""
+
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, Server, SlowLink, free_port, key_stores, until
+from support import SYNC_LIMIT, client, doctor, found, main, restarter, superuser, test, tls_options, unchecked, zk
+
+
+def hide_names(ensemble):
+    """Gives the members names that only they can resolve, as inside a Kubernetes cluster."""
+    hosts = WORK / "hosts"
+    hosts.write_text("127.0.0.1 localhost zk-1.invalid zk-2.invalid zk-3.invalid\n")
+    for server in ensemble.servers:
+        server.host = f"zk-{server.id}.invalid"
+        server.properties.append(f"-Djdk.net.hosts.file={hosts}")
+    ensemble.configure().start()
+
+
+def load_balancer(ensemble):
+    hide_names(ensemble)
+    return [f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"]
+
+
+def load_balancer_with_a_dead_member(ensemble):
+    (address,) = load_balancer(ensemble)
+    stopped = ensemble.followers()[0]
+    stopped.kill()
+    assert found(doctor(address)) == [["member-down", stopped.id]]
+    until("it serves", stopped.start().mode)
+    return [address]
+
+
+def port_forward_to_the_leader(ensemble):
+    hide_names(ensemble)
+    follower = ensemble.followers()[0]
+    assert "or else the leader's" in zk(follower.address, "member", "can-stop", follower.id, code=5)
+    leader = ensemble.leader()
+    assert "--skip trees-differ" in zk(leader.address, "member", "can-stop", leader.id, code=5)
+    return [leader.address, "--skip", "trees-differ"]
+
+
+def three_port_forwards(ensemble):
+    hide_names(ensemble)
+    return [ensemble.address]
+
+
+def prometheus_provider(ensemble):
+    for server in ensemble.servers:
+        server.settings["metricsProvider.className"] = "PrometheusFormat"
+    ensemble.configure().start()
+    leader = ensemble.leader()
+    assert "zk_synced_followers\t2.0" in leader.ask("mntr")
+    leader.stall_disk()
+    assert found(doctor(ensemble.address)) == [["disk-stalled", leader.id]]
+    leader.mend_disk()
+    return [ensemble.address]
+
+
+def digests_off_on_one_member(ensemble):
+    ensemble.servers[0].properties.append("-Dzookeeper.digest.enabled=false")
+    kazoo = client(ensemble.start().address)
+    for reply in [kazoo.create_async(f"/{number}") for number in range(300)]:
+        reply.get(30)
+    assert "trees-differ" not in unchecked(doctor(ensemble.address, "--compare"))
+    return [ensemble.address]
+
+
+def only_tls(ensemble):
+    for server in ensemble.servers:
+        server.use_tls()
+    ensemble.configure(lambda server: server.line(has_client_port=False)).start()
+    # A client that is not let in knows nothing about the ensemble.
+    assert "unknown: " in zk(ensemble.address, "--tls-ca", WORK / "ca.pem", "status", code=3)
+    assert "unknown: " in zk(ensemble.address, "--tls", "status", code=3)
+    assert "unknown: " in zk(ensemble.address, "status", code=3)
+    return [ensemble.address, *tls_options()]
+
+
+def admin_server_with_https(ensemble):
+    for server in ensemble.servers:
+        server.settings |= {"admin.enableServer": "true", "admin.forceHttps": "true", **key_stores("ssl.quorum")}
+    ports = ",".join(str(server.admin_port) for server in ensemble.configure().start().servers)
+    options = ["--admin-port", ports, "--probe-timeout", "20s"]
+    assert "--admin-ca" in zk(ensemble.address, "doctor", *options, code=3)
+    return [ensemble.address, *options, "--admin-ca", WORK / "ca.pem"]
+
+
+def strimzi(ensemble):
+    """Clients use TLS at each pod's name. The server lines have a plain port on each pod's loopback interface."""
+    port = free_port()
+    line = lambda server: f"{server.line(has_client_port=False)};127.0.0.1:12181"
+    spare = Server(4, ensemble.servers[0].settings)
+    for server in *ensemble.servers, spare:
+        server.ip = server.host = f"127.0.0.{server.id + 1}"
+        server.port = port
+        server.use_tls()
+    spare.configure([line(server) for server in (*ensemble.servers, spare)])
+    ensemble.configure(line).start()
+    until("the new server serves", spare.start().mode)
+    options = [ensemble.servers[0].address, *tls_options()]
+    zk(*options, superuser(), "member", "add", line(spare), "--yes")
+    assert "the members are now 127.0.0.2,127.0.0.3,127.0.0.4;" in zk(*options, superuser(), "member", "remove", 4, "--yes")
+    spare.kill()
+    return options
+
+
+# The set-up, the settings of its servers, the verdict, and which of `WATCHED` stay unchecked.
+WATCHED = {"member-down", "disk-stalled", "trees-differ"}
+DEPLOYMENTS = [
+    (load_balancer, {}, "healthy", {"disk-stalled", "trees-differ"}),
+    (load_balancer_with_a_dead_member, ALL_WORDS, "healthy", {"disk-stalled", "trees-differ"}),
+    (port_forward_to_the_leader, ALL_WORDS, "unknown", {"member-down", "disk-stalled"}),
+    (three_port_forwards, ALL_WORDS, "healthy", set()),
+    (prometheus_provider, ALL_WORDS, "healthy", set()),
+    (digests_off_on_one_member, ALL_WORDS, "healthy", {"trees-differ"}),
+    (only_tls, ALL_WORDS, "healthy", set()),
+    (admin_server_with_https, {}, "healthy", set()),
+    (strimzi, {**RECONFIG, **ALL_WORDS}, "healthy", set()),
+]
+
+
+def check(set_up, settings, verdict, gaps):
+    ensemble = Ensemble(settings=settings)
+    address, *options = set_up(ensemble)
+    report = doctor(address, *options)
+    assert (report["verdict"], found(report), unchecked(report) & WATCHED) == (verdict, [], gaps), report
+    restart, restarted = restarter(ensemble)
+    output = zk(address, "--timeout", "90s", "member", "restart", "--yes", SYNC_LIMIT, *options, "--", *restart, "{host}")
+    assert sorted(restarted) == [1, 2, 3] and "next-election" in output, output
+    assert all(f" {server.host}\n" in output for server in ensemble.servers), output
+
+
+for row in DEPLOYMENTS:
+    test(lambda row=row: check(*row)).__name__ = row[0].__name__
+
+if __name__ == "__main__":
+    main()
