@@ -150,7 +150,7 @@ async fn read(prober: &Prober) -> Result<Sample, &'static str> {
     let srvr = parse(&srvr);
     srvr.mode.ok_or("it does not serve, or does not reply")?;
     let connections = connections.ok_or(
-        "it does not list its connections; add cons to 4lw.commands.whitelist, or give --admin-port",
+        "it does not list its connections; give --admin-port, or add cons to 4lw.commands.whitelist and restart the server",
     )?;
     Ok(Sample {
         time: Instant::now(),

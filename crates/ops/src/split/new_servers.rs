@@ -240,7 +240,7 @@ impl NewServer {
                 marked.push(Leftover { store, owner });
             } else if let Some(name) = names.first() {
                 foreign = Some(format!(
-                    "{store} is not empty: it has {}; check that this is the directory of a new server, and not of one in use",
+                    "{store} is not empty: it has {}; check that this is the directory of a new server, and not of one in use; after a reverted move, move version-2 away",
                     printable(name)
                 ));
             }

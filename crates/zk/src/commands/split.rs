@@ -52,7 +52,7 @@ the new servers, in the configuration of zk and of each gateway. The last --auth
 that owns the forwarding address; everything but --status needs it.
 
 The new servers must be configured, stopped and empty. In the options that describe them, {host},
-{port}, {address} and {n}, the position in --to from 1, stand for each server.
+{port} and {address} stand for each server, and an n in braces for its position in --to, from 1.
 
 Until the commit, any failure leaves the cell where it was, and the command can be repeated.
 The exit code 3 means that the move or the revert is done, but something needs attention.
@@ -506,7 +506,7 @@ fn print_plan(
     lines.push(match &plan.gateways[..] {
         [] => "no gateway has responded".into(),
         names => format!(
-            "keep {} through {}, with their own: {}",
+            "keep {}, those of the gateways included, through {}: {}",
             counted(plan.sessions, "session"),
             counted(names.len(), "gateway"),
             names.join(", ")

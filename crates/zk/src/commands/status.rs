@@ -34,7 +34,8 @@ unnoticed; the last lines list what could not be checked.
 
 With --member-of, only the one server at the address is checked. The exit code is 0 if it
 commits a transaction, is in its own configuration, and lists most of the expected members
-there. Otherwise it is 1. Prefer hosts to ids, which other ensembles may have, too.
+there. Otherwise it is 1. Prefer hosts to ids, which other ensembles may have, too. With a single
+expected member, any standalone server passes.
 
 Examples:
   zk status --problems        the cells that are not healthy
