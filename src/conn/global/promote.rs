@@ -165,9 +165,7 @@ fn working_primary<'a>(survey: &'a MemberSurvey) -> Option<&'a MemberState> {
 /// That holds once the members of `survey` are sealed, because each seal checks that its member is unchanged.
 fn predecessor(survey: &MemberSurvey) -> Option<(String, Term)> {
     let old = &survey.primary().ok()?.identity;
-    let members = survey.members();
-    let is_heard = |id: &&String| members.iter().any(|it| it.identity.member == **id);
-    let unheard = old.members.len() - old.members.iter().filter(is_heard).count();
+    let unheard = survey.unheard(old);
     // A rival promotion would have sealed `needed` members.
     let has_no_rival = unheard == 0 || (unheard < old.needed && working_primary(survey).is_some());
     has_no_rival.then(|| (old.member.clone(), old.term))

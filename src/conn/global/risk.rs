@@ -243,6 +243,13 @@ impl ReplicatedCell {
             );
             return Ok(Some(Risk::new(RiskKind::TooFewEnsembles, text)));
         }
+        // The primary has all confirmed writes, unless a rival has hidden behind the members that were not heard. A rival
+        // seals `needed` members, and its writes are on more than `require`.
+        let is_primary = survey.primary().is_ok_and(|it| it.index == chosen.index);
+        let unheard = survey.unheard(newest);
+        if is_primary && has_all && unheard < needed && unheard <= newest.require {
+            return Ok(None);
+        }
         let text = format!(
             "to find all confirmed writes, {needed} complete ensembles must be reachable, not {count}; \
              the others may have more writes, and may go on granting locks"

@@ -261,6 +261,13 @@ impl<'a> MemberSurvey<'a> {
         })
     }
 
+    /// Returns how many of the members in `identity` have not replied, or have got a new id since.
+    pub(super) fn unheard(&self, identity: &MemberIdentity) -> usize {
+        let members = self.members();
+        let is_heard = |id: &String| members.iter().any(|it| it.identity.member == *id);
+        identity.members.iter().filter(|id| !is_heard(id)).count()
+    }
+
     /// Returns the longest grace period of all members. They differ while `init` changes it.
     pub(super) fn longest_grace(&self) -> Duration {
         self.members().iter().map(|it| it.identity.grace).max().unwrap_or_default()

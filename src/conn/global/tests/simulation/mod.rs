@@ -508,6 +508,12 @@ fn a_sealed_primary_recovers_after_an_interrupted_init() {
     assert_eq!(run(1209, None).violations(), []);
 }
 
+/// In this run, an interrupted promotion leaves a seal, and no replica has a complete copy.
+#[test]
+fn a_primary_that_everyone_can_see_recovers_without_accepting_a_loss() {
+    assert_eq!(run(5486, None).violations(), []);
+}
+
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
