@@ -75,7 +75,7 @@ pub(super) enum Subcommand {
     /// Restart, add, remove and replace members safely
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Move a cell to its own servers, and keep its sessions (experimental)
+    /// Move a cell to its own servers, and keep its sessions
     Split(Box<split::SplitArgs>),
     /// List the children of nodes
     Ls(ls::LsArgs),

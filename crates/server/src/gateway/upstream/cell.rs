@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use zkcells::unstable::servers::Servers;
 use zkcells::unstable::{Backoff, Primary, dialer, split};
 use zkcells::{
-    Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
-    MetaConn, Moment,
+    Acl, Address, CacheOptions, CellConfig, CellName, Cells, ConnExt as _, DEFAULT_TIMEOUT, Error,
+    ErrorKind, MetaConn, Moment,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 
@@ -354,8 +354,14 @@ impl Upstream {
     async fn confirm_greeting(&self, fence: &Fence, deadline: Moment) -> Result<(), Refusal> {
         let is_open = if self.is_enforcing() {
             let Some(conn) = fence.authenticated().await else { return Ok(()) };
-            match timeout(deadline.remaining(), split::read_state(conn, &fence.paths)).await {
-                Ok(Ok(state)) => state.is_none(),
+            let is_open = async {
+                let is_served = split::read_state(conn, &fence.paths).await?.is_none();
+                let has_copy =
+                    !fence.is_forwarded() || conn.exists(&fence.paths.directory).await?.is_some();
+                Ok::<_, zkcells::Error>(is_served && has_copy)
+            };
+            match timeout(deadline.remaining(), is_open).await {
+                Ok(Ok(is_open)) => is_open,
                 Ok(Err(err)) => err.kind() == ErrorKind::AuthFailed,
                 Err(_) => false,
             }
