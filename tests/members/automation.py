@@ -51,8 +51,8 @@ def the_playbook_of_the_guide_runs_twice_under_load():
     assert play().returncode != 0 and len(restarted) == 6
     (WORK / "bin/python3").unlink()
     assert play().returncode == 0 and len(restarted) == 9
-    load.stop()
-    assert int(load.kazoo.get("/load/last")[0]) >= load.confirmed > 0 and load.kazoo.client_id[0] == load.session
+    load.check()
+    assert load.kazoo.client_id[0] == load.session
 
 
 @test

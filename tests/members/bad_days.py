@@ -97,8 +97,7 @@ def five_voters_with_two_dead_are_repaired_and_shrink_to_one():
     assert "cannot tolerate" in change("remove", last.id, code=5)
     assert "one voter" in change("remove", last.id, "--allow-degraded")
     assert "1 of 1 voter ok" in zk(leader.address, "status")
-    load.stop()
-    assert int(load.kazoo.get("/load/last")[0]) >= load.confirmed > 0
+    load.check()
 
 
 @test
@@ -134,6 +133,7 @@ def a_lost_quorum_is_recovered_as_the_guide_says():
         server.kill()
     assert "after 0x1" in offline(survivor.directory / "zoo.cfg")["summary"]
     until("it serves", survivor.configure([survivor.line()]).start().mode)
+    assert "leave only those" in zk(ensemble.address, "member", "can-stop", 1, code=5)
     ensemble.servers = [survivor]
     for number in 4, 5:
         new = ensemble.newcomer(number)

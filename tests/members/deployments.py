@@ -27,7 +27,9 @@ def load_balancer_with_a_dead_member(ensemble):
     stopped = ensemble.followers()[0]
     stopped.kill()
     assert found(doctor(address)) == [["member-down", stopped.id]]
-    until("it serves", stopped.start().mode)
+    zk(address, "member", "can-stop", stopped.id, SYNC_LIMIT)
+    stopped.start()
+    zk(address, "member", "wait", stopped.id, SYNC_LIMIT)
     return [address]
 
 

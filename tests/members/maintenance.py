@@ -34,8 +34,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
         assert ("unchecked: disk-stalled" in output) == (not settings)
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
         assert ensemble.epoch() == epoch + 1
-        load.stop()
-        assert int(load.kazoo.get("/load/last")[0]) >= load.confirmed > 0
+        load.check()
         assert load.kazoo.client_id[0] == load.session and all(holder.poll() is None for holder in holders)
         for holder in holders:
             holder.terminate()
@@ -49,7 +48,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
 def a_restart_stops_at_the_first_problem():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     first = ensemble.followers()[0].id
-    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "restarted"):
+    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "nobody will stop it"):
         assert text in zk(ensemble.address, "--timeout", "2s", "member", "restart", "--yes", "--", restart, code=code)
         assert "reservation" in zk(ensemble.address, "status")
         zk(ensemble.address, "member", "restart", "--dry-run", "--", restart, code=5)
@@ -149,8 +148,7 @@ def clients_outlive_the_replacement_of_all_members():
     assert "reservation" not in zk(ensemble.address, "doctor", code=None)
     assert control.wait(60) == 4
     time.sleep(12)
-    load.stop()
-    assert int(client(ensemble.address).get("/load/last")[0]) >= load.confirmed > 0
+    load.check(client(ensemble.address))
     assert load.kazoo.client_id[0] == load.session and all(holder.poll() is None for holder in holders)
 
 

@@ -110,6 +110,7 @@ class Load:
         self.kazoo.ensure_path("/load/last")
         self.session = self.kazoo.client_id[0]
         self.confirmed = 0
+        self.sets = 0
         self.is_running = True
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
@@ -125,12 +126,20 @@ class Load:
                     deleted.get(30)
                 self.kazoo.set("/load/last", str(number).encode())
                 self.confirmed = number
+                self.sets += 1
             except (KazooException, self.kazoo.handler.timeout_exception):
                 time.sleep(0.1)
 
     def stop(self):
         self.is_running = False
         self.thread.join(40)
+
+    def check(self, kazoo=None):
+        """Stops, and fails if a confirmed write is lost. A later write would hide that in the data, but not in the version."""
+        self.stop()
+        kazoo = kazoo or self.kazoo
+        kazoo.sync("/")
+        assert kazoo.exists("/load/last").version >= self.sets > 0
 
 
 def main():

@@ -22,7 +22,7 @@ use crate::members::judge::{OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::pace::Pace;
 use crate::members::roster::{Roster, voting_followers};
-use crate::members::survey::{Surveyed, survey};
+use crate::members::survey::{Surveyed, srvr_of, survey};
 use crate::members::words::{FLUSHES, Numbers, Prober, WordReply};
 use crate::model::text::{exact, grouped, listed};
 use crate::model::{
@@ -174,7 +174,7 @@ impl Proof {
                 }
                 None if finding.check == Check::NoQuorum => {
                     return Err(MemberError::Unsafe(format!(
-                        "{problem}. Without a quorum, no gate is needed: {}",
+                        "{problem}. If these are all the members, no gate is needed: {}",
                         finding.advice
                     )));
                 }
@@ -270,28 +270,30 @@ impl Proof {
         };
         let mut pace = Pace::new(&options.checks, &count);
         let trees = self.surveyed.compare_trees(target, &options.checks, &mut pace).await;
-        if let Some(gap) = trees
-            .gap
-            .as_ref()
-            .filter(|_| evidence == TreeEvidence::Certain && trees.difference.is_none())
-        {
-            return Err(uncompared(&format!("{gap}, or allow mntr and hash")));
-        }
         // That may have taken minutes.
         let mut surveyed = Self::survey(target, newcomer, options).await?;
         surveyed.survey.trees = Some(trees);
-        Proof::of(surveyed, options)
+        let proof = Proof::of(surveyed, options)?;
+        match proof.tree_gap().filter(|_| evidence == TreeEvidence::Certain) {
+            Some(gap) => Err(uncompared(&format!("{gap}, or allow mntr and hash"))),
+            None => Ok(proof),
+        }
+    }
+
+    /// Returns why the tree of a member that commits is unchecked.
+    fn tree_gap(&self) -> Option<String> {
+        let survey = &self.surveyed.survey;
+        let roster = Roster::of(survey);
+        let mut committing = roster.rows.iter().filter(|row| row.commits());
+        committing.find_map(|row| survey.gap(Check::TreesDiffer, row))
     }
 
     /// Whether the digests of the members that commit give the `evidence`.
     fn has(&self, evidence: TreeEvidence) -> bool {
-        let survey = &self.surveyed.survey;
-        let roster = Roster::of(survey);
-        roster.rows.iter().filter(|row| row.commits()).all(|row| {
-            let has_digests = row.observed().and_then(Observed::has_digests) == Some(true);
-            survey.gap(Check::TreesDiffer, row).is_none()
-                && (has_digests || evidence == TreeEvidence::NoAlarm)
-        })
+        let has_digests =
+            |id: &u64| self.observed(*id).and_then(Observed::has_digests) == Some(true);
+        self.tree_gap().is_none()
+            && (evidence == TreeEvidence::NoAlarm || self.indexes.keys().all(has_digests))
     }
 
     /// Returns the member that `name` stands for: an id, an address or a host.
@@ -374,10 +376,16 @@ impl Proof {
     ///
     /// No majority makes up for such a tree: its member can win the next election, and copy it to the others.
     pub(super) fn check_others(&self, leaving: Option<u64>) -> Result<(), MemberError> {
-        let is_obstacle = |it: &&Finding| {
-            matches!(it.check, Check::FrequentElections | Check::TreesDiffer)
-                && it.member != leaving
-        };
+        self.check_findings(&[Check::FrequentElections, Check::TreesDiffer], leaving)
+    }
+
+    /// Fails if a member other than `leaving` has a wrong tree.
+    pub(super) fn check_trees(&self, leaving: u64) -> Result<(), MemberError> {
+        self.check_findings(&[Check::TreesDiffer], Some(leaving))
+    }
+
+    fn check_findings(&self, checks: &[Check], leaving: Option<u64>) -> Result<(), MemberError> {
+        let is_obstacle = |it: &&Finding| checks.contains(&it.check) && it.member != leaving;
         self.report.findings.iter().find(is_obstacle).map_or(Ok(()), |it| Err(refusal(it)))
     }
 
@@ -552,7 +560,13 @@ impl Proof {
         let holds: Vec<_> = ids.iter().map(|id| self.hold_one(*id, time, target)).collect();
         let problems: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
         self.problems.extend(problems);
-        let reply = self.reference_prober()?.srvr().await;
+        let reference = self
+            .surveyed
+            .survey
+            .servers
+            .get(self.reference)
+            .ok_or(Error::from(ErrorKind::NotSent))?;
+        let reply = srvr_of(self.reference_prober()?, reference).await;
         let now = parse(&reply);
         let has_resigned = self.leader.is_some() && now.mode != Some("leader");
         if has_resigned || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {

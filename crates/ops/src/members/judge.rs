@@ -53,7 +53,7 @@ const RECENT_ELECTION: Duration = Duration::from_secs(60);
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect string are not members of the ensemble that replies, \
-    which may be a server that has lost its data; find out which servers have the data before you change anything";
+    which may be a server that has lost its data; find out which servers have the data, and leave only those in the connect string";
 
 /// The advice that destroys a tree. It needs a majority of the voters with another one.
 const REPLACE_TREE: &str = "a majority has the other tree; back up this member's, stop it, move version-2 out of \

@@ -15,12 +15,10 @@ impl Survey {
     /// Connects to the election port of each voter that commits, and to the quorum port of each follower.
     pub(crate) async fn add_peer_ports(&mut self) {
         let roster = Roster::of(self);
-        // A member often has 0.0.0.0 in its own line, so any other member's line for it is better.
-        let lines: Vec<Member> = roster
-            .committing()
-            .filter_map(|(_, it)| it.membership())
-            .flat_map(|it| it.members)
-            .collect();
+        // The leader's lines come first. It often has 0.0.0.0 in its own, and then another member's is used.
+        let others = roster.committing().filter_map(|(_, it)| it.membership());
+        let lines: Vec<Member> =
+            roster.membership.clone().into_iter().chain(others).flat_map(|it| it.members).collect();
         let mut attempts = Vec::new();
         for row in roster.voters().filter(|row| row.commits()) {
             let line =

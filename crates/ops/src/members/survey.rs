@@ -418,7 +418,7 @@ impl<'a> Surveyor<'a> {
         if observed.is_gateway() {
             return;
         }
-        let srvr = reference.srvr().await;
+        let srvr = srvr_of(reference, observed).await;
         if observed.is_behind_balancer() {
             // Only the epoch can be learned through a load balancer.
             if let Some(observed) = survey.servers.get_mut(index) {
@@ -486,6 +486,18 @@ impl<'a> Surveyor<'a> {
                 timeout(wait, resume(session, &reference.server)).await.ok().flatten();
         }
     }
+}
+
+/// Asks `server` for `srvr`. A load balancer may choose a member that is down, so it gets several tries.
+pub(crate) async fn srvr_of(prober: &Prober, server: &Observed) -> WordReply {
+    let mut reply = prober.srvr().await;
+    for _ in 1..SAMPLES_PER_MEMBER {
+        if !server.is_behind_balancer() || parse(&reply).zxid.is_some() {
+            break;
+        }
+        reply = prober.srvr().await;
+    }
+    reply
 }
 
 /// Resumes `session` on `reference`, and ends it there. `None` if that shows nothing.

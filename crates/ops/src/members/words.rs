@@ -327,7 +327,8 @@ async fn exchange(
     let mut read = timeout(patience, stream.read_to_end(&mut reply)).await;
     if read.is_err() {
         // A port for TLS waits for a fifth byte before it hangs up, and would look like a frozen server.
-        if reply.is_empty() {
+        // A longer reply could be cut short, because a server that leaves a byte unread resets the connection.
+        if reply.is_empty() && request == "srvr" {
             let _ = stream.get_mut().write_all(b"\n").await;
         }
         read = Ok(stream.read_to_end(&mut reply).await);
@@ -412,7 +413,8 @@ fn parse_digests(text: &str) -> BTreeMap<i64, i64> {
         let (zxid, digest) = line.split_once(": ")?;
         Some((i64::from_str_radix(zxid, 16).ok()?, digest.trim().parse().ok()?))
     };
-    text.lines().filter_map(digest).collect()
+    // A line without its end may lack digits.
+    text.split_inclusive('\n').filter(|line| line.ends_with('\n')).filter_map(digest).collect()
 }
 
 fn parse_session(text: &str) -> Option<i64> {
