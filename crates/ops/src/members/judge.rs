@@ -411,7 +411,7 @@ impl Judge<'_> {
             let evidence = format!("the certificate of {owner} expires in {}", rough(left));
             let finding = Finding::new(Check::CertificateExpires, evidence);
             (left < CERTIFICATE_WARNING)
-                .then(|| Finding { seconds_left: Some(left.as_secs()), ..finding })
+                .then_some(Finding { seconds_left: Some(left.as_secs()), ..finding })
         };
         let own =
             self.survey.client_certificate_expiry.and_then(|it| finding("this client".into(), it));

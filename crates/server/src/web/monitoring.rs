@@ -42,9 +42,10 @@ mod tests {
 
     /// Returns the metrics that a PromQL `query` names and `page` lacks.
     fn unknown_names(query: &str, page: &str) -> Vec<String> {
-        let not_metrics =
-            Regex::new(r"\{[^}]*\}|\[[^\]]*\]|\bby \([^)]*\)|\w+\(|\b(sum|min|max|avg|and)\b")
-                .unwrap();
+        let not_metrics = Regex::new(
+            r"\{[^}]*\}|\[[^\]]*\]|\bby \([^)]*\)|\w+\(|\b(sum|min|max|avg|and|unless)\b",
+        )
+        .unwrap();
         let rest = not_metrics.replace_all(query, " ");
         let names = Regex::new(r"[a-zA-Z_]\w*").unwrap();
         let names: Vec<_> = names.find_iter(&rest).map(|name| name.as_str()).collect();
