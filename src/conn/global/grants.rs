@@ -52,6 +52,8 @@ pub(super) struct Grants {
     open_term: watch::Sender<Option<Term>>,
     /// The last session that has registered as a holder.
     holder: watch::Sender<Option<Holder>>,
+    /// The term and id of the last session that was ended because its primary was replaced. It gets no new limit.
+    ended: Mutex<Option<(Term, i64)>>,
     /// Has a receiver for each grant that is under way.
     waiting: watch::Sender<()>,
     /// Signals that a grant has begun.
@@ -249,6 +251,12 @@ impl ReplicatedCell {
         };
         let checked = self.check_term(route, Purpose::Grant, start.plus(max_lease / 2));
         tokio::try_join!(is_unsealed, checked)?;
+        // The session may have left the directory of holders meanwhile, and the new primary would not wait for it.
+        // The lock is held until the new limit is stored, so `end_session` either finds that limit or prevents it.
+        let ended = self.grants.ended.lock();
+        if *ended == Some((route.identity.term, route.session.id())) {
+            return Err(self.error(ErrorKind::WrongEnsemble, "the primary was replaced"));
+        }
         // The clock of the client that ends the grace period may run a little faster.
         let duration = max_lease - max_lease / 1000;
         let limit = match limit {
@@ -380,6 +388,7 @@ impl ReplicatedCell {
 impl ReplicatedCell {
     /// Ends the leases, watches and ephemeral nodes on a replaced primary, so that their owners start again.
     pub(super) fn end_session(self: &Arc<Self>, old: &Route) {
+        *self.grants.ended.lock() = Some((old.identity.term, old.session.id()));
         let limit = self.grants.limit_on(old);
         let is_first = limit.as_ref().is_some_and(|limit| limit.lose(Loss::SessionEnded));
         let Some(limit) = limit.filter(|limit| limit.is_held() && !limit.until().is_past()) else {

@@ -514,6 +514,12 @@ fn a_primary_that_everyone_can_see_recovers_without_accepting_a_loss() {
     assert_eq!(run(5486, None).violations(), []);
 }
 
+/// In this run, a renewal gets its last reply after the client has ended its session on the old primary.
+#[test]
+fn a_late_renewal_gives_no_lease_to_an_ended_session() {
+    assert_eq!(run(38415, None).violations(), []);
+}
+
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
