@@ -39,7 +39,7 @@ pub struct Promotion {
     pub ensemble: Option<usize>,
     /// Confirms that an unreachable old primary is shut down. Otherwise its clients may go on reading old data.
     pub old_primary_is_off: bool,
-    /// Accepts all [risks](super::Risk) that would stop the promotion.
+    /// Accepts all [risks](super::Risk) that would stop the promotion, including any that an earlier plan did not have.
     pub accept_loss: bool,
 }
 
@@ -66,7 +66,7 @@ impl GlobalConn {
     ///
     /// `WrongEnsemble` if the old primary could still be in use, or with the text of each risk that
     /// [needs `accept_loss`](RiskKind::needs_accept_loss). `Config` if the cell replicates other subtrees than this
-    /// connection expects.
+    /// connection expects. `OutcomeUnknown`, with the text of each accepted risk, if the last write got no reply.
     ///
     /// # Cancel safety
     ///
@@ -381,20 +381,39 @@ impl ReplicatedCell {
             }
         }
         self.seal_all(&mut survey, term).await?;
-        let finished =
-            self.finish_on_sealed(&mut survey, promotion, term, predecessor, unchecked).await;
-        finished.map_err(|err| {
-            if is_conflict(&err) {
-                return err;
-            }
-            let mut why =
-                format!("{}; the cell stays sealed until a promotion succeeds", reason(&err));
-            if let Ok(old) = survey.primary() {
-                let name = self.name();
-                why += &format!(", such as `zk global promote {name} {}`", old.index + 1);
-            }
-            self.error(err.kind(), why)
-        })
+        let prepared = self.prepare_winner(&mut survey, promotion, term, unchecked).await;
+        let (winner, plan) = prepared.map_err(|err| self.explain_sealed(err, &survey))?;
+        match self.make_primary(&survey, &winner, term, predecessor).await {
+            Ok(()) => Ok(plan),
+            Err(err) if err.kind() == ErrorKind::OutcomeUnknown => Err(self.explain_unknown(&plan)),
+            Err(err) => Err(self.explain_sealed(err, &survey)),
+        }
+    }
+
+    /// Adds to `err` that the members of `survey` are still sealed, unless the promotion will begin again.
+    fn explain_sealed(&self, err: Error, survey: &MemberSurvey) -> Error {
+        if is_conflict(&err) {
+            return err;
+        }
+        let mut why = format!("{}; the cell stays sealed until a promotion succeeds", reason(&err));
+        if let Ok(old) = survey.primary() {
+            let name = self.name();
+            why += &format!(", such as `zk global promote {name} {}`", old.index + 1);
+        }
+        self.error(err.kind(), why)
+    }
+
+    /// Returns the error for a `plan` whose last write got no reply. No later command could name its losses.
+    fn explain_unknown(&self, plan: &PromotionPlan) -> Error {
+        let name = self.name();
+        let mut why = format!(
+            "ensemble {} did not reply, and may be the primary now; see `zk global status {name}`",
+            plan.ensemble
+        );
+        for risk in plan.risks.iter().filter(|risk| risk.kind.needs_accept_loss()) {
+            why += &format!("; accepted: {risk}");
+        }
+        self.error(ErrorKind::OutcomeUnknown, why)
     }
 
     /// Seals the working primary `old`, and waits until `chosen` has the same tree.
@@ -489,15 +508,14 @@ impl ReplicatedCell {
         now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
     }
 
-    /// Runs steps 4 and 5. `risks` are those that the sealed members do not show.
-    async fn finish_on_sealed(
+    /// Runs step 4, and returns the new primary with the final plan. `risks` are those that the sealed members do not show.
+    async fn prepare_winner(
         &self,
         survey: &mut MemberSurvey<'_>,
         promotion: Promotion,
         term: Term,
-        predecessor: Option<(String, Term)>,
         mut risks: Vec<Risk>,
-    ) -> Result<PromotionPlan> {
+    ) -> Result<(MemberState, PromotionPlan)> {
         let mut winner = self.choose(survey, promotion.ensemble)?.clone();
         if !winner.is_primary() {
             let copier = self.complete_copy(&winner, survey.primary().ok()).await?;
@@ -510,7 +528,17 @@ impl ReplicatedCell {
         risks.extend(self.recorded_risks(survey, &winner, 0).await?);
         let plan = self.plan_with(survey, &winner, term.epoch, risks)?;
         self.refuse(&plan.risks, promotion)?;
+        Ok((winner, plan))
+    }
 
+    /// Runs step 5.
+    async fn make_primary(
+        &self,
+        survey: &MemberSurvey<'_>,
+        winner: &MemberState,
+        term: Term,
+        predecessor: Option<(String, Term)>,
+    ) -> Result<()> {
         let state = Multi::new()
             .set(self.options.applied(), json(&winner.state()), Version::Any)
             .set(self.options.writes(), "", Version::Any);
@@ -526,10 +554,10 @@ impl ReplicatedCell {
             needs_scan: false,
             ..survey.newest()?.clone()
         };
-        self.update_identity(&winner, state, |it| *it = identity).await?;
+        self.update_identity(winner, state, |it| *it = identity).await?;
         self.adopt_others(survey, winner.index, term).await;
         self.route.send_replace(None);
-        Ok(plan)
+        Ok(())
     }
 
     /// Returns a copier that only works on the undo records and the counters of `replica`.

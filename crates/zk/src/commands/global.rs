@@ -112,7 +112,7 @@ Example:
         /// If the old primary is unreachable: confirm that no client can reach it either
         #[arg(long, alias = "old-first-is-gone")]
         old_primary_is_off: bool,
-        /// Continue despite the losses that --dry-run lists
+        /// Continue despite any loss, even one that arises after --dry-run
         #[arg(long)]
         accept_loss: bool,
         /// Print the plan, and promote nothing

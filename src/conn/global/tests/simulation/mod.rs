@@ -300,10 +300,16 @@ impl World {
             return;
         }
         promotion.accept_loss = plan.needs_accept_loss();
-        let Ok(plan) = conn.promote(promotion).await else { return };
+        let promoted = conn.promote(promotion).await;
         let mut history = self.history.lock();
-        history.promotions.entry(plan.epoch).or_insert(Instant::now());
-        history.excused.extend(plan.risks.iter().flat_map(|risk| excuses(risk.kind)));
+        let risks = match promoted {
+            Ok(plan) => {
+                history.promotions.entry(plan.epoch).or_insert(Instant::now());
+                plan.risks.iter().map(|risk| risk.kind).collect()
+            }
+            Err(err) => accepted_risks(&err.to_string()),
+        };
+        history.excused.extend(risks.into_iter().flat_map(excuses));
     }
 
     async fn operator(self: Arc<Self>, mut random: Rng) {
@@ -468,6 +474,20 @@ impl World {
     }
 }
 
+/// Returns the risks that the `error` of a promotion names as accepted.
+fn accepted_risks(error: &str) -> Vec<RiskKind> {
+    let Some((_, accepted)) = error.split_once("accepted: ") else { return Vec::new() };
+    let phrases = [
+        ("may have more writes", RiskKind::TooFewEnsembles),
+        ("lacks writes", RiskKind::MissingWrites),
+        ("has no complete copy", RiskKind::MissingWrites),
+        ("only a part of a multi", RiskKind::PartialMulti),
+        ("repeat sequence numbers", RiskKind::LowCounters),
+    ];
+    let named = phrases.into_iter().filter(|(phrase, _)| accepted.contains(phrase));
+    named.map(|(_, kind)| kind).collect()
+}
+
 /// Returns the violations about which a risk of this `kind` warns.
 fn excuses(kind: RiskKind) -> Vec<Violation> {
     use Violation::*;
@@ -518,6 +538,14 @@ fn a_primary_that_everyone_can_see_recovers_without_accepting_a_loss() {
 #[test]
 fn a_late_renewal_gives_no_lease_to_an_ended_session() {
     assert_eq!(run(38415, None).violations(), []);
+}
+
+/// In these runs, an ensemble is lost between the dry run and the promotion, whose last write gets no reply.
+#[test]
+fn a_promotion_with_an_unknown_outcome_names_its_losses() {
+    for seed in [13837, 27659] {
+        assert_eq!(run(seed, None).violations(), []);
+    }
 }
 
 fn setting(name: &str, default: u64) -> u64 {
