@@ -131,7 +131,7 @@ impl GlobalConn {
 }
 
 /// Returns how many members a promotion must seal to find every write that `require` replicas confirmed.
-fn needed(members: usize, require: usize) -> usize {
+pub(super) fn needed(members: usize, require: usize) -> usize {
     members.saturating_sub(require.max(1)).max(1)
 }
 

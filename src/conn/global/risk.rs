@@ -4,10 +4,10 @@
 
 use std::fmt;
 
-use super::ReplicatedCell;
 use super::nodes::{Applied, Blocked, Integrity, LowCounters, MemberState, list};
 use super::topology::MemberSurvey;
 use super::witness::Purpose;
+use super::{ReplicatedCell, admin};
 use crate::model::{ErrorKind, Result, ZkPath};
 
 /// The most steps by which a promotion raises one sequence counter. The cell rejects writes meanwhile.
@@ -244,10 +244,11 @@ impl ReplicatedCell {
             return Ok(Some(Risk::new(RiskKind::TooFewEnsembles, text)));
         }
         // The primary has all confirmed writes, unless a rival has hidden behind the members that were not heard. A rival
-        // seals `needed` members, and its writes are on more than `require`.
+        // seals at least as many members as the settings need, and its writes are on more than `require`.
         let is_primary = survey.primary().is_ok_and(|it| it.index == chosen.index);
         let unheard = survey.unheard(newest);
-        if is_primary && has_all && unheard < needed && unheard <= newest.require {
+        let rival_seals = admin::needed(newest.members.len(), newest.require);
+        if is_primary && has_all && unheard < rival_seals && unheard <= newest.require {
             return Ok(None);
         }
         let text = format!(
