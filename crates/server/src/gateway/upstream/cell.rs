@@ -339,7 +339,7 @@ impl Upstream {
                 permit.listed = Some((fence.clone(), session.session_id));
             }
             // Only the shared link checks that forwarded servers still have the copy.
-            let is_unverified = fence.is_forwarded() && !self.is_up();
+            let is_unverified = fence.is_forwarded() && (!self.is_up() || self.is_enforcing());
             if session.is_none() || fence.is_planned() || is_unverified {
                 Box::pin(self.confirm_greeting(fence, deadline)).await?;
             }
