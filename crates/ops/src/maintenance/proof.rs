@@ -237,19 +237,7 @@ impl Proof {
         if !options.checks.wants(Check::TreesDiffer) {
             return Ok(self);
         }
-        let uncompared = |why: &str| {
-            MemberError::Unsafe(format!(
-                "a member with another tree could erase confirmed writes, and the trees cannot be compared: {why}; \
-                 --skip trees-differ accepts that risk, and also ignores any difference that is known"
-            ))
-        };
-        let unreachable = self.membership.voters().find(|it| self.is_vouched_for(it.id));
-        if let Some(member) = unreachable.filter(|_| evidence == TreeEvidence::Certain) {
-            return Err(uncompared(&format!(
-                "member {} is unreachable; list its address",
-                member.id
-            )));
-        }
+        self.require_all_voters(evidence)?;
         if self.indexes.len() < 2 || self.has(evidence) {
             return Ok(self);
         }
@@ -274,10 +262,32 @@ impl Proof {
         let mut surveyed = Self::survey(target, newcomer, options).await?;
         surveyed.survey.trees = Some(trees);
         let proof = Proof::of(surveyed, options)?;
+        proof.require_all_voters(evidence)?;
         match proof.tree_gap().filter(|_| evidence == TreeEvidence::Certain) {
-            Some(gap) => Err(uncompared(&format!("{gap}, or allow mntr and hash"))),
+            Some(gap) => Err(proof.uncompared(&format!("{gap}, or allow mntr and hash"))),
             None => Ok(proof),
         }
+    }
+
+    /// Fails if the `evidence` needs the tree of a voter that only the leader can reach.
+    fn require_all_voters(&self, evidence: TreeEvidence) -> Result<(), MemberError> {
+        let unreachable = self.membership.voters().find(|it| self.is_vouched_for(it.id));
+        match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
+            Some(it) => {
+                Err(self.uncompared(&format!("member {} is unreachable; list its address", it.id)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the refusal for trees that cannot be compared. It names a known difference, which `--skip` would hide.
+    fn uncompared(&self, why: &str) -> MemberError {
+        let known = self.report.findings.iter().find(|it| it.check == Check::TreesDiffer);
+        let known = known.map(|it| format!("{}: {}; ", it.check, it.evidence)).unwrap_or_default();
+        MemberError::Unsafe(format!(
+            "{known}a member with another tree could erase confirmed writes, and the trees cannot be compared: {why}; \
+             --skip trees-differ accepts that risk, and also ignores any difference that is known"
+        ))
     }
 
     /// Returns why the tree of a member that commits is unchecked.
