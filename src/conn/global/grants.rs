@@ -52,8 +52,8 @@ pub(super) struct Grants {
     open_term: watch::Sender<Option<Term>>,
     /// The last session that has registered as a holder.
     holder: watch::Sender<Option<Holder>>,
-    /// The term and id of the last session that was ended because its primary was replaced. It gets no new limit.
-    ended: Mutex<Option<(Term, i64)>>,
+    /// The ensemble index and the id of the last session that `end_session` has ended. It gets no new limit.
+    ended: Mutex<Option<(usize, i64)>>,
     /// Has a receiver for each grant that is under way.
     waiting: watch::Sender<()>,
     /// Signals that a grant has begun.
@@ -84,6 +84,8 @@ impl Holder {
 impl Grants {
     /// Ends all leases, because the connection is closed.
     pub(super) fn stop(&self) {
+        // Excludes a renewal that is about to store a new limit.
+        let _ended = self.ended.lock();
         if let Some(holder) = &*self.holder.borrow() {
             holder.limit.lose(Loss::SessionEnded);
         }
@@ -251,10 +253,13 @@ impl ReplicatedCell {
         };
         let checked = self.check_term(route, Purpose::Grant, start.plus(max_lease / 2));
         tokio::try_join!(is_unsealed, checked)?;
-        // The session may have left the directory of holders meanwhile, and the new primary would not wait for it.
-        // The lock is held until the new limit is stored, so `end_session` either finds that limit or prevents it.
+        // If the session is being ended, it leaves the directory of holders, and a new primary would not wait for it.
+        // `ended` stays locked until the new limit is stored, so `stop` and `end_session` either find it or prevent it.
         let ended = self.grants.ended.lock();
-        if *ended == Some((route.identity.term, route.session.id())) {
+        if *self.grants.is_closing.borrow() {
+            return Err(self.error(ErrorKind::Closed, "during a renewal"));
+        }
+        if *ended == Some((route.index, route.session.id())) {
             return Err(self.error(ErrorKind::WrongEnsemble, "the primary was replaced"));
         }
         // The clock of the client that ends the grace period may run a little faster.
@@ -388,7 +393,7 @@ impl ReplicatedCell {
 impl ReplicatedCell {
     /// Ends the leases, watches and ephemeral nodes on a replaced primary, so that their owners start again.
     pub(super) fn end_session(self: &Arc<Self>, old: &Route) {
-        *self.grants.ended.lock() = Some((old.identity.term, old.session.id()));
+        *self.grants.ended.lock() = Some((old.index, old.session.id()));
         let limit = self.grants.limit_on(old);
         let is_first = limit.as_ref().is_some_and(|limit| limit.lose(Loss::SessionEnded));
         let Some(limit) = limit.filter(|limit| limit.is_held() && !limit.until().is_past()) else {
