@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::nodes::{Applied, Definition, MemberIdentity, MemberState, Term, json, random};
+use super::nodes::{Applied, Definition, MemberIdentity, MemberState, Term, json, needed, random};
 use super::route::Route;
 use super::topology::MemberSurvey;
 use super::{GlobalConn, ReplicatedCell};
@@ -128,11 +128,6 @@ impl GlobalConn {
             sleep(SETTLE_INTERVAL).await;
         }
     }
-}
-
-/// Returns how many members a promotion must seal to find every write that `require` replicas confirmed.
-pub(super) fn needed(members: usize, require: usize) -> usize {
-    members.saturating_sub(require.max(1)).max(1)
 }
 
 impl ReplicatedCell {

@@ -80,6 +80,18 @@ pub(super) struct MemberIdentity {
     pub(super) blocked: Option<Blocked>,
 }
 
+impl MemberIdentity {
+    /// Returns how many members a rival promotion has sealed at least. While `require` changes, `needed` is higher.
+    pub(super) fn rival_seals(&self) -> usize {
+        needed(self.members.len(), self.require)
+    }
+}
+
+/// Returns how many members a promotion must seal to find every write that `require` replicas confirmed.
+pub(super) fn needed(members: usize, require: usize) -> usize {
+    members.saturating_sub(require.max(1)).max(1)
+}
+
 /// Which nodes a cell replicates. Writers and replicators must agree on it, or a confirmed write is never copied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Definition {

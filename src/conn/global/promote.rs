@@ -166,8 +166,8 @@ fn working_primary<'a>(survey: &'a MemberSurvey) -> Option<&'a MemberState> {
 fn predecessor(survey: &MemberSurvey) -> Option<(String, Term)> {
     let old = &survey.primary().ok()?.identity;
     let unheard = survey.unheard(old);
-    // A rival promotion would have sealed `needed` members.
-    let has_no_rival = unheard == 0 || (unheard < old.needed && working_primary(survey).is_some());
+    let has_no_rival =
+        unheard == 0 || (unheard < old.rival_seals() && working_primary(survey).is_some());
     has_no_rival.then(|| (old.member.clone(), old.term))
 }
 
@@ -407,7 +407,8 @@ impl ReplicatedCell {
     fn explain_unknown(&self, plan: &PromotionPlan) -> Error {
         let name = self.name();
         let mut why = format!(
-            "ensemble {} did not reply, and may be the primary now; see `zk global status {name}`",
+            "ensemble {} did not reply, and may be the primary now; \
+             if `zk global status {name}` shows that the cell is still sealed, promote again",
             plan.ensemble
         );
         for risk in plan.risks.iter().filter(|risk| risk.kind.needs_accept_loss()) {
@@ -508,7 +509,7 @@ impl ReplicatedCell {
         now.filter(|it| it.identity.sealed == Some(term)).ok_or(ErrorKind::Contended.into())
     }
 
-    /// Runs step 4, and returns the new primary with the final plan. `risks` are those that the sealed members do not show.
+    /// Runs step 4, and returns the new primary with the final plan. `risks` cannot be found again after the seal.
     async fn prepare_winner(
         &self,
         survey: &mut MemberSurvey<'_>,

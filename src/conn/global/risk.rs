@@ -4,10 +4,10 @@
 
 use std::fmt;
 
+use super::ReplicatedCell;
 use super::nodes::{Applied, Blocked, Integrity, LowCounters, MemberState, list};
 use super::topology::MemberSurvey;
 use super::witness::Purpose;
-use super::{ReplicatedCell, admin};
 use crate::model::{ErrorKind, Result, ZkPath};
 
 /// The most steps by which a promotion raises one sequence counter. The cell rejects writes meanwhile.
@@ -244,11 +244,10 @@ impl ReplicatedCell {
             return Ok(Some(Risk::new(RiskKind::TooFewEnsembles, text)));
         }
         // The primary has all confirmed writes, unless a rival has hidden behind the members that were not heard. A rival
-        // seals at least as many members as the settings need, and its writes are on more than `require`.
+        // leaves traces on `rival_seals` members, and its writes are on more than `require`.
         let is_primary = survey.primary().is_ok_and(|it| it.index == chosen.index);
         let unheard = survey.unheard(newest);
-        let rival_seals = admin::needed(newest.members.len(), newest.require);
-        if is_primary && has_all && unheard < rival_seals && unheard <= newest.require {
+        if is_primary && has_all && unheard < newest.rival_seals() && unheard <= newest.require {
             return Ok(None);
         }
         let text = format!(
@@ -349,7 +348,7 @@ impl ReplicatedCell {
         let has_old_primary = members.iter().any(|it| it.identity.member == newest.primary);
         let unheard = newest.members.len().saturating_sub(members.len());
         let unheard_replicas = unheard.saturating_sub(usize::from(!has_old_primary));
-        if unheard_replicas >= newest.needed {
+        if unheard_replicas >= newest.rival_seals() {
             let text = format!(
                 "{unheard_replicas} of the replicas did not reply; \
                  if another operator has promoted one of them, the cell now has two histories"
