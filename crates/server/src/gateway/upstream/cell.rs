@@ -338,7 +338,8 @@ impl Upstream {
                 fence.on_link_opened(session.session_id);
                 permit.listed = Some((fence.clone(), session.session_id));
             }
-            // Only the shared link checks that forwarded servers still have the copy.
+            // The shared link checks that forwarded servers still have the copy, unless it is down or cannot log in.
+            // If the gateway has no valid credentials at all, nothing can check that.
             let is_unverified = fence.is_forwarded() && (!self.is_up() || self.is_enforcing());
             if session.is_none() || fence.is_planned() || is_unverified {
                 Box::pin(self.confirm_greeting(fence, deadline)).await?;
