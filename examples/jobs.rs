@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::recipes::{Counter, Group, LiveValue, NewItem, Queue, Semaphore, TypedNode, with};
+use zkcells::recipes::{Counter, Group, LiveValue, NewItem, Queue, Semaphore, TypedNode};
 use zkcells::{Cells, Conn, Error, ErrorKind, MetaConn, MountedConn};
 
 #[derive(Serialize, Deserialize)]
@@ -80,7 +80,7 @@ async fn work(
         let permit = storage.acquire().await?;
         // The work stops if the permit or the claim is lost.
         let resized = tokio::select! {
-            resized = with(permit, async |_| resize(&job, config.get().width).await) => resized,
+            resized = permit.run(async |_| resize(&job, config.get().width).await) => resized,
             _ = claim.lost() => continue,
         };
         match resized {

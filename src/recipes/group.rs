@@ -13,6 +13,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,12 +26,12 @@ use tokio::sync::watch;
 
 pub(crate) use super::common::directory::GROUP_MARKER;
 use super::common::permits::PermitName;
-use super::pid_node::{PidGuard, PidLoss, PidNode, PidState};
+use super::pid_node::{PidGuard, PidNode};
 use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
-    ContenderName, PrimaryAckConn, Released, Token, Wait, directory, json, retry_after_expiry,
+    ContenderName, PrimaryAckConn, Released, Wait, directory, json, retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
@@ -398,7 +399,7 @@ fn no_data_error(op: &'static str, path: &ZkPath) -> Error {
 /// A place in a [`Group`], which is kept until this is dropped.
 ///
 /// After a session expiry or a deletion, its node is created again with the latest data. If another member has
-/// taken the id by then, the membership is [lost](Self::lost).
+/// taken the id by then, the membership is [lost](PidGuard::lost). It dereferences to the guard of its node.
 ///
 /// Curator's `GroupMember` overwrites the data of a member with its id. A membership then logs a warning,
 /// and writes its own data again.
@@ -410,21 +411,6 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// The node of this member.
-    pub fn path(&self) -> &ZkPath {
-        self.guard.path()
-    }
-
-    /// Whether the member is listed (`Held`), is joining again (`Away`), or has given up. No I/O.
-    pub fn state(&self) -> PidState {
-        self.guard.state()
-    }
-
-    /// The fencing token of the current node, which grows with each rejoin; `None` if there is no node.
-    pub fn token(&self) -> Option<Token> {
-        self.guard.token()
-    }
-
     /// Replaces the data, also for later rejoins. Use [`Wait`] to set a timeout.
     ///
     /// It retries after lost replies, and waits while the member rejoins. If another client deletes the node and
@@ -470,19 +456,17 @@ impl Membership {
         }
     }
 
-    /// Waits for the next state. The same as [`PidGuard::changed`].
-    pub async fn changed(&mut self) -> PidState {
-        self.guard.changed().await
-    }
-
-    /// Waits until the member cannot join again, and returns the reason. The same as [`PidGuard::lost`].
-    pub async fn lost(&self) -> PidLoss {
-        self.guard.lost().await
-    }
-
     /// Leaves the group, so that the id is free at once. The same as [`PidGuard::release`].
     pub async fn leave(self) -> Released {
         self.guard.release().await
+    }
+}
+
+impl Deref for Membership {
+    type Target = PidGuard;
+
+    fn deref(&self) -> &PidGuard {
+        &self.guard
     }
 }
 

@@ -7,10 +7,10 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //! use zkcells::MemoryConn;
-//! use zkcells::recipes::{Lock, with};
+//! use zkcells::recipes::Lock;
 //! let conn = Arc::new(MemoryConn::new());
 //! let guard = Lock::new(conn.clone(), "/app/lock").acquire().within(Duration::from_secs(5)).await?;
-//! with(guard, async |_| { /* ends early if the lock is lost */ }).await?;
+//! guard.run(async |_| { /* ends early if the lock is lost */ }).await?;
 //! # Ok(()) }
 //! ```
 //!
@@ -120,7 +120,7 @@ mod wait_for;
 pub use barrier::Barrier;
 pub use common::{
     Contender, Grant, Guard, GuardState, LockMode, LockNames, Owner, Released, Token, Wait,
-    contenders, with,
+    contenders,
 };
 pub use counter::{Counter, CounterEncoding};
 pub use cyclic_barrier::CyclicBarrier;

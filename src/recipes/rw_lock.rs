@@ -27,6 +27,8 @@
 //! path with this lock under the names of [`LockNames`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
 //! `Lock` cannot: it waits for writers only, and ignores readers.
 
+use std::ops::Deref;
+
 use super::common::{
     Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole,
     NameChoice, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders,
@@ -35,9 +37,9 @@ use super::common::{
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Result, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Result, Version,
 };
-use crate::recipes::common::{Grant, grant_methods};
+use crate::recipes::common::Grant;
 
 /// A read-write lock at a path.
 ///
@@ -196,11 +198,11 @@ impl RwLock {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
 /// use zkcells::MemoryConn;
-/// use zkcells::recipes::{RwLock, with};
+/// use zkcells::recipes::{Guard, RwLock};
 /// let lock = RwLock::new(Arc::new(MemoryConn::new()), "/app/table");
 /// let writes = lock.write().await?;
 /// assert!(writes.is_valid());
-/// with(writes.into(), async |_| { /* alone */ }).await?;
+/// Guard::from(writes).run(async |_| { /* alone */ }).await?;
 /// # Ok(()) }
 /// ```
 ///
@@ -279,18 +281,14 @@ impl WriteGuard {
     pub async fn release(self) -> Released {
         self.guard.release().await
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
-        self.guard.grant()
+impl Deref for WriteGuard {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.guard
     }
-
-    /// This writer's node.
-    pub fn path(&self) -> &ZkPath {
-        self.grant().path()
-    }
-
-    grant_methods!();
 }
 
 impl From<WriteGuard> for Guard {

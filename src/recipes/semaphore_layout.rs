@@ -255,7 +255,7 @@ impl Semaphore {
         }
         let mutex = self.acquire_mutex(wait, layout, LockNames::Curator).await?;
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
-        if let Err(err) = self.checked_directory(&mutex.grant().conn, wait, layout).await {
+        if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
                 // The empty directory would make that client refuse the path. If it stays, its error says so.
                 let _ = mutex.release().await;
@@ -312,7 +312,7 @@ impl Semaphore {
         let dir = &wait.path;
         self.kazoo_directory(&self.queue.conn, wait).await?;
         let mutex = self.acquire_mutex(wait, layout, LockNames::Kazoo).await?;
-        let conn = mutex.grant().conn.clone();
+        let conn = mutex.conn.clone();
         let session = mutex.session().clone();
         let mut is_watching = false;
         loop {
@@ -349,7 +349,7 @@ impl Semaphore {
 
     /// Creates a Kazoo lease, if there is room for it.
     async fn create_kazoo_lease(&self, mutex: &Guard, wait: &WaitLimit) -> Result<Option<Waiter>> {
-        let conn = &mutex.grant().conn;
+        let conn = &mutex.conn;
         let session = mutex.session();
         if !self.has_room(self.kazoo_directory(conn, wait).await?.names.len()) {
             return Ok(None);

@@ -377,7 +377,7 @@ async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
                 };
                 {
                     let mut ledger = ledger.lock().unwrap();
-                    ledger.held.insert(worker, (guard.grant().lease().clone(), count));
+                    ledger.held.insert(worker, (guard.lease().clone(), count));
                     let valid = ledger.held.values().filter(|(lease, _)| lease.is_valid());
                     ledger.most = ledger.most.max(valid.map(|(_, count)| count).sum());
                     ledger.grants += 1;

@@ -25,14 +25,14 @@ pub enum GuardState {
 
 /// The proof of holding a lock or other recipe: a [`Lease`] on this client's node, and a fencing token.
 ///
-/// Guards have the methods of their `Grant`. Code that works with any kind of guard takes a `&Grant`:
+/// Guards dereference to their `Grant`, so they have its methods. Code that works with any kind of guard takes a `&Grant`:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::recipes::{Grant, Lock};
 /// use zkcells::{Lease, MemoryConn};
 /// let guard = Lock::new(MemoryConn::new(), "/app/lock").acquire().await?;
-/// let grant: &Grant = guard.grant();
+/// let grant: &Grant = &guard;
 /// let lease: &Lease = grant.lease();
 /// println!("{} is held with token {}", lease.path(), grant.token());
 /// # Ok(()) }
@@ -167,65 +167,6 @@ impl Grant {
         written.and_then(|replies| Ok(replies.into_iter().skip(1).collect()))
     }
 }
-
-/// Adds the methods of `Grant` to a type that has `fn grant(&self) -> &Grant`.
-///
-/// They are inherent methods, so callers need not import a trait.
-macro_rules! grant_methods {
-    () => {
-        /// The fencing token, for resources that reject older tokens.
-        pub fn token(&self) -> &$crate::recipes::Token {
-            self.grant().token()
-        }
-
-        /// The state at this moment. No I/O.
-        pub fn state(&self) -> $crate::recipes::GuardState {
-            self.grant().state()
-        }
-
-        /// Whether it is held now. No I/O.
-        pub fn is_valid(&self) -> bool {
-            self.grant().is_valid()
-        }
-
-        /// The time until which no other client is granted the same thing, based on the renewals so far.
-        pub fn valid_until(&self) -> $crate::Moment {
-            self.grant().valid_until()
-        }
-
-        /// Why it is lost; `None` while it is held. No I/O.
-        pub fn loss(&self) -> Option<$crate::Loss> {
-            self.grant().loss()
-        }
-
-        /// The session that holds it.
-        pub fn session(&self) -> &$crate::Session {
-            self.grant().session()
-        }
-
-        /// Waits until it is lost, and returns the reason.
-        ///
-        /// # Cancel safety
-        ///
-        /// Dropping the future has no effect; a later call waits again.
-        pub async fn lost(&self) -> $crate::Loss {
-            self.grant().lost().await
-        }
-
-        /// Writes `ops` only if this client's node exists when the servers apply them.
-        ///
-        /// # Errors
-        ///
-        /// The errors of [`Grant::multi`](crate::recipes::Grant::multi), which also describes the limits.
-        pub fn multi(
-            &self,
-            ops: impl Into<$crate::Multi>,
-        ) -> $crate::Pending<Vec<$crate::MultiReply>> {
-            self.grant().multi(ops)
-        }
-    };
-}
-pub(crate) use grant_methods;
 
 /// The error for a `loss` of the node at `path`.
 pub(crate) fn loss_error(op: &'static str, path: &ZkPath, loss: Loss) -> Error {

@@ -1,11 +1,12 @@
 //! `Guard`: holds a lock or a leadership while its lease is valid, and releases it on drop.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
-use super::grant::{Grant, grant_methods, loss_error};
+use super::grant::{Grant, loss_error};
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Loss, Result, ZkPath};
+use crate::model::{Loss, Result};
 use crate::runtime::background::sleep;
 
 /// A held lock or leadership. It lasts until the guard is released, dropped or lost.
@@ -111,54 +112,50 @@ impl Guard {
         }
     }
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
-        &self.held
+    /// Runs `work` while the guard is held, releases it, and returns the result of the work. The work is
+    /// dropped at its next await when the guard is lost.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use std::sync::Arc;
+    /// use zkcells::recipes::Lock;
+    /// use zkcells::{MemoryConn, Mode, Multi};
+    /// let conn = Arc::new(MemoryConn::new());
+    /// let guard = Lock::new(conn, "/app/lock").acquire().await?;
+    /// let written = guard.run(async |guard| {
+    ///     // Applied only if the lock is still held when the servers process it.
+    ///     guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await
+    /// })
+    /// .await??;
+    /// assert_eq!(written.len(), 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Revoked` or `SessionExpired` when the guard was lost before the work was done.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the work and releases.
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
+        let done = tokio::select! {
+            biased;
+            loss = self.lost() => Err(loss_error("run", self.path(), loss)),
+            done = work(&self) => Ok(done),
+        };
+        // The work was done while the guard was held, so the result of the release does not matter.
+        let _ = self.release().await;
+        done
     }
-
-    /// This client's node.
-    pub fn path(&self) -> &ZkPath {
-        self.grant().path()
-    }
-
-    grant_methods!();
 }
 
-/// Runs `work` while `guard` is held, releases it, and returns the result of the work. The work is
-/// dropped at its next await when the guard is lost.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
-/// use zkcells::recipes::{Lock, with};
-/// use zkcells::{MemoryConn, Mode, Multi};
-/// let conn = Arc::new(MemoryConn::new());
-/// let guard = Lock::new(conn, "/app/lock").acquire().await?;
-/// let written = with(guard, async |guard| {
-///     // Applied only if the lock is still held when the servers process it.
-///     guard.multi(Multi::new().create("/app/job", "7", Mode::Persistent)).await
-/// })
-/// .await??;
-/// assert_eq!(written.len(), 1);
-/// # Ok(()) }
-/// ```
-///
-/// # Errors
-///
-/// `Revoked` or `SessionExpired` when the guard was lost before the work was done.
-///
-/// # Cancel safety
-///
-/// Dropping the future drops the work and releases.
-pub async fn with<T>(guard: Guard, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-    let done = tokio::select! {
-        biased;
-        loss = guard.lost() => Err(loss_error("with", guard.path(), loss)),
-        done = work(&guard) => Ok(done),
-    };
-    // The work was done while the guard was held, so the result of the release does not matter.
-    let _ = guard.release().await;
-    done
+impl Deref for Guard {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.held
+    }
 }
 
 impl Drop for Guard {
@@ -202,6 +199,6 @@ mod tests {
         conn.ensemble().expire(session);
         assert_eq!(waits.await.unwrap(), (Loss::SessionEnded, Loss::SessionEnded));
         let guard = Lock::new(conn, "/other").acquire().await.unwrap();
-        assert_eq!(tokio::spawn(with(guard, async |_| 7)).await.unwrap().unwrap(), 7);
+        assert_eq!(tokio::spawn(guard.run(async |_| 7)).await.unwrap().unwrap(), 7);
     }
 }

@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +12,10 @@ use super::round::Round;
 use super::{DoubleBarrier, READY};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
-use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Result, Version, ZkPath};
+use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Result, Version};
 use crate::recipes::common::{
-    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, grant_methods, is_session_over, loss_error,
-    pause_after, pause_or_reopen, watched_read,
+    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, is_session_over, loss_error, pause_after,
+    pause_or_reopen, watched_read,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -82,18 +83,14 @@ impl Inside {
             Leaver { conn, round, non_members, limit, held, own_node }.leave().await
         })
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
-        self.guard.grant()
+impl Deref for Inside {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.guard
     }
-
-    /// This party's node.
-    pub fn path(&self) -> &ZkPath {
-        self.grant().path()
-    }
-
-    grant_methods!();
 }
 
 impl Leaver {

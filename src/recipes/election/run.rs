@@ -1,7 +1,7 @@
 //! `Election::run`: campaigns in a loop, and runs the caller's task whenever this process leads.
 
 use std::future::Future;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Deref};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::{Election, OP};
-use crate::model::{Moment, Result, ZkPath};
-use crate::recipes::common::{Grant, Guard, acquire_with_retries, grant_methods};
+use crate::model::{Moment, Result};
+use crate::recipes::common::{Grant, Guard, acquire_with_retries};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
@@ -40,18 +40,14 @@ impl Leadership {
         // Without a sender, the run was dropped.
         let _ = stop.wait_for(|stop| *stop).await;
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
+impl Deref for Leadership {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
         &self.held
     }
-
-    /// This candidate's node.
-    pub fn path(&self) -> &ZkPath {
-        self.grant().path()
-    }
-
-    grant_methods!();
 }
 
 impl Election {

@@ -236,7 +236,7 @@ async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
 async fn a_leadership_is_a_guard() {
     let (_, election) = connect(&MemoryEnsemble::new());
     let leader = election.campaign().await.unwrap();
-    let done = crate::recipes::with(leader, async |_| 7).await.unwrap();
+    let done = leader.run(async |_| 7).await.unwrap();
     assert_eq!(done, 7);
     assert_eq!(election.leader().await.unwrap(), None);
 }

@@ -5,6 +5,7 @@
 //! of workers that died, and the data need not be written again.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ use crate::model::{
     Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
-    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, grant_methods,
-    is_session_over, pause_after, random_id,
+    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
+    pause_after, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -242,18 +243,14 @@ impl Claim {
         self.rest = rest;
         true
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
+impl Deref for Claim {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
         &self.guard.grant
     }
-
-    /// The node of the claim, not of its item.
-    pub fn path(&self) -> &ZkPath {
-        self.grant().path()
-    }
-
-    grant_methods!();
 }
 
 impl fmt::Debug for Claim {

@@ -94,7 +94,7 @@ async fn check_held(claims: &[Claim]) -> Result<()> {
     // Other libraries' item names repeat if their directory is deleted and created again.
     let foreign = claims.iter().filter(|claim| !claim.site.dirs.is_native());
     let reads: Vec<_> =
-        foreign.map(|claim| (claim, claim.grant().conn.exists(&claim.ticket.item))).collect();
+        foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item))).collect();
     for (claim, item) in reads {
         if item.await?.is_none_or(|item| item.czxid != claim.stat.czxid) {
             return Err(changed_by_others(claim.ticket.item.as_str()));
@@ -177,5 +177,5 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<boo
     // If the session still commits, no worker got the item through its expiry.
     let mark = claim.site.dirs.claims.child(&random_id());
     let write = Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any);
-    claim.grant().conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
+    claim.conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
 }

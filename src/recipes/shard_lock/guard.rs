@@ -1,9 +1,11 @@
 //! The guard of one range of a shard lock: `ack` reports finished work, `release` gives the range up early.
 
+use std::ops::Deref;
+
 use super::sequence_numbers::ACK;
 use super::shard::{Assignment, Shard};
-use crate::model::{Acl, CreateOptions, Mode, Multi, Result, ZkPath};
-use crate::recipes::common::{Grant, Guard, Json, Owner, Released, grant_methods, node_names};
+use crate::model::{Acl, CreateOptions, Mode, Multi};
+use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
 
 /// The guard of a range. The range is held until it is released, acknowledged, dropped or lost.
 ///
@@ -35,12 +37,7 @@ impl ShardGuard {
         ShardGuard { guard, shard, acl }
     }
 
-    /// This worker's node.
-    pub fn node(&self) -> &ZkPath {
-        self.guard.path()
-    }
-
-    /// The range, to be cloned for the work on it.
+    /// The range, to be cloned for the work on it. The guard also dereferences to it.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
@@ -81,56 +78,12 @@ impl ShardGuard {
         }
         self.guard.release().await
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
-        self.guard.grant()
-    }
+impl Deref for ShardGuard {
+    type Target = Shard;
 
-    grant_methods!();
-
-    /// The start of the range, inclusive: in [0, 1).
-    pub fn from(&self) -> f64 {
-        self.shard.from()
-    }
-
-    /// The end of the range, exclusive: in (0, 1].
-    pub fn to(&self) -> f64 {
-        self.shard.to()
-    }
-
-    /// Whether `position` is in the range.
-    pub fn contains(&self, position: f64) -> bool {
-        self.shard.contains(position)
-    }
-
-    /// The path of the shard lock. For this worker's node, see [`node`](Self::node).
-    pub fn path(&self) -> &ZkPath {
-        self.shard.path()
-    }
-
-    /// The number of the range in its generation, from 0.
-    pub fn index(&self) -> usize {
-        self.shard.index()
-    }
-
-    /// The number of ranges in this generation.
-    pub fn count(&self) -> usize {
-        self.shard.count()
-    }
-
-    /// Whether a reshard is requested. The same as [`Shard::check`].
-    pub async fn check(&self) -> Result<bool> {
-        self.shard.check().await
-    }
-
-    /// Waits until a reshard is requested or the range is lost. The same as [`Shard::requested`].
-    pub async fn requested(&self) -> Result<()> {
-        self.shard.requested().await
-    }
-
-    /// Waits until the work has to stop. The same as [`Shard::stopped`].
-    pub async fn stopped(&self) {
-        self.shard.stopped().await
+    fn deref(&self) -> &Shard {
+        &self.shard
     }
 }

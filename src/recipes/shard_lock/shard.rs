@@ -1,6 +1,7 @@
 //! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,7 +10,7 @@ use tokio::sync::watch;
 use super::groups::{GroupNodes, GroupsView};
 use crate::conn::ConnExt;
 use crate::model::{ErrorKind, Result, ZkPath};
-use crate::recipes::common::{Grant, grant_methods, is_session_over, pause_after, watched_read};
+use crate::recipes::common::{Grant, is_session_over, pause_after, watched_read};
 use crate::runtime::background::or_pending;
 
 /// One of several equal ranges.
@@ -99,9 +100,8 @@ impl Shard {
         (self.from()..self.to()).contains(&position)
     }
 
-    /// The path of the shard lock. For the path of this worker's node, see
-    /// [`ShardGuard::node`](super::ShardGuard::node).
-    pub fn path(&self) -> &ZkPath {
+    /// The path of the shard lock. [`path`](Grant::path) is this worker's node.
+    pub fn lock_path(&self) -> &ZkPath {
         &self.assignment.base
     }
 
@@ -249,19 +249,20 @@ impl Shard {
             result => result.map_err(|err| err.with_op("check")),
         }
     }
+}
 
-    /// The lease and the fencing token, for code that works with any kind of guard.
-    pub fn grant(&self) -> &Grant {
+impl Deref for Shard {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
         &self.held
     }
-
-    grant_methods!();
 }
 
 impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shard")
-            .field("path", self.path())
+            .field("path", self.lock_path())
             .field("range", &format_args!("[{}, {})", self.from(), self.to()))
             .field("token", &format_args!("{}", self.token()))
             .field("state", &self.held.state())

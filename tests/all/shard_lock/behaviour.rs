@@ -29,7 +29,7 @@ async fn a_single_worker_creates_the_nodes_of_the_original(backend: Backend) {
     let found = conn.get(&group).await.unwrap();
     assert_eq!((&found.data[..], found.stat.version), (&[0, 0, 0, 0][..], 1));
     assert_eq!(shard.token().zxid(), found.stat.mzxid);
-    assert_eq!((shard.from(), shard.to(), shard.path().as_str()), (0.0, 1.0, &*path));
+    assert_eq!((shard.from(), shard.to(), shard.lock_path().as_str()), (0.0, 1.0, &*path));
     assert!(!shard.check().await.unwrap());
     assert_eq!(shard.release().await, Released::Released);
     until_children(&conn, &path, <[String]>::is_empty).await;
@@ -45,7 +45,7 @@ async fn workers_that_join_together_share_a_generation(backend: Backend) {
     assert_eq!((&group.data[..], group.stat.version), (&list[..], 1));
     // The order of the names is the order of the ranges.
     for (index, (_, _, shard)) in shards.iter().enumerate() {
-        assert!(shard.node().as_str().ends_with(&format!("node-{index:010}")));
+        assert!(shard.path().as_str().ends_with(&format!("node-{index:010}")));
         assert_eq!(shard.from(), index as f64 / 4.0);
     }
     let (_, _, first) = &shards[0];
@@ -130,7 +130,7 @@ async fn a_deleted_node_is_a_loss(backend: Backend) {
     conn.delete(format!("{next}/{}", waits[0]), Version::Any).await.unwrap();
     let err = soon("the event", waiting).await.unwrap().unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Revoked, "{err}");
-    conn.delete(shard.node(), Version::Any).await.unwrap();
+    conn.delete(shard.path(), Version::Any).await.unwrap();
     assert_eq!(soon("the event", shard.lost()).await, Loss::Deleted);
     assert!(!shard.is_valid());
     soon("the end of the wait", shard.requested()).await.unwrap();

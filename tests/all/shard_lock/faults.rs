@@ -63,7 +63,7 @@ mod real_time {
             [faulty, healthy.clone()].map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT));
         let (shard, stays) = tokio::try_join!(locks[0].acquire(), locks[1].acquire()).unwrap();
         assert_eq!(shard.count(), 2);
-        let node = shard.node().clone();
+        let node = shard.path().clone();
         let session = shard.session().clone();
         let deadline = shard.valid_until();
         proxy.down();
@@ -75,7 +75,7 @@ mod real_time {
             .await;
         assert!(!session.state().is_over(), "the node was deleted by the end of its session");
         let group = node.parent().unwrap();
-        assert_eq!(names(&*healthy, group.as_str()).await, [stays.node().name()]);
+        assert_eq!(names(&*healthy, group.as_str()).await, [stays.path().name()]);
         assert!(stays.check().await.unwrap());
     }
 }

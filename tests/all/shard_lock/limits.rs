@@ -80,7 +80,7 @@ async fn the_end_of_a_waiter_wakes_only_the_next_one() {
     let watching = async |(number, proxy): (usize, &FaultProxy)| {
         let before = match number.checked_sub(1) {
             Some(before) => format!("{path}/group-0000000001/node-{before:010}"),
-            None => held.node().to_string(),
+            None => held.path().to_string(),
         };
         let asked = |log: &[LogEntry], path: &String| {
             let mut reads = log.iter().filter(|entry| entry.kind == Some(OpKind::Read));

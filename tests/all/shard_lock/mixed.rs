@@ -219,7 +219,7 @@ async fn is_in_the_list(backend: Backend, leave: usize) {
     assert_eq!((shard.index(), shard.count()), (0, 2));
     assert_eq!(met.load(Ordering::SeqCst), 2);
     // The node that reads the counter is never visible to originals.
-    let left = names(&conn, shard.node().parent().unwrap().as_str()).await;
+    let left = names(&conn, shard.path().parent().unwrap().as_str()).await;
     assert!(left.len() == 2 && left.iter().all(|name| name.starts_with("node-")), "{left:?}");
 }
 

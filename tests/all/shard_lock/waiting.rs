@@ -69,7 +69,7 @@ impl Rig {
         if Arc::ptr_eq(conn, &self.faulty) {
             // A waiter watches its predecessor.
             let watched = match before.checked_sub(1) {
-                None => self.guard.node().to_string(),
+                None => self.guard.path().to_string(),
                 Some(number) => self.member(number).to_string(),
             };
             let has_watch =
@@ -89,9 +89,9 @@ impl Rig {
         let guard = soon("the range", waiter).await.unwrap().unwrap();
         assert!(*guard.token() > token && guard.is_valid());
         healthy.sync(path).await.unwrap();
-        let group = guard.node().parent().unwrap();
+        let group = guard.path().parent().unwrap();
         let all = shard_contenders(healthy, path).await.unwrap();
-        assert!(all.iter().any(|contender| contender.path == *guard.node()), "{all:?}");
+        assert!(all.iter().any(|contender| contender.path == *guard.path()), "{all:?}");
         assert_eq!(healthy.get(&group).await.unwrap().stat.mzxid, guard.token().zxid());
         guard.release().await;
         until_children(healthy, path, <[String]>::is_empty).await;
@@ -185,7 +185,7 @@ async fn path_deleted(rig: Rig) {
     let err = soon("the error", waiter).await.unwrap().unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Revoked, "{err}");
     let again = soon("the range", lock(&rig.faulty, &rig.path).acquire()).await.unwrap();
-    assert_eq!(again.node().parent().unwrap(), rig.guard.node().parent().unwrap());
+    assert_eq!(again.path().parent().unwrap(), rig.guard.path().parent().unwrap());
     assert!(*again.token() > *rig.guard.token());
     assert_eq!(rig.guard.ack().await, Released::WasLost);
     assert!(again.is_valid() && !again.check().await.unwrap());
@@ -196,7 +196,7 @@ async fn delete_denied(rig: Rig) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     let perms = Perms::READ | Perms::WRITE | Perms::CREATE | Perms::ADMIN;
     let Rig { mut clients, guard } = rig;
-    clients.dir = guard.node().parent().unwrap().to_string();
+    clients.dir = guard.path().parent().unwrap().to_string();
     clients.restrict(perms).await;
     let deadline = guard.valid_until();
     let released = soon("the release", guard.release()).await;

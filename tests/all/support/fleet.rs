@@ -116,7 +116,7 @@ impl Counter {
     pub async fn contend(&self, client: &str, lock: &Lock, times: usize) {
         for _ in 0..times {
             let guard = lock.acquire().await.unwrap();
-            self.count(client, guard.grant()).await;
+            self.count(client, &guard).await;
             guard.release().await;
         }
     }
@@ -125,7 +125,7 @@ impl Counter {
     pub async fn write(&self, client: &str, lock: &RwLock, times: usize) {
         for _ in 0..times {
             let guard = lock.write().await.unwrap();
-            self.count(client, guard.grant()).await;
+            self.count(client, &guard).await;
             guard.release().await;
         }
     }
@@ -266,7 +266,7 @@ pub async fn mixed_latches() {
     let leads = async {
         for _ in 0..TIMES {
             let leader = election.campaign().await.unwrap();
-            counter.count("elected", leader.grant()).await;
+            counter.count("elected", &leader).await;
             leader.release().await;
         }
     };

@@ -60,7 +60,7 @@ impl Held {
 
     /// Adds the list on the servers.
     pub async fn with_stored(mut self, conn: &dyn Conn, shard: &ShardGuard) -> Held {
-        let node = shard.node();
+        let node = shard.path();
         let (_, number) = node.name().rsplit_once('-').unwrap();
         let stored = Stored::at(conn, node.parent().unwrap().as_str()).await;
         self.stored = stored.map(|stored| (number.parse().unwrap(), stored));

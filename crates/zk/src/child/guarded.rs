@@ -77,9 +77,8 @@ pub(crate) async fn run_and_report(
     let environment = vec![("ZK_LOCK_PATH", display_name(path))];
     let job = Job { args, environment, input: None };
     // The first poll of `supervise` starts the command, or fails.
-    let supervised = supervise(context, path, guard.grant(), job, &mut signals);
-    let (Ended { code, lost, .. }, ()) =
-        try_join(supervised, on_start(guard.grant()).map(Ok)).await?;
+    let supervised = supervise(context, path, &guard, job, &mut signals);
+    let (Ended { code, lost, .. }, ()) = try_join(supervised, on_start(&guard).map(Ok)).await?;
     let session = guard.session().clone();
     let released = guard.release().await;
     if lost.is_some() {

@@ -144,7 +144,7 @@ pub(crate) async fn run(
     let mut earlier = None;
     let acquire_if_due = async {
         let guard = acquire.await?;
-        earlier = claim(guard.grant(), &record, period).await?;
+        earlier = claim(&guard, &record, period).await?;
         if earlier.is_none() {
             return Ok(guard);
         }
@@ -291,9 +291,9 @@ mod tests {
 
     async fn is_due(guard: Guard) -> bool {
         let record = ZkPath::new("/job/once-per").unwrap();
-        let last = claim(guard.grant(), &record, HOUR).await.unwrap();
+        let last = claim(&guard, &record, HOUR).await.unwrap();
         if last.is_none() {
-            confirm_start(guard.grant(), &record).await.unwrap();
+            confirm_start(&guard, &record).await.unwrap();
         }
         guard.release().await;
         last.is_none()
@@ -410,7 +410,7 @@ mod tests {
         copy.ensemble().advance(later);
         let data = original.get(&record).await.unwrap().data;
         zkcells::tree::create_all(&copy, &record, data, Mode::Persistent).await.unwrap();
-        claim(Lock::new(copy, "/job").acquire().await.unwrap().grant(), &record, HOUR).await
+        claim(&Lock::new(copy, "/job").acquire().await.unwrap(), &record, HOUR).await
     }
 
     #[tokio::test]
@@ -461,7 +461,7 @@ mod tests {
             let (conn, _) = replicated(&ensembles, options.with_replicate(Replicate::Never));
             let guard = Lock::new(conn.clone(), "/job").acquire().await.unwrap();
             let record = ZkPath::new("/job/once-per").unwrap();
-            let err = claim(guard.grant(), &record, HOUR).await.unwrap_err();
+            let err = claim(&guard, &record, HOUR).await.unwrap_err();
             assert!(err.to_string().contains(why), "{err}");
             assert_eq!(conn.exists(&record).await.unwrap(), None);
         }
@@ -477,8 +477,8 @@ mod tests {
     async fn a_run_that_may_not_have_started_is_an_error() {
         let lock = Lock::new(MemoryConn::new(), "/job");
         let record = ZkPath::new("/job/once-per").unwrap();
-        claim(lock.acquire().await.unwrap().grant(), &record, HOUR).await.unwrap();
-        let err = claim(lock.acquire().await.unwrap().grant(), &record, HOUR).await.unwrap_err();
+        claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap();
+        let err = claim(&lock.acquire().await.unwrap(), &record, HOUR).await.unwrap_err();
         assert!(err.to_string().contains("may not have started"), "{err}");
     }
 

@@ -545,7 +545,7 @@ async fn process(
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
     let job = Job { args: &args.run, environment, input: Some(input) };
     let Ended { code, lost, mut signal } =
-        guarded::supervise(context, claim.path(), claim.grant(), job, signals).await?;
+        guarded::supervise(context, claim.path(), &claim, job, signals).await?;
     let name = display_name(claim.name());
     let report = |consequence: &str| {
         let path = display_name(path);

@@ -28,7 +28,7 @@ async fn bad_group_data_is_an_error_that_names_the_node() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
-    let group = shard.node().parent().unwrap();
+    let group = shard.path().parent().unwrap();
     conn.set(&group, "0,1,2", Version::Any).await.unwrap();
     let (_other, second) = worker(&ensemble);
     let err = second.acquire().await.unwrap_err();
@@ -53,7 +53,7 @@ async fn an_abandoned_group_delays_no_worker() {
     conn.create("/sys/group-0000000001", "", Mode::Persistent).await.unwrap();
     conn.create("/sys/group-0000000002", "", Mode::Persistent).await.unwrap();
     let shard = lock.acquire().await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000001");
+    assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000001");
     assert_eq!(names(&conn, BASE).await, ["group-0000000001"]);
 }
 
@@ -85,7 +85,7 @@ async fn a_list_from_a_copied_tree_is_over() {
     assert!(lock.contenders().await.unwrap().is_empty());
     let shard = lock.acquire().await.unwrap();
     assert_eq!((shard.index(), shard.count()), (0, 1));
-    assert_eq!(names(&conn, BASE).await, [shard.node().parent().unwrap().name()]);
+    assert_eq!(names(&conn, BASE).await, [shard.path().parent().unwrap().name()]);
 }
 
 /// The next number belongs to a group that cannot be deleted.
@@ -98,7 +98,7 @@ async fn taken_group_numbers_are_skipped() {
     conn.create(group, list(&[0]), Mode::Persistent).await.unwrap();
     conn.create(format!("{group}/readme"), "", Mode::Persistent).await.unwrap();
     let shard = lock.acquire().await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().name(), "group-0000000002");
+    assert_eq!(shard.path().parent().unwrap().name(), "group-0000000002");
     // A Node.js worker creates the next group this way.
     conn.create("/sys/group-", "", Mode::PersistentSequential).await.unwrap();
     shard.release().await;
@@ -145,7 +145,7 @@ async fn foreign_children_are_not_contenders() {
     // After the end of its member the group is over, whatever else is in it.
     shard.release().await;
     let shard = lock.acquire().await.unwrap();
-    assert_ne!(shard.node().parent().unwrap().as_str(), group);
+    assert_ne!(shard.path().parent().unwrap().as_str(), group);
     let mut left = names(&conn, group).await;
     left.sort();
     assert_eq!(left, foreign);
@@ -202,7 +202,7 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create("/sys/group-2147483647", "", Mode::Persistent).await.unwrap();
     let held = lock.acquire().await.unwrap();
-    assert_eq!(held.node().parent().unwrap().name(), "group-2147483647");
+    assert_eq!(held.path().parent().unwrap().name(), "group-2147483647");
     // The next number is taken, and it is the last.
     ensemble.set_sequence(BASE, i32::MAX).unwrap();
     let (_other, second) = worker(&ensemble);
@@ -211,12 +211,12 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     assert!(held.check().await.unwrap(), "a worker waits");
     held.ack().await;
     let shard = next.await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().name(), "group-0000000000");
+    assert_eq!(shard.path().parent().unwrap().name(), "group-0000000000");
     shard.release().await;
     // Servers give negative numbers now.
     ensemble.set_sequence(BASE, i32::MIN + 5).unwrap();
     let shard = lock.acquire().await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().name(), "group-0000000005");
+    assert_eq!(shard.path().parent().unwrap().name(), "group-0000000005");
     shard.release().await;
     // The numbers of members.
     let ensemble = MemoryEnsemble::new();

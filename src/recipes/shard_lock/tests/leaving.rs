@@ -19,7 +19,7 @@ async fn lost_replies_cause_no_second_ack() {
         }
         assert_eq!(shard.ack().await, Released::Released);
         assert_eq!(conn.fault_counts().swallowed + conn.fault_counts().dropped, 1);
-        let group = stays.node().parent().unwrap();
+        let group = stays.path().parent().unwrap();
         let left = names(&conn, group.as_str()).await;
         assert_eq!(left.iter().filter(|name| name.starts_with("ack-")).count(), 1, "{left:?}");
         assert!(!stays.check().await.unwrap());
@@ -33,7 +33,7 @@ async fn a_lost_range_is_not_acknowledged() {
     let mut shards = shards(&ensemble, 2).await;
     let stays = shards.remove(0);
     let shard = shards.remove(0);
-    conn.delete(shard.node(), Version::Any).await.unwrap();
+    conn.delete(shard.path(), Version::Any).await.unwrap();
     assert_eq!(shard.lost().await, Loss::Deleted);
     assert!(shard.check().await.unwrap(), "a lost range needs a reshard");
     shard.requested().await.unwrap();
@@ -126,7 +126,7 @@ async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
     assert!(held.check().await.unwrap());
     held.ack().await;
     let shard = stays.await.unwrap();
-    assert_eq!(shard.node().as_str(), "/sys/group-0000000001/node-0000000001");
+    assert_eq!(shard.path().as_str(), "/sys/group-0000000001/node-0000000001");
 }
 
 /// After a crash the empty group stays.
@@ -291,10 +291,10 @@ async fn a_refused_ack_delays_no_release() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
-    let group = shard.node().parent().unwrap();
+    let group = shard.path().parent().unwrap();
     let some = vec![Acl::world(Perms::READ | Perms::WRITE | Perms::DELETE)];
     conn.set_acl(&group, some, Version::Any).await.unwrap();
-    let node = shard.node().clone();
+    let node = shard.path().clone();
     let until = shard.valid_until();
     assert_eq!(shard.ack().await, Released::Released);
     assert!(!until.is_past() && conn.exists(node).await.unwrap().is_none());
@@ -319,7 +319,7 @@ async fn the_last_member_deletes_the_group_on_every_exit() {
     }
     // A lost connection does not prevent that.
     let shard = lock.acquire().await.unwrap();
-    let group = shard.node().parent().unwrap();
+    let group = shard.path().parent().unwrap();
     conn.drop_request(crate::model::fault::OpKind::Multi);
     shard.release().await;
     until(async || conn.fault_counts().dropped == 1 && names(&conn, BASE).await.is_empty()).await;

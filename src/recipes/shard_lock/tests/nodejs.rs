@@ -8,17 +8,17 @@ async fn the_tree_matches_the_nodejs_package() {
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     assert_eq!((shard.from(), shard.to(), shard.index(), shard.count()), (0.0, 1.0, 0, 1));
-    assert_eq!(shard.path().as_str(), BASE);
-    assert_eq!(shard.node().as_str(), "/sys/group-0000000000/node-0000000000");
+    assert_eq!(shard.lock_path().as_str(), BASE);
+    assert_eq!(shard.path().as_str(), "/sys/group-0000000000/node-0000000000");
     let group = conn.get("/sys/group-0000000000").await.unwrap();
     assert_eq!((&group.data[..], group.stat.version), (&[0; 4][..], 1));
     assert_eq!(shard.token().zxid(), group.stat.mzxid, "of the publication");
-    assert!(conn.exists(shard.node()).await.unwrap().unwrap().is_ephemeral());
+    assert!(conn.exists(shard.path()).await.unwrap().unwrap().is_ephemeral());
     assert_eq!(shard.release().await, Released::Released);
     // The last member deletes the group; the path stays, with its numbers.
     until(async || names(&conn, BASE).await.is_empty()).await;
     let shard = lock.acquire().await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000001");
+    assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000001");
 }
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
         }
         assert!(edge.to_bits() == 1.0_f64.to_bits());
         // Ranges are in the order of the numbers.
-        let numbers: Vec<&str> = shards.iter().map(|shard| shard.node().name()).collect();
+        let numbers: Vec<&str> = shards.iter().map(|shard| shard.path().name()).collect();
         assert!(numbers.is_sorted(), "{numbers:?}");
         join_all(shards.into_iter().map(ShardGuard::release)).await;
     }
@@ -78,7 +78,7 @@ async fn a_departure_without_an_ack_requests_a_reshard() {
     let ensemble = MemoryEnsemble::new();
     let (conn, _) = worker(&ensemble);
     let mut shards = shards(&ensemble, 3).await;
-    let group = shards[0].node().parent().unwrap();
+    let group = shards[0].path().parent().unwrap();
     assert_eq!(shards.remove(0).ack().await, Released::Released);
     let left = names(&conn, group.as_str()).await;
     // The check that no member had joined took one number.
@@ -160,7 +160,7 @@ async fn contenders_lists_holders_and_waiters() {
     let ranges: Vec<_> = all.iter().map(|one| (one.from(), one.to())).collect();
     assert_eq!(ranges, [(Some(0.0), Some(0.5)), (Some(0.5), Some(1.0)), (None, None)]);
     assert_eq!(all[0].token.as_ref(), Some(shards[0].token()));
-    assert_eq!(all[0].path, *shards[0].node());
+    assert_eq!(all[0].path, *shards[0].path());
     for one in &all {
         let owner = one.owner.as_ref().unwrap();
         assert_eq!(owner.pid, std::process::id());
@@ -185,7 +185,7 @@ async fn writes_of_a_lost_guard_are_refused() {
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
     shard.multi(Multi::new().create("/row", "1", Mode::Persistent)).await.unwrap();
-    conn.delete(shard.node(), Version::Any).await.unwrap();
+    conn.delete(shard.path(), Version::Any).await.unwrap();
     let err = shard.multi(Multi::new().delete("/row", Version::Any)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Revoked);
     // Without any message from a server it is lost, too.

@@ -148,7 +148,7 @@ async fn only_one_group_is_published_at_a_time() {
     let shard = acquiring.await.unwrap();
     assert!(shard.is_valid());
     // It did not publish, so it need not back off.
-    assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000000");
+    assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000000");
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn a_worker_that_finds_another_held_group_backs_off() {
     assert!(for_a_while(&mut acquiring).await.is_none(), "beside another");
     conn.delete("/sys/group-0000000001/node-0000000000", Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
-    assert_eq!(shard.node().parent().unwrap().as_str(), "/sys/group-0000000002");
+    assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000002");
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ async fn a_group_deleted_after_its_listing_is_ignored() {
     let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
     let shard = lock.acquire().await.unwrap();
     assert_eq!(conn.children(BASE).await.unwrap().names, ["group-0000000001"]);
-    assert_eq!(shard.node().parent().unwrap().as_str(), waiting);
+    assert_eq!(shard.path().parent().unwrap().as_str(), waiting);
 }
 
 /// Loses the reply to the first transaction of `conn`, and its connection until `accept`.

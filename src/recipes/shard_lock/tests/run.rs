@@ -126,11 +126,11 @@ async fn interrupted_work_is_not_acknowledged() {
     });
     let stays = stays.acquire().await.unwrap();
     assert_eq!(stays.count(), 2);
-    let group = stays.node().parent().unwrap();
+    let group = stays.path().parent().unwrap();
     let (_third, newcomer) = worker(&ensemble);
     let mut newcomer = Box::pin(newcomer.acquire());
     assert!(newcomer.as_mut().now_or_never().is_none());
-    let own = stays.node().name().to_owned();
+    let own = stays.path().name().to_owned();
     let alone = async || {
         let left = names(&conn, group.as_str()).await;
         left.iter().filter(|name| name.starts_with("node-")).eq([&own])

@@ -39,8 +39,8 @@ async fn a_node_created_in_spite_of_an_error_does_not_stay() {
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         let shard = lock.acquire().await.unwrap();
         assert_eq!(left.load(Ordering::SeqCst), 0);
-        let group = shard.node().parent().unwrap();
-        assert_eq!(names(&conn.inner(), group.as_str()).await, [shard.node().name()], "{kind:?}");
+        let group = shard.path().parent().unwrap();
+        assert_eq!(names(&conn.inner(), group.as_str()).await, [shard.path().name()], "{kind:?}");
         shard.release().await;
     }
 }

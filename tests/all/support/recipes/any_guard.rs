@@ -4,19 +4,19 @@ macro_rules! any_guard {
     ($wrapper:ty, $let_go:ident $(, $more:item)*) => {
         impl AnyGuard for $wrapper {
             fn is_valid(&self) -> bool {
-                self.grant().is_valid()
+                zkcells::recipes::Grant::is_valid(self)
             }
             fn valid_until(&self) -> Moment {
-                self.grant().valid_until()
+                zkcells::recipes::Grant::valid_until(self)
             }
             fn token(&self) -> &Token {
-                self.grant().token()
+                zkcells::recipes::Grant::token(self)
             }
             fn path(&self) -> &ZkPath {
-                self.grant().path()
+                zkcells::recipes::Grant::path(self)
             }
             fn lost(&self) -> BoxFuture<'_, Loss> {
-                self.grant().lost().boxed()
+                zkcells::recipes::Grant::lost(self).boxed()
             }
             fn release(self: Box<Self>) -> BoxFuture<'static, Released> {
                 (*self).$let_go().boxed()

@@ -276,7 +276,7 @@ impl World {
         let Ok(guard) = lock.acquire().within(Duration::from_secs(8)).await else { return };
         self.history.lock().grant(Granted { token: guard.token().clone(), not_before }, earlier);
         let work = Arc::new(());
-        let lease = guard.grant().lease().clone();
+        let lease = guard.lease().clone();
         let holder = Holder { lease, promised: guard.valid_until(), work: Arc::downgrade(&work) };
         self.history.lock().hold(holder);
         if timeout(time, guard.lost()).await.is_err() {
