@@ -171,7 +171,7 @@ pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Event,
     EventKind, Hosts, Identity, IntoPath, Lease, Loss, Mode, Moment, Multi, MultiOp, MultiReply,
     Node, Perms, Read, ReadReply, Result, Secret, Session, SessionState, Stat, StorePassword, Tls,
-    TreeEvent, TreeWatch, Version, Watch, ZkPath, fault, is_directory, null,
+    TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath, fault, is_directory, null,
 };
 
 /// The examples of the README.

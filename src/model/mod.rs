@@ -19,6 +19,7 @@ pub(crate) mod paused_clock;
 mod request;
 mod session;
 mod tls;
+mod updates;
 mod watch;
 mod write_order;
 
@@ -32,5 +33,6 @@ pub use path::*;
 pub use request::*;
 pub use session::*;
 pub use tls::*;
+pub use updates::*;
 pub use watch::*;
 pub(crate) use write_order::*;

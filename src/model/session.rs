@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::commits::Commits;
 use super::moment::Moment;
 use super::node::Stat;
+use super::updates::Updates;
 
 /// The state of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -192,6 +193,29 @@ impl Session {
         if is_over && !state.is_over() { SessionState::Closed } else { state }
     }
 
+    /// Returns a stream of the current state, and then of each change. It ends after `Expired` or `Closed`.
+    ///
+    /// A reader that falls behind still sees that the session was disconnected, but not how often. After an expiry,
+    /// [`ConnExt::session`](crate::ConnExt::session) returns the next session.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryConn, SessionState};
+    /// let conn = MemoryConn::new();
+    /// let mut states = conn.session("/").await?.states();
+    /// assert_eq!(states.next().await, Some(SessionState::Connected));
+    /// conn.lose_connection();
+    /// assert_eq!(states.next().await, Some(SessionState::Disconnected));
+    /// # Ok(()) }
+    /// ```
+    pub fn states(&self) -> Updates<SessionState> {
+        let reader =
+            StateReader { session: self.clone(), changes: self.0.state.clone(), last: None };
+        Updates::new(futures::stream::unfold(reader, |mut reader| async move {
+            reader.next().await.map(|state| (state, reader))
+        }))
+    }
+
     /// Whether `stat` belongs to an ephemeral node of this session.
     pub fn owns(&self, stat: &Stat) -> bool {
         stat.ephemeral_owner == self.0.id && stat.is_ephemeral()
@@ -269,6 +293,39 @@ impl fmt::Debug for Session {
     }
 }
 
+/// The reader behind [`Session::states`].
+struct StateReader {
+    session: Session,
+    changes: watch::Receiver<SessionState>,
+    /// The state that `next` returned last.
+    last: Option<SessionState>,
+}
+
+impl StateReader {
+    async fn next(&mut self) -> Option<SessionState> {
+        match self.last {
+            Some(last) if last.is_over() => return None,
+            Some(last) if last == self.session.state() => tokio::select! {
+                // The sender sets a final state when it is dropped.
+                _ = self.changes.changed() => {}
+                () = self.session.cell_closed() => {}
+            },
+            _ => {}
+        }
+        let seen = *self.changes.borrow_and_update();
+        let cell_ended = self.session.0.cell_ended.as_ref();
+        let is_closed = cell_ended.is_some_and(|it| *it.borrow() || it.has_changed().is_err());
+        let state = if is_closed && !seen.is_over() { SessionState::Closed } else { seen };
+        // The sender reports only real changes, so an equal state means that the session was in the other one.
+        self.last = match state {
+            SessionState::Connected if self.last == Some(state) => Some(SessionState::Disconnected),
+            SessionState::Disconnected if self.last == Some(state) => Some(SessionState::Connected),
+            _ => Some(state),
+        };
+        self.last
+    }
+}
+
 /// Changes the state of a [`Session`]. Dropping it closes the session.
 #[derive(Debug)]
 pub struct SessionSender {
@@ -340,6 +397,22 @@ impl Drop for SessionSender {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_slow_reader_of_states_still_sees_the_disconnect() {
+        let (sender, session) =
+            Session::channel("nyc", 1, Duration::from_secs(30), 1, Moment::now());
+        let mut states = session.states();
+        assert_eq!(states.next().await, Some(SessionState::Connected));
+        sender.set(SessionState::Disconnected);
+        sender.set(SessionState::Connected);
+        assert_eq!(states.next().await, Some(SessionState::Disconnected));
+        assert_eq!(states.next().await, Some(SessionState::Connected));
+        assert_eq!(states.next().now_or_never(), None);
+        sender.set(SessionState::Expired);
+        assert_eq!(states.next().await, Some(SessionState::Expired));
+        assert_eq!(states.next().await, None);
+    }
 
     #[tokio::test]
     async fn the_end_of_a_session_is_final() {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use futures::Stream;
 use futures::task::AtomicWaker;
-use futures_core::Stream;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch as state};
 

@@ -14,11 +14,13 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha1::{Digest as _, Sha1};
@@ -31,7 +33,7 @@ use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{
-    ContenderName, PrimaryAckConn, Released, Wait, directory, json, retry_after_expiry,
+    ContenderName, Latest, PrimaryAckConn, Released, Wait, directory, json, retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
@@ -382,7 +384,7 @@ impl Group {
             MemberViews { views, layout: self.layout, root_error: None, has_published: false }
                 .publish(sender),
         );
-        Ok(LiveMembers { latest })
+        Ok(LiveMembers { latest: Latest::new(latest) })
     }
 
     fn member_pattern(&self) -> Result<Pattern> {
@@ -490,7 +492,7 @@ impl Deref for Membership {
 #[derive(Clone)]
 #[must_use = "members are followed only while this exists"]
 pub struct LiveMembers {
-    latest: watch::Receiver<Arc<Members>>,
+    latest: Latest<Arc<Members>>,
 }
 
 impl LiveMembers {
@@ -517,9 +519,16 @@ impl LiveMembers {
     ///
     /// Dropping the future loses no change.
     pub async fn next(&mut self) -> Option<Members> {
-        self.latest.changed().await.ok()?;
-        let members = self.latest.borrow_and_update().clone();
-        Some(Arc::unwrap_or_clone(members))
+        StreamExt::next(self).await
+    }
+}
+
+impl Stream for LiveMembers {
+    type Item = Members;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Members>> {
+        // The list is copied after the channel's lock is released.
+        self.latest.poll_new(cx, Arc::clone).map(|members| members.map(Arc::unwrap_or_clone))
     }
 }
 

@@ -7,8 +7,11 @@
 //! A conditional write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
+use futures::{Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -19,7 +22,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version, ZkPath,
 };
-use crate::recipes::common::{Wait, directory, json};
+use crate::recipes::common::{Latest, Wait, directory, json};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::reports;
 use crate::view::{self, State, TreeView, ViewOptions};
@@ -134,15 +137,15 @@ impl<T: DeserializeOwned> TypedNode<T> {
             let options = ViewOptions::default().with_depth(0);
             let view = TreeView::new(self.conn.clone(), &limit.path, options)?;
             view.ready().await?;
-            let first = Latest { value: Arc::new(value), write: last_write(&stat), error: None };
+            let first = LastGood { value: Arc::new(value), write: last_write(&stat), error: None };
             let (sender, latest) = watch::channel(first);
             view::task::spawn(self.clone().run(limit.path.clone(), view, sender));
-            Ok(LiveValue { path: limit.path, latest })
+            Ok(LiveValue { path: limit.path, latest: Latest::new(latest) })
         })
     }
 
     /// Publishes `view`, and then drops the last value on a helper thread, because its `Drop` is user code.
-    async fn run(self, path: ZkPath, view: TreeView, latest: watch::Sender<Latest<T>>)
+    async fn run(self, path: ZkPath, view: TreeView, latest: watch::Sender<LastGood<T>>)
     where
         T: Send + Sync + 'static,
     {
@@ -151,7 +154,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     }
 
     /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
-    async fn publish(&self, path: ZkPath, view: TreeView, latest: &watch::Sender<Latest<T>>)
+    async fn publish(&self, path: ZkPath, view: TreeView, latest: &watch::Sender<LastGood<T>>)
     where
         T: Send + Sync + 'static,
     {
@@ -196,7 +199,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     }
 
     /// Decodes `node` on a helper thread, because the check and the deserializer are user code and may block.
-    async fn decode_aside(&self, path: &ZkPath, node: Node) -> Result<Latest<T>>
+    async fn decode_aside(&self, path: &ZkPath, node: Node) -> Result<LastGood<T>>
     where
         T: Send + 'static,
     {
@@ -207,7 +210,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
             let err = Error::new("follow", path, ErrorKind::BadData);
             err.with_detail("the check or the deserializer panicked")
         })??;
-        Ok(Latest { value: Arc::new(value), write, error: None })
+        Ok(LastGood { value: Arc::new(value), write, error: None })
     }
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {
@@ -382,7 +385,7 @@ fn last_write(stat: &Stat) -> (i64, i64) {
 }
 
 /// The last good value of a node, and why it is not the current one.
-struct Latest<T> {
+struct LastGood<T> {
     value: Arc<T>,
     write: (i64, i64),
     error: Option<Error>,
@@ -394,7 +397,7 @@ struct Latest<T> {
 /// [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
 pub struct LiveValue<T> {
     path: ZkPath,
-    latest: watch::Receiver<Latest<T>>,
+    latest: Latest<LastGood<T>>,
 }
 
 impl<T> LiveValue<T> {
@@ -423,10 +426,19 @@ impl<T> LiveValue<T> {
     /// # Cancel safety
     ///
     /// Dropping the future loses no change.
-    pub async fn next(&mut self) -> Option<Result<Arc<T>>> {
-        self.latest.changed().await.ok()?;
-        let latest = self.latest.borrow_and_update();
-        Some(latest.error.clone().map_or_else(|| Ok(latest.value.clone()), Err))
+    pub async fn next(&mut self) -> Option<Result<Arc<T>>>
+    where
+        T: Send + Sync + 'static,
+    {
+        StreamExt::next(self).await
+    }
+}
+
+impl<T: Send + Sync + 'static> Stream for LiveValue<T> {
+    type Item = Result<Arc<T>>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.latest.poll_new(cx, |it| it.error.clone().map_or_else(|| Ok(it.value.clone()), Err))
     }
 }
 

@@ -1,11 +1,6 @@
-//! The events of a live view: `Change`, the view's `State`, and the stream `Changes`.
+//! The events of a live view: `Change`, and the view's `State`.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
-use futures::stream::{BoxStream, Stream, StreamExt as _};
 
 use crate::model::{Error, ErrorKind, Node, ZkPath};
 
@@ -95,40 +90,5 @@ impl State {
             State::Away(_) => "away",
             State::Ended(_) => "ended",
         }
-    }
-}
-
-/// A stream of [`Change`]s. The stream of a [`TreeView`](super::TreeView) ends after [`State::Ended`].
-///
-/// If its reader falls too far behind, it skips changes and starts again with [`Change::Reset`].
-#[must_use = "changes are reported only while the stream is read"]
-pub struct Changes(BoxStream<'static, Change>);
-
-impl Changes {
-    pub(super) fn new(changes: impl Stream<Item = Change> + Send + 'static) -> Self {
-        Changes(changes.boxed())
-    }
-
-    /// Waits for the next change.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future loses no change.
-    pub async fn next(&mut self) -> Option<Change> {
-        self.0.next().await
-    }
-}
-
-impl Stream for Changes {
-    type Item = Change;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Change>> {
-        self.0.poll_next_unpin(cx)
-    }
-}
-
-impl fmt::Debug for Changes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Changes")
     }
 }

@@ -62,7 +62,7 @@ pub(crate) mod task;
 mod tree_view;
 mod watch;
 
-pub use changes::{Change, Changes, State};
+pub use changes::{Change, State};
 pub use nodes::Snapshot;
 pub use options::ViewOptions;
 pub use tree_view::TreeView;

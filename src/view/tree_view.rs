@@ -10,15 +10,15 @@ use std::time::Duration;
 use futures::stream;
 use tokio::sync::broadcast;
 
-use super::changes::{Change, Changes, State};
+use super::changes::{Change, State};
 use super::mirror::Mirror;
 use super::nodes::Snapshot;
 use super::options::ViewOptions;
 use super::task::ViewTask;
 use crate::conn::Conn;
-use crate::model::{IntoPath, Node, Result, ZkPath};
+use crate::model::{IntoPath, Node, Result, Updates, ZkPath};
 
-/// A subtree in memory. It follows the servers until its last clone and all its [`Changes`] are dropped.
+/// A subtree in memory. It follows the servers until its last clone and all streams of its changes are dropped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -119,9 +119,12 @@ impl TreeView {
     }
 
     /// All current nodes as changes, and then each difference.
-    pub fn changes(&self) -> Changes {
+    ///
+    /// The stream ends after [`State::Ended`]. If its reader falls too far behind, it skips changes and starts again
+    /// with [`Change::Reset`].
+    pub fn changes(&self) -> Updates<Change> {
         let reader = ChangeReader::new(self.clone());
-        Changes::new(stream::unfold(reader, |mut reader| async move {
+        Updates::new(stream::unfold(reader, |mut reader| async move {
             reader.next().await.map(|change| (change, reader))
         }))
     }

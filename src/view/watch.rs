@@ -8,11 +8,11 @@ use std::sync::Arc;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use tokio::sync::oneshot;
 
-use super::changes::{Change, Changes, State};
+use super::changes::{Change, State};
 use super::options::ViewOptions;
 use super::tree_view::TreeView;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Result, Watch, ZkPath};
+use crate::model::{Error, ErrorKind, Result, Updates, Watch, ZkPath};
 use crate::wildcard::{IntoPattern, Pattern};
 
 /// Follows all nodes that match `pattern`: first the current nodes, and then each change.
@@ -27,10 +27,14 @@ use crate::wildcard::{IntoPattern, Pattern};
 /// # Errors
 ///
 /// `BadPattern`. Later errors are in the states.
-pub fn watch(conn: impl Conn, pattern: impl IntoPattern, options: ViewOptions) -> Result<Changes> {
+pub fn watch(
+    conn: impl Conn,
+    pattern: impl IntoPattern,
+    options: ViewOptions,
+) -> Result<Updates<Change>> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
     let merged = MergedViews::new(Arc::new(conn), pattern, options);
-    Ok(Changes::new(stream::unfold(merged, |mut merged| async move {
+    Ok(Updates::new(stream::unfold(merged, |mut merged| async move {
         merged.next().await.map(|change| (change, merged))
     })))
 }

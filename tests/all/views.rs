@@ -8,7 +8,7 @@ use fastrand::Rng;
 use futures::future::join_all;
 use tokio::time::timeout;
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::view::{Change, Changes, State, TreeView, ViewOptions};
+use zkcells::view::{Change, State, TreeView, ViewOptions};
 use zkcells::{
     Conn, ConnExt as _, Intercept, Mode, Node, Pending, Read, ReadReply, TreeEvent, TreeWatch,
     Version, ZkConn, ZkPath, tree, view,
@@ -48,7 +48,7 @@ async fn read(conn: &ZkConn, root: &str) -> Listing {
 /// A view, and a map to which its changes are applied.
 struct Follower {
     view: TreeView,
-    changes: Changes,
+    changes: zkcells::Updates<Change>,
     replayed: BTreeMap<ZkPath, Node>,
 }
 
@@ -191,7 +191,7 @@ async fn a_view_that_ignores_gaps_is_detected() {
 
 /// Applies changes until one of them is as expected.
 async fn until(
-    changes: &mut Changes,
+    changes: &mut zkcells::Updates<Change>,
     nodes: &mut BTreeMap<ZkPath, Node>,
     is_expected: impl Fn(&Change) -> bool,
 ) {

@@ -19,14 +19,16 @@
 mod observe;
 mod run;
 
-use futures_core::Stream;
+use futures::stream;
 use serde::{Deserialize, Serialize};
 
 pub use run::Leadership;
 
 use self::observe::Observer;
 use crate::conn::Conn;
-use crate::model::{Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Version, ZkPath};
+use crate::model::{
+    Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
+};
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LockNames, LockRole, NameChoice, Owner, PrimaryAckConn,
     RETRY_PAUSE, Token, Wait, contenders,
@@ -219,14 +221,12 @@ impl Election {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::pin::pin;
     /// use std::sync::Arc;
-    /// use futures::StreamExt;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::Election;
     /// let conn = Arc::new(MemoryConn::new());
     /// let election = Election::new(conn.clone(), "/app/election");
-    /// let mut leaders = pin!(election.observe());
+    /// let mut leaders = election.observe();
     /// assert!(leaders.next().await.unwrap()?.is_none());
     /// let guard = election.campaign().await?;
     /// assert_eq!(&leaders.next().await.unwrap()?.unwrap().token, guard.token());
@@ -236,18 +236,13 @@ impl Election {
     /// # Errors
     ///
     /// Items can be errors of `get`. The stream continues after them.
-    pub fn observe(&self) -> impl Stream<Item = Result<Option<Leader>>> + Send + use<> {
-        futures::stream::unfold(self.observer(), |observer| async {
-            match observer {
-                Ok(mut observer) => {
-                    let next = observer.next().await;
-                    Some((next, Ok(observer)))
-                }
-                // A bad path is reported once. An empty operation name marks the error as reported.
-                Err(err) if err.op().is_empty() => None,
-                Err(err) => Some((Err(err.clone()), Err(err.with_op("")))),
-            }
-        })
+    pub fn observe(&self) -> Updates<Result<Option<Leader>>> {
+        match self.observer() {
+            Ok(observer) => Updates::new(stream::unfold(observer, |mut observer| async {
+                Some((observer.next().await, observer))
+            })),
+            Err(err) => Updates::new(stream::iter([Err(err)])),
+        }
     }
 
     /// The leader and the other candidates, in queue order.

@@ -29,7 +29,7 @@ async fn next_leader(
 async fn an_observer_sees_each_successive_leader() {
     let ensemble = MemoryEnsemble::new();
     let (_, observer) = connect(&ensemble);
-    let mut leaders = pin!(observer.observe());
+    let mut leaders = observer.observe();
     assert_eq!(next_leader(&mut leaders).await, None);
     let mut last = None;
     for _ in 0..3 {
@@ -91,7 +91,7 @@ async fn curator_participants_and_our_candidates_lead_in_turn() {
     let theirs = curator_participant(&conn, dir, "10.0.0.7:7077").await;
     let election = Election::new(ensemble.connect(), dir).with_info("ours");
     let election = election.with_names(LockNames::CuratorLatch);
-    let mut leaders = pin!(election.observe());
+    let mut leaders = election.observe();
     let first = next_leader(&mut leaders).await.unwrap();
     assert_eq!((first.owner, first.info.as_deref()), (None, Some("10.0.0.7:7077")));
     assert_eq!(first.candidate, theirs);
@@ -116,7 +116,7 @@ async fn an_observer_of_an_empty_election_sees_the_first_candidate() {
     let conn = ensemble.connect();
     let names = LockNames::CuratorLatch;
     let election = Election::new(ensemble.connect(), "/latch").with_names(names);
-    let mut leaders = pin!(election.observe());
+    let mut leaders = election.observe();
     assert_eq!(next_leader(&mut leaders).await, None);
     let participant = curator_participant(&conn, "/latch", "").await;
     assert_eq!(next_leader(&mut leaders).await.unwrap().candidate, participant);

@@ -24,11 +24,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
-use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, ZkPath};
+use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath};
 use crate::recipes::common::{
     Grant, Json, Owner, PrimaryAckConn, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
@@ -118,8 +119,6 @@ pub struct PidNode {
 pub struct PidGuard {
     path: ZkPath,
     task_state: watch::Receiver<TaskState>,
-    /// The state that `changed` returned last.
-    seen: PidState,
     stop: Option<oneshot::Sender<()>>,
     writes: mpsc::Sender<Write>,
 }
@@ -206,7 +205,7 @@ impl PidNode {
             .spawn(task.run(state_sender, stopped, to_write))
             .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
         let path = limit.path;
-        Ok(PidGuard { path, task_state, seen: PidState::Held, stop: Some(stop), writes })
+        Ok(PidGuard { path, task_state, stop: Some(stop), writes })
     }
 
     /// The error that names the process with these `contents`.
@@ -229,11 +228,7 @@ impl PidGuard {
 
     /// The state at this moment. No I/O.
     pub fn state(&self) -> PidState {
-        match &*self.task_state.borrow() {
-            TaskState::Held(held) if held.loss().is_none() => PidState::Held,
-            TaskState::Ended(..) => PidState::Lost,
-            TaskState::Held(_) | TaskState::Away => PidState::Away,
-        }
+        state_of(&self.task_state.borrow())
     }
 
     /// The fencing token of the current node; `None` if there is no node. A later node of another process has a
@@ -266,38 +261,17 @@ impl PidGuard {
         }
     }
 
-    /// Waits for the next state, and returns it.
+    /// Returns a stream of the current state, and then of each change. It ends after `Lost`.
     ///
-    /// The first call compares with `Held`, later calls with the state that the last call returned. States
-    /// that have ended by then are left out. `Lost` has no next state: the future never resolves.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future has no effect.
-    pub async fn changed(&mut self) -> PidState {
-        if self.seen == PidState::Lost {
-            return std::future::pending().await;
-        }
-        loop {
-            let held = match &*self.task_state.borrow_and_update() {
-                TaskState::Held(held) => Some(held.clone()),
-                _ => None,
-            };
-            let state = self.state();
-            if state != self.seen {
-                self.seen = state;
-                return state;
-            }
-            let held = held.filter(|_| state == PidState::Held);
-            tokio::select! {
-                _ = or_pending(held.as_ref().map(|held| held.lost())) => {}
-                changed = self.task_state.changed() => if changed.is_err() {
-                    // The background task has ended, and the node with it.
-                    self.seen = PidState::Lost;
-                    return PidState::Lost;
-                },
-            }
-        }
+    /// States that have ended before they are read are left out.
+    pub fn states(&self) -> Updates<PidState> {
+        Updates::new(stream::unfold(
+            (self.task_state.clone(), None),
+            |(mut task_state, last)| async move {
+                let state = next_state(&mut task_state, last).await?;
+                Some((state, (task_state, Some(state))))
+            },
+        ))
     }
 
     /// Waits until the node is given up, and returns the reason.
@@ -334,6 +308,42 @@ impl PidGuard {
     }
 }
 
+fn state_of(task_state: &TaskState) -> PidState {
+    match task_state {
+        TaskState::Held(held) if held.loss().is_none() => PidState::Held,
+        TaskState::Ended(..) => PidState::Lost,
+        TaskState::Held(_) | TaskState::Away => PidState::Away,
+    }
+}
+
+/// Waits for a state other than `last`. Returns `None` after `Lost`.
+async fn next_state(
+    task_state: &mut watch::Receiver<TaskState>,
+    last: Option<PidState>,
+) -> Option<PidState> {
+    if last == Some(PidState::Lost) {
+        return None;
+    }
+    loop {
+        let (state, held) = match &*task_state.borrow_and_update() {
+            now @ TaskState::Held(held) => (state_of(now), Some(held.clone())),
+            now => (state_of(now), None),
+        };
+        if Some(state) != last {
+            return Some(state);
+        }
+        // A lease can be lost before the background task has noticed.
+        let held = held.filter(|_| state == PidState::Held);
+        tokio::select! {
+            _ = or_pending(held.as_ref().map(|held| held.lost())) => {}
+            changed = task_state.changed() => if changed.is_err() {
+                // The background task has ended, and the node with it.
+                return Some(PidState::Lost);
+            },
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -353,15 +363,10 @@ mod tests {
         (conn, node.with_jitter(Duration::ZERO))
     }
 
-    async fn until(guard: &mut PidGuard, state: PidState) {
-        let reached = async {
-            while guard.state() != state {
-                // It may have been reached just now. Then there is no further change.
-                let _ = tokio::time::timeout(Duration::from_millis(10), guard.changed()).await;
-            }
-        };
-        let reached = tokio::time::timeout(Duration::from_secs(30), reached).await;
-        assert!(reached.is_ok(), "never {state:?}");
+    async fn until(guard: &PidGuard, state: PidState) {
+        let mut states = guard.states();
+        let reached = async { while states.next().await.unwrap() != state {} };
+        tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap();
     }
 
     #[tokio::test]
@@ -392,12 +397,13 @@ mod tests {
     async fn it_is_created_again_after_a_session_loss() {
         let ensemble = MemoryEnsemble::new();
         let (conn, node) = node(&ensemble, "one");
-        let mut guard = node.hold().await.unwrap();
+        let guard = node.hold().await.unwrap();
         let before = guard.token().unwrap();
         ensemble.expire(conn.session("/").await.unwrap().id());
-        until(&mut guard, PidState::Held).await;
+        until(&guard, PidState::Held).await;
+        let mut states = guard.states();
         while guard.token().is_none_or(|token| token <= before) {
-            guard.changed().await;
+            states.next().await;
         }
         assert_eq!(conn.get(PATH).await.unwrap().data, "one");
     }
@@ -448,11 +454,12 @@ mod tests {
     async fn a_node_deleted_by_another_client_is_created_again() {
         let ensemble = MemoryEnsemble::new();
         let (conn, node) = node(&ensemble, "one");
-        let mut guard = node.hold().await.unwrap();
+        let guard = node.hold().await.unwrap();
         let before = guard.token();
         ensemble.connect().delete(PATH, Version::Any).await.unwrap();
+        let mut states = guard.states();
         while guard.token().is_none() || guard.token() == before {
-            guard.changed().await;
+            states.next().await;
         }
         assert_eq!(conn.get(PATH).await.unwrap().data, "one");
     }
@@ -545,7 +552,7 @@ mod tests {
         let ensemble = MemoryEnsemble::new();
         let conn = Arc::new(Spy::new(ensemble.connect()));
         let node = PidNode::new(conn.clone(), PATH).with_jitter(Duration::ZERO);
-        let mut guard = node.hold().await.unwrap();
+        let guard = node.hold().await.unwrap();
         let before = guard.token().unwrap();
         // Once the task reads the second write, it has stored the first.
         for _ in 0..2 {
@@ -556,8 +563,9 @@ mod tests {
             }
         }
         ensemble.expire(conn.session("/").await.unwrap().id());
+        let mut states = guard.states();
         while guard.token().is_none_or(|token| token <= before) {
-            guard.changed().await;
+            states.next().await;
         }
         assert_eq!(conn.get(PATH).await.unwrap().data, "draining");
     }
@@ -567,10 +575,11 @@ mod tests {
         let ensemble = MemoryEnsemble::new();
         let (_, first) = node(&ensemble, "one");
         let (_, second) = node(&ensemble, "two");
-        let mut displaced = first.hold().await.unwrap();
+        let displaced = first.hold().await.unwrap();
         let _guard = second.with_policy(PidPolicy::Replace).hold().await.unwrap();
-        while displaced.changed().await != PidState::Lost {}
-        assert!(futures::FutureExt::now_or_never(displaced.changed()).is_none());
+        let mut states = displaced.states();
+        while states.next().await != Some(PidState::Lost) {}
+        assert_eq!(states.next().await, None);
     }
 
     #[tokio::test]
@@ -589,12 +598,12 @@ mod tests {
             None
         });
         let node = PidNode::new(spy, PATH).with_contents("same").with_jitter(Duration::ZERO);
-        let mut guard = node.hold().await.unwrap();
+        let guard = node.hold().await.unwrap();
         tokio::time::sleep(TIMEOUT).await;
         let start = std::time::Instant::now();
         let replace = Multi::new().delete(PATH, Version::Any).create(PATH, "same", Mode::Ephemeral);
         other.multi(replace).await.unwrap();
-        until(&mut guard, PidState::Lost).await;
+        until(&guard, PidState::Lost).await;
         assert!(start.elapsed() >= TIMEOUT, "{:?}", start.elapsed());
     }
 }
