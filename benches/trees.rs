@@ -132,7 +132,7 @@ async fn resolve(conn: &MetaConn, kazoo: &mut Kazoo) -> Result<(), Failure> {
         let mut item = Item::new(&format!("resolve …/tablets/*{tail}"), goal);
         while item.wants_more() {
             let ours = timed(async {
-                let found = wildcard::resolve(conn, [pattern.as_str()]).await?;
+                let found = wildcard::resolve(conn, pattern.as_str()).await?;
                 Ok(found.complete()?.len())
             });
             let ours = ours.await?.of(CELLS * TABLETS, count)?;

@@ -118,9 +118,9 @@ async fn lead(leadership: Leadership) -> ControlFlow<()> {
 /// Prints the number of instances in all cells.
 async fn report(conn: &Arc<MetaConn>) -> zkcells::Result<()> {
     let conn = WithTimeout::new(conn.clone(), 2 * PAUSE);
-    let found = wildcard::resolve(&conn, ["/zk/*/service/instances/*"]).await?;
+    let found = wildcard::resolve(&conn, "/zk/*/service/instances/*").await?;
     let missing: Vec<_> = found.failed.iter().map(|cell| cell.prefix.as_str()).collect();
-    info!(instances = found.paths.len(), ?missing, "status");
+    info!(instances = found.found.len(), ?missing, "status");
     Ok(())
 }
 

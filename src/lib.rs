@@ -36,8 +36,8 @@
 //! for tablet in ["/zk/nyc/vt/tablets/1", "/zk/sjc/vt/tablets/2"] {
 //!     tree::create_all(&conn, tablet, "", Mode::Persistent).await?;
 //! }
-//! let found = wildcard::resolve(&conn, ["/zk/*/vt/tablets/*"]).await?;
-//! assert_eq!(found.paths, ["/zk/nyc/vt/tablets/1", "/zk/sjc/vt/tablets/2"]);
+//! let matches = wildcard::resolve(&conn, "/zk/*/vt/tablets/*").await?;
+//! assert_eq!(matches.found, ["/zk/nyc/vt/tablets/1", "/zk/sjc/vt/tablets/2"]);
 //! change::retry_change(&conn, "/zk/nyc/count", Mode::Persistent, |node| {
 //!     let count = node.map_or(0, |node| node.data.len());
 //!     Ok(Some("x".repeat(count + 1)))
@@ -169,9 +169,10 @@ pub use conn::{
 };
 pub use model::{
     Acl, Auth, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Event,
-    EventKind, Hosts, Identity, IntoPath, Lease, Loss, Mode, Moment, Multi, MultiOp, MultiReply,
-    Node, Perms, Read, ReadReply, Result, Secret, Session, SessionState, Stat, StorePassword, Tls,
-    TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath, fault, is_directory, null,
+    EventKind, Failed, Hosts, Identity, IntoPath, Lease, Loss, Mode, Moment, Multi, MultiOp,
+    MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session, SessionState, Stat,
+    StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath, fault, is_directory,
+    null,
 };
 
 /// The examples of the README.

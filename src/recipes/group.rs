@@ -31,14 +31,16 @@ use super::common::permits::PermitName;
 use super::pid_node::{PidGuard, PidNode};
 use super::semaphore_layout::{Directory, SemaphoreLayout};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, Mode, Read, ReadReply, Result, Stat, ZkPath, if_exists};
+use crate::model::{
+    Acl, Error, ErrorKind, Failed, Mode, Partial, Read, ReadReply, Result, Stat, ZkPath, if_exists,
+};
 use crate::recipes::common::{
     ContenderName, Latest, PrimaryAckConn, Released, Wait, directory, json, retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
 use crate::view::{self, Change, MergedViews, State, ViewOptions};
-use crate::wildcard::{self, Failed, IntoPattern, Pattern};
+use crate::wildcard::{self, IntoPattern, Pattern};
 
 /// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
 const MAX_DATA_BYTES: usize = 1_000_000;
@@ -121,26 +123,9 @@ impl Member {
     }
 }
 
-/// The known members of a [`Group`], and the parts of it that are not known.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Members {
-    /// The members, sorted by path.
-    pub found: Vec<Member>,
-    /// Unreachable cells, unreadable nodes and nodes of another layout. If this is empty, `found` is complete.
-    pub failed: Vec<Failed>,
-}
+type Members = Partial<Member>;
 
 impl Members {
-    /// Returns the members if the list is complete.
-    ///
-    /// # Errors
-    ///
-    /// The first error in [`failed`](Self::failed).
-    pub fn complete(self) -> Result<Vec<Member>> {
-        self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
-    }
-
     fn add(&mut self, layout: GroupLayout, path: ZkPath, data: Bytes, stat: Stat) {
         if let Err(error) = layout.check(&path, Some(&stat)) {
             return self.fail(path, error);
@@ -337,18 +322,19 @@ impl Group {
         self.available_members().await?.complete()
     }
 
-    /// Lists the members that can be read, and the parts of the group that cannot.
+    /// Lists the members that can be read, sorted by path, and the parts of the group that cannot: unreachable cells,
+    /// unreadable nodes and nodes of another layout.
     ///
     /// # Errors
     ///
-    /// `BadPattern`. All other errors are in [`Members::failed`].
-    pub async fn available_members(&self) -> Result<Members> {
-        let resolved = wildcard::resolve(&self.conn, [self.member_pattern()?]).await?;
+    /// `BadPattern`. All other errors are in [`Partial::failed`].
+    pub async fn available_members(&self) -> Result<Partial<Member>> {
+        let resolved = wildcard::resolve(&self.conn, self.member_pattern()?).await?;
         let mut members = Members::default();
         resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
-        let entries = tree::get_all(&self.conn, &resolved.paths).await;
+        let entries = tree::get_all(&self.conn, &resolved.found).await;
         let mut failed_dirs = HashSet::new();
-        for (path, entry) in resolved.paths.into_iter().zip(entries) {
+        for (path, entry) in resolved.found.into_iter().zip(entries) {
             match entry {
                 Ok(entry) => members.add(self.layout, path, entry.data, entry.stat),
                 // It has left since the listing.
@@ -372,7 +358,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// `BadPattern`. All other errors are in [`Members::failed`].
+    /// `BadPattern`. All other errors are in [`Partial::failed`].
     pub fn follow(&self) -> Result<LiveMembers> {
         let conn = Arc::new(self.conn.clone());
         let pattern = self.member_pattern()?;
@@ -487,7 +473,7 @@ impl Deref for Membership {
 /// # Ok(()) }
 /// ```
 ///
-/// A cell that is unreachable or still being read is in [`Members::failed`], and keeps its last known members.
+/// A cell that is unreachable or still being read is in [`Partial::failed`], and keeps its last known members.
 /// Like any [view](crate::view), the list lags behind the servers, and may miss members that it may not read.
 #[derive(Clone)]
 #[must_use = "members are followed only while this exists"]
@@ -498,8 +484,8 @@ pub struct LiveMembers {
 impl LiveMembers {
     /// Returns the current list. No I/O.
     ///
-    /// Until [`next`](Self::next) has a first list, this one is empty, with a `Timeout` in [`Members::failed`].
-    pub fn get(&self) -> Arc<Members> {
+    /// Until [`next`](Self::next) has a first list, this one is empty, with a `Timeout` in [`Partial::failed`].
+    pub fn get(&self) -> Arc<Partial<Member>> {
         let has_ended = self.latest.has_changed().is_err();
         let mut members = self.latest.borrow().clone();
         // The task has stopped or has stayed in the parent of a fork, so the list must not look current.
@@ -518,13 +504,13 @@ impl LiveMembers {
     /// # Cancel safety
     ///
     /// Dropping the future loses no change.
-    pub async fn next(&mut self) -> Option<Members> {
+    pub async fn next(&mut self) -> Option<Partial<Member>> {
         StreamExt::next(self).await
     }
 }
 
 impl Stream for LiveMembers {
-    type Item = Members;
+    type Item = Partial<Member>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Members>> {
         // The list is copied after the channel's lock is released.

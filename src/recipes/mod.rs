@@ -127,7 +127,7 @@ pub use cyclic_barrier::CyclicBarrier;
 pub use double_barrier::{DoubleBarrier, Inside};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
-pub use group::{Group, GroupLayout, LiveMembers, Member, Members, Membership};
+pub use group::{Group, GroupLayout, LiveMembers, Member, Membership};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};

@@ -53,7 +53,7 @@ pub use remove::remove_all;
 pub(crate) use scan::get_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
 pub use versions::Versions;
-pub use walk::{Walked, walk, walk_partial};
+pub use walk::{walk, walk_partial};
 
 /// How many times an operation is tried if other clients change the tree at the same time.
 const MAX_ATTEMPTS: u32 = 10;

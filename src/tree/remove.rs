@@ -152,12 +152,15 @@ async fn remove_with_children(
             Err(err) => return Err(err.with_op(OPERATION)),
         };
         // Nodes that may not be listed can still be deleted, unless they have children.
-        let (unlistable, failed): (Vec<_>, Vec<_>) =
-            walked.failed.into_iter().partition(|err| err.kind() == ErrorKind::NoAuth);
+        let (unlistable, failed): (Vec<_>, Vec<_>) = walked
+            .failed
+            .into_iter()
+            .map(|it| it.error)
+            .partition(|err| err.kind() == ErrorKind::NoAuth);
         if let Some(err) = failed.into_iter().next() {
             return Err(err.with_op(OPERATION));
         }
-        let mut nodes = walked.paths;
+        let mut nodes = walked.found;
         nodes.push(path.clone());
         tally.settle(&nodes);
         let delete = |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };

@@ -7,7 +7,7 @@ use futures::TryFutureExt as _;
 
 use super::read::LevelWalk;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, Read, ReadReply, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Failed, IntoPath, Partial, Read, ReadReply, Result, ZkPath};
 
 /// Lists all descendants of `path`. Each node comes before its children, and siblings are sorted.
 ///
@@ -37,30 +37,6 @@ pub fn walk(
     async move { walking.await?.complete() }
 }
 
-/// The result of [`walk_partial`].
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Walked {
-    /// The nodes, in the order of [`walk`].
-    pub paths: Vec<ZkPath>,
-    /// The errors of nodes whose children could not be listed.
-    pub failed: Vec<Error>,
-}
-
-impl Walked {
-    /// Returns the nodes if the list is complete.
-    ///
-    /// # Errors
-    ///
-    /// The first of [`failed`](Self::failed).
-    pub fn complete(self) -> Result<Vec<ZkPath>> {
-        match self.failed.into_iter().next() {
-            None => Ok(self.paths),
-            Some(err) => Err(err),
-        }
-    }
-}
-
 /// Like [`walk`], but continues if the children of a node cannot be listed.
 ///
 /// # Errors
@@ -69,7 +45,7 @@ impl Walked {
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,
-) -> impl Future<Output = Result<Walked>> + Send {
+) -> impl Future<Output = Result<Partial<ZkPath>>> + Send {
     let path = path.into_path();
     async move { walk_levels(conn, path?).await }.map_err(|err| err.with_op(OPERATION))
 }
@@ -77,8 +53,8 @@ pub fn walk_partial(
 const OPERATION: &str = "walk";
 
 /// Lists the descendants of `top`, one level after the other.
-async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked> {
-    let mut walked = Walked::default();
+async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Partial<ZkPath>> {
+    let mut walked = Partial::default();
     let names = conn.children(&top).await?.names;
     let mut levels = LevelWalk::new(conn, names.iter().map(|name| Read::Children(top.child(name))));
     while let Some((path, reply)) = levels.next().await? {
@@ -88,11 +64,13 @@ async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Walked> {
             }
             Ok(_) => return Err(Error::new(OPERATION, &path, ErrorKind::Unexpected)),
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
-            Err(err) => walked.failed.push(err.with_op(OPERATION)),
+            Err(err) => {
+                walked.failed.push(Failed { prefix: path.clone(), error: err.with_op(OPERATION) })
+            }
         }
-        walked.paths.push(path);
+        walked.found.push(path);
     }
-    walked.paths.sort_unstable_by(depth_first);
+    walked.found.sort_unstable_by(depth_first);
     Ok(walked)
 }
 
@@ -163,8 +141,9 @@ mod tests {
         }
         conn.set_acl("/t/a", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
         let walked = walk_partial(&conn, "/t").await.unwrap();
-        assert_eq!(walked.paths, ["/t/a", "/t/b", "/t/b/y", "/t/b/y/z"]);
-        let failed: Vec<_> = walked.failed.iter().map(|err| (err.kind(), err.path())).collect();
+        assert_eq!(walked.found, ["/t/a", "/t/b", "/t/b/y", "/t/b/y/z"]);
+        let failed: Vec<_> =
+            walked.failed.iter().map(|it| (it.error.kind(), it.error.path())).collect();
         assert_eq!(failed, [(ErrorKind::NoAuth, "/t/a")]);
     }
 

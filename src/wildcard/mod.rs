@@ -21,9 +21,9 @@
 //! for name in ["/vt/nyc-2", "/vt/nyc-1", "/vt/lax-1"] {
 //!     tree::create_all(&conn, name, "", Mode::Persistent).await?;
 //! }
-//! let found = wildcard::resolve(&conn, ["/vt/nyc-*"]).await?;
-//! assert_eq!(found.paths, ["/vt/nyc-1", "/vt/nyc-2"]);
-//! assert!(found.failed.is_empty());
+//! let matches = wildcard::resolve(&conn, "/vt/nyc-*").await?;
+//! assert_eq!(matches.found, ["/vt/nyc-1", "/vt/nyc-2"]);
+//! assert!(matches.failed.is_empty());
 //! # Ok(()) }
 //! ```
 
@@ -34,4 +34,4 @@ mod syntax;
 
 pub use escape::escape;
 pub use pattern::{IntoPattern, Pattern};
-pub use resolve::{Failed, Resolved, resolve};
+pub use resolve::{resolve, resolve_all};

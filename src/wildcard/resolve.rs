@@ -8,48 +8,10 @@ use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Failed, Partial, Read, ReadReply, Result, ZkPath};
 use crate::tree::read::read_batch;
 
-/// The result of [`resolve`].
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Resolved {
-    /// The matching paths, in the order of the patterns, and sorted by name for each pattern.
-    ///
-    /// A path that matches two patterns is listed twice.
-    pub paths: Vec<ZkPath>,
-    /// The parts of the tree that could not be read. If this is empty, `paths` is complete.
-    pub failed: Vec<Failed>,
-    /// The number of cells that were searched without an error, whether or not they had a match.
-    ///
-    /// A cell counts once for each pattern that searched it.
-    pub searched: usize,
-}
-
-impl Resolved {
-    /// Returns the paths if the result is complete.
-    ///
-    /// # Errors
-    ///
-    /// The error of the first cell or node that could not be read.
-    pub fn complete(self) -> Result<Vec<ZkPath>> {
-        match self.failed.into_iter().next() {
-            None => Ok(self.paths),
-            Some(failed) => Err(failed.error),
-        }
-    }
-}
-
-/// A part of the tree that could not be read.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Failed {
-    /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access.
-    pub prefix: ZkPath,
-    /// The reason.
-    pub error: Error,
-}
+type Resolved = Partial<ZkPath>;
 
 /// How many searches run at the same time, unless there are more cells. Each cell always has one, because a cell
 /// that is down would keep others waiting for a whole deadline.
@@ -61,10 +23,10 @@ const MAX_READS_PER_CALL: usize = 1000;
 /// The number of components in the path of a cell, such as `/zk/nyc`.
 const CELL_LEVEL: usize = 2;
 
-/// Finds the nodes that match `patterns`.
+/// Finds the nodes that match `pattern`, sorted by name.
 ///
 /// In `/zk/*/motd`, the star stands for all known cells. If a cell is unreachable, it is listed in
-/// [`Resolved::failed`], and the result has the nodes of all other cells. All cells are searched at the same
+/// [`Partial::failed`], and the result has the nodes of all other cells. All cells are searched at the same
 /// time, so any number of unreachable cells cost the deadline of one call.
 ///
 /// A [literal](Pattern::is_literal) pattern returns its path without a check that the node exists.
@@ -77,25 +39,47 @@ const CELL_LEVEL: usize = 2;
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/zk/nyc/motd", "hello", Mode::Persistent).await?;
 /// tree::create_all(&conn, "/zk/lax/motd", "hi", Mode::Persistent).await?;
-/// let found = wildcard::resolve(&conn, ["/zk/*/motd", "/zk/nyc/other"]).await?;
-/// assert_eq!(found.complete()?, ["/zk/lax/motd", "/zk/nyc/motd", "/zk/nyc/other"]);
+/// let found = wildcard::resolve(&conn, "/zk/*/motd").await?;
+/// assert_eq!(found.complete()?, ["/zk/lax/motd", "/zk/nyc/motd"]);
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
 ///
-/// `BadPattern` if a pattern is malformed. Errors of cells are in [`Resolved::failed`].
-#[doc(alias = "ResolveWildcards")]
-pub fn resolve<P: IntoPattern>(
+/// `BadPattern` if the pattern is malformed. Errors of cells are in [`Partial::failed`].
+pub fn resolve(
     conn: &dyn Conn,
-    patterns: impl IntoIterator<Item = P>,
-) -> impl Future<Output = Result<Resolved>> + Send {
-    let patterns: Result<Vec<Pattern>> =
-        patterns.into_iter().map(IntoPattern::into_pattern).collect();
-    async move { Ok(resolve_all(conn, &patterns?).await) }
+    pattern: impl IntoPattern,
+) -> impl Future<Output = Result<Partial<ZkPath>>> + Send {
+    resolve_all(conn, [pattern])
 }
 
-async fn resolve_all(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
+/// Like [`resolve`], for several patterns. The paths are in the order of `patterns`, so one may be listed twice.
+///
+/// A cell that is down is listed once, and delays the call only once.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// let conn = zkcells::MemoryConn::new();
+/// let found = zkcells::wildcard::resolve_all(&conn, ["/zookeeper/q*", "/*"]).await?;
+/// assert_eq!(found.complete()?, ["/zookeeper/quota", "/zookeeper"]);
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// The errors of [`resolve`].
+#[doc(alias = "ResolveWildcards")]
+pub fn resolve_all<P: IntoPattern>(
+    conn: &dyn Conn,
+    patterns: impl IntoIterator<Item = P>,
+) -> impl Future<Output = Result<Partial<ZkPath>>> + Send {
+    let patterns: Result<Vec<Pattern>> =
+        patterns.into_iter().map(IntoPattern::into_pattern).collect();
+    async move { Ok(search(conn, &patterns?).await) }
+}
+
+async fn search(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
     let tops: Vec<_> = patterns.iter().map(|pattern| split_by_cell(conn, pattern)).collect();
@@ -147,7 +131,7 @@ async fn split_by_cell<'a>(
     pattern: &'a Pattern,
 ) -> (Resolved, Vec<CellSearch<'a>>) {
     if let Some(path) = pattern.literal_path() {
-        return (Resolved { paths: vec![path], ..Resolved::default() }, Vec::new());
+        return (Resolved { found: vec![path], ..Resolved::default() }, Vec::new());
     }
     let mut search = CellSearch::new(conn, pattern);
     search.descend(CELL_LEVEL).await;
@@ -159,7 +143,7 @@ fn merge(parts: Vec<Resolved>) -> Resolved {
     let mut all = Resolved::default();
     let mut known = HashSet::new();
     for part in parts {
-        all.paths.extend(part.paths);
+        all.found.extend(part.found);
         all.searched += part.searched;
         // An unreachable cell fails for each pattern.
         all.failed.extend(part.failed.into_iter().filter(|f| known.insert(f.prefix.clone())));
@@ -292,7 +276,7 @@ impl<'a> CellSearch<'a> {
             }
         }
         let searched = usize::from(self.failed.is_empty() && is_cell(&self.prefix));
-        Resolved { paths: self.found, failed: self.failed, searched }
+        Resolved { found: self.found, failed: self.failed, searched }
     }
 
     /// Reads `paths` in one call. If the whole call fails, the result is that one error.
@@ -358,7 +342,7 @@ mod tests {
     }
 
     async fn paths(conn: &dyn Conn, patterns: &[&str]) -> Vec<ZkPath> {
-        resolve(conn, patterns).await.unwrap().complete().unwrap()
+        resolve_all(conn, patterns).await.unwrap().complete().unwrap()
     }
 
     #[tokio::test]
@@ -498,16 +482,16 @@ mod tests {
                 None
             }
         });
-        let found = resolve(&spy, ["/zk/*/{v,w}/*/x"]).await.unwrap();
-        assert_eq!(found.paths, ["/zk/a/v/1/x", "/zk/a/v/2/x", "/zk/c/v/1/x"]);
+        let found = resolve(&spy, "/zk/*/{v,w}/*/x").await.unwrap();
+        assert_eq!(found.found, ["/zk/a/v/1/x", "/zk/a/v/2/x", "/zk/c/v/1/x"]);
         assert_eq!(found.failed.len(), 1, "{:?}", found.failed);
         assert_eq!(found.failed[0].prefix, "/zk/b");
         assert_eq!(found.failed[0].error.kind(), ErrorKind::NotSent);
         let asked = spy.take().iter().filter(|line| line.contains(" /zk/b")).count();
         assert_eq!(asked, 1, "an unreachable cell costs one timeout");
 
-        let twice = resolve(&spy, ["/zk/*/v/*", "/zk/b/*"]).await.unwrap();
-        assert_eq!((twice.paths.len(), twice.failed.len()), (3, 1));
+        let twice = resolve_all(&spy, ["/zk/*/v/*", "/zk/b/*"]).await.unwrap();
+        assert_eq!((twice.found.len(), twice.failed.len()), (3, 1));
         let err = twice.complete().unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NotSent);
     }
@@ -518,8 +502,8 @@ mod tests {
         let spy = Spy::meddling(conn, |request, _| {
             if request.path == "/zk" { refuse(request, ErrorKind::Timeout) } else { None }
         });
-        let found = resolve(&spy, ["/zk/*/1", "/zk/a/*", "/zk/literal"]).await.unwrap();
-        assert_eq!(found.paths, ["/zk/a/1", "/zk/literal"]);
+        let found = resolve_all(&spy, ["/zk/*/1", "/zk/a/*", "/zk/literal"]).await.unwrap();
+        assert_eq!(found.found, ["/zk/a/1", "/zk/literal"]);
         assert_eq!(found.failed.len(), 1);
         assert_eq!(found.failed[0].prefix, "/zk");
     }
@@ -529,8 +513,8 @@ mod tests {
         let conn = tree_of(&["/zk/a/open/1", "/zk/a/secret/2", "/zk/a/tail/3"]).await;
         use crate::model::{Acl, Perms, Version};
         conn.set_acl("/zk/a/secret", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
-        let found = resolve(&conn, ["/zk/a/*/*"]).await.unwrap();
-        assert_eq!(found.paths, ["/zk/a/open/1", "/zk/a/tail/3"]);
+        let found = resolve(&conn, "/zk/a/*/*").await.unwrap();
+        assert_eq!(found.found, ["/zk/a/open/1", "/zk/a/tail/3"]);
         assert_eq!(found.failed.len(), 1);
         assert_eq!(found.failed[0].prefix, "/zk/a/secret");
         assert_eq!(found.failed[0].error.kind(), ErrorKind::NoAuth);
@@ -539,7 +523,7 @@ mod tests {
     #[tokio::test]
     async fn after_a_malformed_pattern_nothing_is_sent() {
         let spy = Spy::new(MemoryConn::new());
-        let err = resolve(&spy, ["/zk/*/x", "/zk/none/[a"]).await.unwrap_err();
+        let err = resolve_all(&spy, ["/zk/*/x", "/zk/none/[a"]).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadPattern);
         assert_eq!(spy.take(), [""; 0]);
     }
@@ -582,9 +566,9 @@ mod tests {
         }
         tree::create_all(&conn, "/zk/up/vt/1", "", Mode::Persistent).await.unwrap();
         let start = tokio::time::Instant::now();
-        let found = resolve(&conn, ["/zk/*/vt/*"; 3]).await.unwrap();
+        let found = resolve_all(&conn, ["/zk/*/vt/*"; 3]).await.unwrap();
         assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
-        assert_eq!(found.paths, ["/zk/up/vt/1"; 3]);
+        assert_eq!(found.found, ["/zk/up/vt/1"; 3]);
         assert_eq!(found.failed.len(), 100);
     }
 
@@ -592,10 +576,10 @@ mod tests {
     fn the_future_can_be_spawned() {
         fn is_send<T: Send>(_: T) {}
         let conn = MemoryConn::new();
-        is_send(resolve(&conn, ["/zk/*"]));
+        is_send(resolve(&conn, "/zk/*"));
         let shared: std::sync::Arc<dyn Conn> = std::sync::Arc::new(conn);
-        is_send(resolve(&shared, ["/zk/*"]));
-        is_send(resolve(&*shared, vec!["/zk/*".to_string()]));
+        is_send(resolve(&shared, "/zk/*"));
+        is_send(resolve_all(&*shared, vec!["/zk/*".to_string()]));
     }
 
     fn three_cells() -> crate::MetaConn {
@@ -622,8 +606,8 @@ mod tests {
         assert_eq!(found[3..], ["/zk/local/vt/1", "/zk/local/vt/2", "/zk/nj/vt/3"]);
 
         let short = crate::WithTimeout::new(conn, std::time::Duration::from_millis(500));
-        let found = resolve(&short, ["/zk/*/vt/*", "/zk/unknown/*", "/foo/*"]).await.unwrap();
-        assert_eq!(found.paths, expected);
+        let found = resolve_all(&short, ["/zk/*/vt/*", "/zk/unknown/*", "/foo/*"]).await.unwrap();
+        assert_eq!(found.found, expected);
         let failed: Vec<_> = found
             .failed
             .iter()

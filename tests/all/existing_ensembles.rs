@@ -58,8 +58,8 @@ async fn a_missing_root_is_named_and_makes_wildcards_partial() {
         assert_names(conn.children("/zk/prod").await, why);
         assert_names(conn.exists("/zk/local/a/b").await, why);
         for pattern in ["/zk/*/a", "/zk/*/*", "/zk/*/{a,b}"] {
-            let found = wildcard::resolve(&conn, [pattern]).await.unwrap();
-            assert_eq!(found.paths, ["/zk/new/a"]);
+            let found = wildcard::resolve(&conn, pattern).await.unwrap();
+            assert_eq!(found.found, ["/zk/new/a"]);
             assert_names(found.complete(), why);
         }
     }
@@ -118,7 +118,7 @@ async fn misses_in_a_healthy_cell_need_no_second_round_trip() {
 async fn an_unknown_local_cell_does_not_hide_the_global_cell() {
     let cells = cells(json!({ "nyc": "memory:", "nyc-global": "memory:" }));
     let conn = MetaConn::new(cells.clone());
-    let found = wildcard::resolve(&conn, ["/zk/*/a"]).await.unwrap();
+    let found = wildcard::resolve(&conn, "/zk/*/a").await.unwrap();
     assert_names(found.complete(), "the local cell is prod");
     let problems = Gateway::builder(cells).check().await;
     assert!(format!("{problems:?}").contains("the local cell is prod"), "{problems:?}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Group, GroupLayout, LiveMembers, Lock, Member, Members, PidLoss, PidState, Released, Semaphore,
+    Group, GroupLayout, LiveMembers, Lock, Member, PidLoss, PidState, Released, Semaphore,
     SemaphoreLayout,
 };
 use zkcells::{
@@ -38,7 +38,10 @@ fn texts(members: &[Member]) -> Vec<String> {
 }
 
 /// Reads lists until one is `wanted`.
-async fn until_list(live: &mut LiveMembers, wanted: impl Fn(&Members) -> bool) -> Members {
+async fn until_list(
+    live: &mut LiveMembers,
+    wanted: impl Fn(&zkcells::Partial<Member>) -> bool,
+) -> zkcells::Partial<Member> {
     loop {
         let list = soon("the next list", live.next()).await.unwrap();
         if wanted(&list) {

@@ -97,7 +97,7 @@ async fn resolve_reports_the_bad_cell(fault: CellFault) {
             let conn = if is_warm { warm.clone() } else { Arc::new(cells.connect()) };
             let conn = WithTimeout::new(conn, deadline);
             let start = Instant::now();
-            let found = wildcard::resolve(&conn, [cells.at("*", "/*")]).await.unwrap();
+            let found = wildcard::resolve(&conn, cells.at("*", "/*")).await.unwrap();
             let took = start.elapsed();
             assert!(took < deadline + GRACE, "{fault}: {took:?}");
             if found.failed.len() <= 1 || deadline == LONG_DEADLINE {
@@ -106,7 +106,7 @@ async fn resolve_reports_the_bad_cell(fault: CellFault) {
             deadline = LONG_DEADLINE;
         };
         let expected = [("nyc", "/a"), ("nyc", "/b"), ("sjc", "/a"), ("sjc", "/b")];
-        let found_paths: Vec<&str> = found.paths.iter().map(ZkPath::as_str).collect();
+        let found_paths: Vec<&str> = found.found.iter().map(ZkPath::as_str).collect();
         assert_eq!(found_paths, expected.map(|(cell, node)| cells.at(cell, node)));
         let failed: Vec<&str> = found.failed.iter().map(|failed| failed.prefix.as_str()).collect();
         assert_eq!(failed, ["/zk/bad"], "{fault}: {:?}", found.failed);

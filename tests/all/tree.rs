@@ -159,10 +159,10 @@ async fn a_wildcard_reports_unreachable_cells() {
         tree::create_all(&conn, path, "", Mode::Persistent).await.unwrap();
     }
     let short = WithTimeout::new(conn, Duration::from_secs(3));
-    let found = wildcard::resolve(&short, [format!("/zk/*/{root}/[a-d]/x")]).await.unwrap();
+    let found = wildcard::resolve(&short, format!("/zk/*/{root}/[a-d]/x")).await.unwrap();
     let expected = ["nyc/{}/a/x", "nyc/{}/b/x", "sjc/{}/c/x"];
     let spelled = |path: &str| ZkPath::new(format!("/zk/{}", path.replace("{}", &root))).unwrap();
-    assert_eq!(found.paths, expected.map(spelled));
+    assert_eq!(found.found, expected.map(spelled));
     assert_eq!(found.failed.len(), 1);
     assert_eq!(found.failed[0].prefix, "/zk/down");
     for cell in ["nyc", "sjc"] {

@@ -1,7 +1,6 @@
 //! Elections in memory: observers, candidates of other libraries, and `Election::run`.
 
 use std::ops::ControlFlow;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,7 +19,7 @@ fn connect(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, Election) {
 
 /// The next item of an `observe` stream: a leader, or `None` while there is none.
 async fn next_leader(
-    leaders: &mut (impl Stream<Item = Result<Option<Leader>>> + Unpin),
+    leaders: &mut (impl futures::Stream<Item = Result<Option<Leader>>> + Unpin),
 ) -> Option<Leader> {
     leaders.next().await.unwrap().unwrap()
 }

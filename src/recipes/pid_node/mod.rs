@@ -366,7 +366,7 @@ mod tests {
     async fn until(guard: &PidGuard, state: PidState) {
         let mut states = guard.states();
         let reached = async { while states.next().await.unwrap() != state {} };
-        tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(30), reached).await.unwrap();
     }
 
     #[tokio::test]

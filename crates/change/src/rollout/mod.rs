@@ -10,7 +10,7 @@
 //! let conn = MemoryEnsemble::from_json(r#"{"/zk/nyc/pool": "10", "/zk/sjc/pool": "12"}"#)?.connect();
 //!
 //! let mut plan = Plan::default();
-//! for path in wildcard::resolve(&conn, ["/zk/*/pool"]).await?.complete()? {
+//! for path in wildcard::resolve(&conn, "/zk/*/pool").await?.complete()? {
 //!     plan.extend(rollout::plan_change(&conn, &path, |_| Ok(Some("20"))).await?);
 //! }
 //! let mut rollout = Rollout::new(plan);

@@ -130,7 +130,7 @@ async fn check_acls(
     let mut paths = match scope {
         AclScope::Roots => Vec::new(),
         AclScope::AllNodes => {
-            if_exists(tree::walk_partial(conn, &top).await)?.unwrap_or_default().paths
+            if_exists(tree::walk_partial(conn, &top).await)?.unwrap_or_default().found
         }
     };
     paths.push(top);

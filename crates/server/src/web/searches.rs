@@ -116,8 +116,8 @@ impl CellSearch {
             self.roots.push(path);
             return Ok(());
         }
-        let resolved = wildcard::resolve(&*self.conn, [pattern]).await?;
-        self.roots = resolved.paths;
+        let resolved = wildcard::resolve(&*self.conn, pattern).await?;
+        self.roots = resolved.found;
         for failed in resolved.failed {
             self.fail(&failed.error).await;
         }

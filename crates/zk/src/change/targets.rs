@@ -87,8 +87,8 @@ pub(crate) async fn expand(
         // This saves a round trip, and includes the cells that have never been written.
         matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
     } else {
-        let found = wildcard::resolve(conn, [target::pattern(&head)?]).await?;
-        matches.paths = found.paths;
+        let found = wildcard::resolve(conn, target::pattern(&head)?).await?;
+        matches.paths = found.found;
         matches.failures = found.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
     }
     if matches.paths.is_empty() && matches.failures.is_empty() {

@@ -247,9 +247,8 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTa
             // An unlistable node is still changed, because the change may make it listable.
             let walked = walked.or_else(|err| match err.kind() {
                 ErrorKind::NoAuth => {
-                    let mut walked = tree::Walked::default();
-                    walked.failed.push(err);
-                    Ok(walked)
+                    failures.push(err);
+                    Ok(zkcells::Partial::default())
                 }
                 _ => Err(err),
             });
@@ -258,9 +257,9 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTa
                 continue;
             }
             let Some(walked) = context.check(target.missing, walked) else { continue };
-            failures.extend(walked.failed);
+            failures.extend(walked.failed.into_iter().map(|it| it.error));
             nodes.push(target);
-            nodes.extend(walked.paths.into_iter().map(NodeTarget::found));
+            nodes.extend(walked.found.into_iter().map(NodeTarget::found));
         } else {
             nodes.push(target);
         }

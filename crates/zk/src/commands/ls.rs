@@ -2,7 +2,6 @@
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::tree::Walked;
 use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
 
@@ -157,15 +156,17 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
     for ((top, is_cell), walked) in tops.into_iter().zip(walks) {
         let walked = match walked {
             // The cell's own node does not exist yet, so the cell is empty.
-            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => Ok(Walked::default()),
+            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => {
+                Ok(zkcells::Partial::default())
+            }
             walked => walked,
         };
         let Some(walked) = context.check(top.missing, walked) else { continue };
-        for err in walked.failed {
-            context.report_unless(top.missing, err);
+        for failed in walked.failed {
+            context.report_unless(top.missing, failed.error);
         }
         nodes.extend(is_cell.then_some(top));
-        nodes.extend(walked.paths.into_iter().map(NodeTarget::found));
+        nodes.extend(walked.found.into_iter().map(NodeTarget::found));
     }
     nodes
 }

@@ -148,7 +148,7 @@ impl Removal<'_> {
             })
         } else {
             tree::walk_partial(self.conn, path).await.and_then(|mut walked| {
-                walked.failed.retain(|err| err.kind() != ErrorKind::NoAuth);
+                walked.failed.retain(|it| it.error.kind() != ErrorKind::NoAuth);
                 walked.complete().map(|below| Some(below.len() + 1))
             })
         };

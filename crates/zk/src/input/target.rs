@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::wildcard::{Failed, IntoPattern as _, Pattern};
-use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells::wildcard::{IntoPattern as _, Pattern};
+use zkcells::{Conn, Error, ErrorKind, Failed, ZkPath, wildcard};
 
 use super::args::PathArgs;
 use crate::context::{Context, Missing};
@@ -151,29 +151,29 @@ pub(crate) async fn resolve_with(
     }
     context.expect_cells(&patterns);
     let searches: Vec<_> =
-        patterns.iter().map(|pattern| wildcard::resolve(conn, [pattern])).collect();
+        patterns.iter().map(|pattern| wildcard::resolve(conn, pattern)).collect();
     let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;
 
     let mut targets = Vec::new();
     for (pattern, result) in patterns.iter().zip(results) {
-        let found = match result {
-            Ok(found) => found,
+        let matches = match result {
+            Ok(matches) => matches,
             Err(err) => {
                 context.report_as_typed(err);
                 continue;
             }
         };
-        if found.paths.is_empty() && found.failed.is_empty() && missing == Missing::Report {
+        if matches.found.is_empty() && matches.failed.is_empty() && missing == Missing::Report {
             let err = Error::new("", pattern.as_str(), ErrorKind::NoNode);
             context.report_as_typed(err.with_detail(nothing_matches(pattern)));
         }
-        if found.searched > 0 {
+        if matches.searched > 0 {
             context.count_success();
         }
-        for failed in found.failed {
+        for failed in matches.failed {
             on_failed(context, pattern, failed);
         }
-        targets.extend(found.paths.into_iter().map(|path| {
+        targets.extend(matches.found.into_iter().map(|path| {
             if pattern.is_literal() {
                 NodeTarget { path, is_found: false, missing }
             } else {

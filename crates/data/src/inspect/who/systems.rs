@@ -177,12 +177,12 @@ async fn describe_by_session(
 /// Reads the ephemeral nodes and Hive locks that match `pattern` below `path`.
 async fn read_holders(conn: &dyn Conn, path: &ZkPath, pattern: &str) -> Result<Vec<Holder>, Error> {
     let pattern = format!("{}/{pattern}", wildcard::escape(path).trim_end_matches('/'));
-    let found = wildcard::resolve(conn, [pattern.as_str()]).await?;
+    let found = wildcard::resolve(conn, pattern.as_str()).await?;
     if let Some(failed) = found.failed.into_iter().next() {
         return Err(failed.error);
     }
-    let replies = read_batch(conn, found.paths.iter().cloned().map(Read::Get).collect()).await?;
-    let holders = found.paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
+    let replies = read_batch(conn, found.found.iter().cloned().map(Read::Get).collect()).await?;
+    let holders = found.found.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
         Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() || is_hive_lock(&path) => {
             Some(Ok(Holder::new(path, node)))
         }

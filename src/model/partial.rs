@@ -1,0 +1,56 @@
+//! `Partial`: the result of a read that spans cells or subtrees, of which some may have failed.
+
+use super::error::{Error, Result};
+use super::path::ZkPath;
+
+/// What a read has found, and the parts of the tree that it could not read.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// let conn = zkcells::MemoryConn::new();
+/// let tops = zkcells::wildcard::resolve(&conn, "/*").await?;
+/// for failed in &tops.failed {
+///     eprintln!("{} is unknown: {}", failed.prefix, failed.error);
+/// }
+/// assert_eq!(tops.complete()?, ["/zookeeper"]);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Partial<T> {
+    /// What was read, in the order that the call documents.
+    pub found: Vec<T>,
+    /// The parts that could not be read. If this is empty, `found` is complete.
+    pub failed: Vec<Failed>,
+    /// How many cells a pattern has searched without an error, even if they had no match.
+    ///
+    /// Only [`resolve`](crate::wildcard::resolve) and [`resolve_all`](crate::wildcard::resolve_all) count them.
+    pub searched: usize,
+}
+
+impl<T> Partial<T> {
+    /// Returns [`found`](Self::found) if it is complete.
+    ///
+    /// # Errors
+    ///
+    /// The first error in [`failed`](Self::failed).
+    pub fn complete(self) -> Result<Vec<T>> {
+        self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
+    }
+}
+
+impl<T> Default for Partial<T> {
+    fn default() -> Self {
+        Partial { found: Vec::new(), failed: Vec::new(), searched: 0 }
+    }
+}
+
+/// A part of the tree that could not be read.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Failed {
+    /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access.
+    pub prefix: ZkPath,
+    /// The reason.
+    pub error: Error,
+}
