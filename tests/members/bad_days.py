@@ -2,10 +2,11 @@
 
 import json
 import shutil
+import socket
 import time
 
 from kazoo.security import make_digest_acl
-from servers import ALL_WORDS, RECONFIG, Ensemble, SlowLink, until
+from servers import ALL_WORDS, RECONFIG, SUPERUSER, Ensemble, SlowLink, until
 from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, main, offline
 from support import restarter, superuser, test, tls_options, unchecked, zk
 
@@ -34,6 +35,35 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
     zk(ensemble.address, "set", "/owner", "newer")
     assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, SYNC_LIMIT, code=5)
+
+
+@test
+def a_voter_that_cannot_be_reached_is_not_taken_for_dead():
+    ensemble = Ensemble(settings=RECONFIG)
+    hidden, second, leader = ensemble.servers
+    # Its line has no client port, so only a connect string can lead to it.
+    hidden.settings = {**hidden.settings, "clientPort": hidden.port}
+    ensemble.configure(lambda it: it.line(it is not hidden))
+    start_with_last_as_leader(ensemble)
+    change = lambda *words, code: zk(f"{second.address},{leader.address}", superuser(), "member", *words, "-n", code=code)
+    assert "member 1 is unreachable" in change("remove", 1, "--allow-degraded", code=5)
+    assert "cannot tolerate" in change("remove", 1, "--skip", "trees-differ", code=5)
+
+
+@test
+def faults_that_only_the_next_leader_or_a_missing_permission_hides_are_not_healthy():
+    ensemble = start_with_last_as_leader(Ensemble(settings=RECONFIG))
+    first, second, leader = ensemble.servers
+    with socket.create_server(("127.0.0.1", second.quorum_port)):
+        assert "listens on its quorum port" in zk(ensemble.address, "member", "can-stop", 3, SYNC_LIMIT, code=5)
+    first.kill()
+    assert doctor(leader.address, "--skip", "member-down")["verdict"] == "degraded"
+    admin = client(leader.address)
+    admin.add_auth("digest", SUPERUSER)
+    admin.set_acls("/zookeeper/config", [make_digest_acl("ops", "secret", all=True)])
+    assert doctor(leader.address)["verdict"] == "unknown"
+    assert "--auth" in zk(leader.address, "status", "--member-of", "1,2,3", code=1)
+    assert "no gate is needed" not in zk(first.address, "member", "can-stop", 2, code=5)
 
 
 @test
@@ -160,6 +190,13 @@ def the_doctor_explains_why_a_server_does_not_start():
         assert name in evidence(offline(server.data), "will-not-start")
         assert server.start().process.wait(60) != 0
         file.write_text(before)
+    for snapshot in server.data.glob("version-2/snapshot.*"):
+        snapshot.unlink()
+    assert "no snapshot" in evidence(offline(server.directory / "zoo.cfg"), "will-not-start")
+    assert server.start().process.wait(60) != 0
+    for directory in server.data, server.directory / "logs":
+        shutil.rmtree(directory / "version-2")
+    assert found(offline(server.directory / "zoo.cfg")) == []
 
 
 @test

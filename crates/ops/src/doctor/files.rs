@@ -69,6 +69,10 @@ pub async fn check_files(
             check_tree(&mut report, tree, roots, max_request, options).await;
             report.checks.complete(&checks);
         }
+        Err(_) if is_new_server(files) => {
+            report.summary = "the server has no data yet".into();
+            report.checks.leave(&checks, "there are no snapshots and no logs");
+        }
         Err(why) => {
             report.summary = "the tree cannot be read".into();
             let finding = Finding::new(Check::DamagedFile, why).with_severity(Severity::Failure);
@@ -85,6 +89,14 @@ pub async fn check_files(
         }
     }
     report
+}
+
+/// Whether `files` are a data directory with `myid`, on which no server has run.
+fn is_new_server(files: SavedFiles<'_>) -> bool {
+    files.name.join("myid").is_file()
+        && !files.name.join("version-2/currentEpoch").exists()
+        && startup::lacks(files.name, "snapshot")
+        && startup::lacks(files.log_dir.unwrap_or(files.name), "log")
 }
 
 fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOptions) {

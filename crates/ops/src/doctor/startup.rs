@@ -44,6 +44,8 @@ pub struct ServerConfig {
     ids: Vec<u64>,
     /// Whether it runs as a member of an ensemble, and so needs `myid` and the files with epochs.
     is_member: bool,
+    /// Its `snapshot.trust.empty`, with which it starts from logs alone.
+    trusts_logs_alone: bool,
     /// Why its `dynamicConfigFile` cannot be read. That stops a server, but a copy of its files may lack that one.
     dynamic_problem: Option<String>,
 }
@@ -73,7 +75,16 @@ impl ServerConfig {
         let may_be_alone = settings.get("standaloneEnabled").is_none_or(|it| it.trim() != "false");
         let is_member =
             ids.len() > 1 || dynamic_problem.is_some() || (!may_be_alone && !ids.is_empty());
-        Ok(ServerConfig { data_dir, log_dir: path("dataLogDir"), ids, is_member, dynamic_problem })
+        let trusts_logs_alone =
+            settings.get("snapshot.trust.empty").is_some_and(|it| it.trim() == "true");
+        Ok(ServerConfig {
+            data_dir,
+            log_dir: path("dataLogDir"),
+            ids,
+            is_member,
+            trusts_logs_alone,
+            dynamic_problem,
+        })
     }
 
     /// Looks in `$ZOOCFGDIR` and in the usual places for the `zoo.cfg` whose `dataDir` is `directory`.
@@ -118,12 +129,27 @@ pub(super) fn check(
     let gap = config.and_then(|it| it.dynamic_problem.clone());
     let mut obstacles = Obstacles { findings: Vec::new(), gap };
     obstacles.check_places(directory, without_version(log_dir));
+    if lacks(directory, "snapshot")
+        && !lacks(log_dir, "log")
+        && !config.is_some_and(|it| it.trusts_logs_alone)
+    {
+        obstacles.add(
+            format!("{} has logs, but no snapshot", directory.display()),
+            "restore its snapshots; if the other members have a quorum, move version-2 out of dataDir and dataLogDir \
+             instead; after an upgrade from 3.4, set snapshot.trust.empty=true",
+        );
+    }
     let has_epochs = directory.join("version-2/currentEpoch").exists();
     if config.map_or(has_epochs, |config| config.is_member) {
         obstacles.check_id(directory, config);
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
     (obstacles.findings, obstacles.gap)
+}
+
+/// Whether `directory` can be listed, and has no files of this `kind`.
+pub(super) fn lacks(directory: &Path, kind: &str) -> bool {
+    NumberedFile::list(directory, kind).is_ok_and(|files| files.is_empty())
 }
 
 impl Obstacles {

@@ -220,8 +220,8 @@ impl<'a> ChangePlan<'a> {
         let before = self.membership.voters().count();
         let after = self.result().voters().count();
         let spare = after.saturating_sub(1) / 2;
-        let loses_healthy_voter =
-            after < before && self.lost_voter().is_some_and(|id| proof.problem(id).is_none());
+        let may_be_healthy = |id| proof.problem(id).is_none() || proof.is_unchecked_voter(id);
+        let loses_healthy_voter = after < before && self.lost_voter().is_some_and(may_be_healthy);
         if spare == 0 && loses_healthy_voter && !self.options.allows_degraded {
             return Err(MemberError::Unsafe(format!(
                 "{} cannot tolerate a failure; use \"zk member replace\", or accept that with --allow-degraded",

@@ -334,7 +334,9 @@ async fn try_to_readmit(
     let refusing =
         surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
     seen.refusing.extend(refusing.filter_map(|it| it.address));
-    if surveyed.survey.judge(&options.checks).result(Check::NoQuorum) == Some(CheckResult::Failed) {
+    let report = surveyed.survey.judge(&options.checks);
+    // One address may be the stopped member's own.
+    if report.result(Check::NoQuorum) == Some(CheckResult::Failed) && report.members.len() > 1 {
         let remedy = format!(
             "the ensemble has no quorum; if member {name} is stopped, start it again now, with its data and its old \
              settings, because the others may be unable to elect a leader without it"

@@ -18,7 +18,7 @@ use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts};
 use zkcells_wire::membership::Membership;
 
 use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS};
-use crate::members::judge::{OUTNUMBERED, address_conflict};
+use crate::members::judge::{NO_MEMBERSHIP, OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::pace::Pace;
 use crate::members::roster::{Roster, voting_followers};
@@ -172,6 +172,12 @@ impl Proof {
                 {
                     return Err(MemberError::Invalid(problem));
                 }
+                None if finding.check == Check::NoQuorum && report.members.len() == 1 => {
+                    return Err(MemberError::Unsafe(format!(
+                        "{}; one address cannot show whether the others have a quorum, so list all members",
+                        finding.evidence
+                    )));
+                }
                 None if finding.check == Check::NoQuorum => {
                     return Err(MemberError::Unsafe(format!(
                         "{problem}. If these are all the members, no gate is needed: {}",
@@ -199,9 +205,7 @@ impl Proof {
             );
         }
         let (Some(membership), Some(zxid)) = (roster.membership.clone(), srvr.zxid) else {
-            return invalid(
-                "the servers do not list their members in /zookeeper/config; this needs the addresses of ZooKeeper 3.5 or later",
-            );
+            return invalid(NO_MEMBERSHIP);
         };
         if membership.has_groups {
             return invalid("the votes have groups or weights, for which quorums are not computed");
@@ -269,13 +273,14 @@ impl Proof {
         }
     }
 
-    /// Fails if the `evidence` needs the tree of a voter that only the leader can reach.
+    /// Fails if the `evidence` needs the tree of a voter that may be running, and that this machine cannot ask.
     fn require_all_voters(&self, evidence: TreeEvidence) -> Result<(), MemberError> {
-        let unreachable = self.membership.voters().find(|it| self.is_vouched_for(it.id));
+        let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
         match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
-            Some(it) => {
-                Err(self.uncompared(&format!("member {} is unreachable; list its address", it.id)))
-            }
+            Some(it) => Err(self.uncompared(&format!(
+                "member {} is unreachable; list its address, or allow mntr if it is off",
+                it.id
+            ))),
             None => Ok(()),
         }
     }
@@ -357,9 +362,13 @@ impl Proof {
 
     /// Whether only the leader's count of its followers shows that the voter `id` works.
     fn is_vouched_for(&self, id: u64) -> bool {
-        let is_unchecked =
-            |it: &MemberStatus| it.state == MemberState::Unchecked && it.role == Some(Role::Voter);
-        self.has_all_followers && self.report.member(id).is_some_and(is_unchecked)
+        self.has_all_followers && self.is_unchecked_voter(id)
+    }
+
+    /// Whether `id` is a voter that may be healthy or down, because this machine could not ask it.
+    pub(super) fn is_unchecked_voter(&self, id: u64) -> bool {
+        let status = self.report.member(id);
+        status.is_some_and(|it| it.state == MemberState::Unchecked && it.role == Some(Role::Voter))
     }
 
     /// Whether the member `id` refuses connections at its own address. A forwarded port may do that by itself.
@@ -534,9 +543,10 @@ impl Proof {
         self.surveyed.open(index, &options).await
     }
 
-    /// Records what cannot be checked about those of the servers `ids` that seem healthy.
+    /// Records what cannot be checked about those of the servers `ids` that may be healthy.
     pub(super) fn rely_on(&mut self, ids: &[u64], options: &GateOptions) {
-        let ids: Vec<_> = ids.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
+        let may_be_healthy = |id: &u64| self.problem(*id).is_none() || self.is_unchecked_voter(*id);
+        let ids: Vec<_> = ids.iter().copied().filter(may_be_healthy).collect();
         self.checks.require(&OF_EACH_MEMBER, &options.checks);
         // `hold` tests the disks of all others.
         let leaders: Vec<_> = ids.iter().copied().filter(|id| self.may_lead(*id)).collect();
@@ -552,8 +562,8 @@ impl Proof {
         target: &Target,
         options: &GateOptions,
     ) -> Result<(), MemberError> {
+        self.rely_on(ids, options);
         let ids: Vec<_> = ids.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
-        self.rely_on(&ids, options);
         let stated = self.surveyed.survey.servers.iter().filter_map(|it| {
             it.setting("tickTime")?.checked_mul(it.setting("syncLimit")?.checked_add(1)?)
         });

@@ -105,6 +105,10 @@ impl Survey {
                 row.status
             ));
         }
+        // A server lists a digest only after every 128th transaction. Until then, digests may be off.
+        if server.digests.as_ref().is_some_and(|list| list.is_empty()) {
+            return Some(format!("{} shows no digest yet; use zk doctor --compare", row.status));
+        }
         // A follower compares its digest with the leader's after each transaction, and counts the mismatches.
         let has_alarm = server.growth("digest_mismatches_count").is_some();
         let has_common_digest =
@@ -121,7 +125,17 @@ impl Survey {
     }
 
     fn port_gap(&self, row: &Row<'_>) -> Option<String> {
-        let why = match self.peer_ports.get(&row.status.id?).map(|ports| &ports.election) {
+        let ports = self.peer_ports.get(&row.status.id?);
+        // A proxy accepts connections for each follower, whether or not the port behind it is free.
+        if ports.is_some_and(|it| it.quorum == Some(PortState::Open))
+            && !self.has_refusing_quorum_port()
+        {
+            return Some(format!(
+                "the quorum port of {} accepts connections although it follows; unless that is a proxy, it cannot lead",
+                row.status
+            ));
+        }
+        let why = match ports.map(|ports| &ports.election) {
             None => return Some("only zk doctor and the gates try these ports".into()),
             Some(PortState::Open) => return None,
             Some(PortState::Refused) if self.has_open_election_port() => return None,
@@ -130,6 +144,11 @@ impl Survey {
             Some(PortState::Unreachable(why)) => why,
         };
         Some(format!("the election port of {} cannot be tried: {why}", row.status))
+    }
+
+    /// Whether the quorum port of a follower refuses connections, as it should.
+    pub(crate) fn has_refusing_quorum_port(&self) -> bool {
+        self.peer_ports.values().any(|ports| ports.quorum == Some(PortState::Refused))
     }
 
     /// Whether this machine may connect to election ports at all, so that a refusal means something.

@@ -55,6 +55,9 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect string are not members of the ensemble that replies, \
     which may be a server that has lost its data; find out which servers have the data, and leave only those in the connect string";
 
+pub(crate) const NO_MEMBERSHIP: &str = "no server lists the members; allow conf in 4lw.commands.whitelist, or give --auth \
+    that may read /zookeeper/config";
+
 /// The advice that destroys a tree. It needs a majority of the voters with another one.
 const REPLACE_TREE: &str = "a majority has the other tree; back up this member's, stop it, move version-2 out of \
     its dataDir and its dataLogDir, and start it while one of that majority leads";
@@ -184,6 +187,11 @@ impl Judge<'_> {
             };
             return Some(format!("{}{others}{advice}", row.status.with_problem()));
         }
+        let is_standalone =
+            roster.leader().is_some_and(|it| it.status.role == Some(Role::Standalone));
+        if roster.membership.is_none() && self.commits() && !is_standalone {
+            return Some(NO_MEMBERSHIP.into());
+        }
         let is_leader_known =
             roster.leader().is_some() || roster.rows.iter().any(Row::is_behind_balancer);
         (!is_leader_known).then(|| "no server that was asked says that it leads".into())
@@ -284,7 +292,7 @@ impl Judge<'_> {
         let Some(membership) = &self.roster.membership else {
             self.add(findings);
             if self.roster.leader().is_none_or(|row| row.status.role != Some(Role::Standalone)) {
-                self.leave(&NEED_MEMBERSHIP, "no server lists the members in /zookeeper/config");
+                self.leave(&NEED_MEMBERSHIP, NO_MEMBERSHIP);
             }
             return;
         };
@@ -373,6 +381,9 @@ impl Judge<'_> {
                 }
                 Some((_, Some(PortState::Silent | PortState::Unreachable(_)))) => {
                     Some("its quorum port is filtered, unlike its election port")
+                }
+                Some((_, Some(PortState::Open))) if self.survey.has_refusing_quorum_port() => {
+                    Some("another process listens on its quorum port, so it cannot lead")
                 }
                 _ => None,
             };
@@ -677,7 +688,12 @@ impl Judge<'_> {
             }
         };
         let picture = self.why_incomplete();
-        self.report.verdict = if picture.is_some() { Verdict::Unknown } else { Verdict::Healthy };
+        self.report.verdict = match picture {
+            Some(_) => Verdict::Unknown,
+            // The findings about these voters may have been skipped.
+            None if healthy < voters => Verdict::Degraded,
+            None => Verdict::Healthy,
+        };
         self.report.summary = match picture {
             Some(why) if !is_counted && self.roster.lost_followers() == Some(0) => {
                 format!("the leader has all its followers, but {why}")

@@ -2,6 +2,7 @@
 
 use zkcells_wire::membership::{Member, Membership};
 
+use super::judge::NO_MEMBERSHIP;
 use super::roster::Roster;
 use super::survey::survey_listed;
 use crate::model::text::listed;
@@ -11,6 +12,7 @@ use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
 ///
 /// Each of `expected` is a server id, a host, or the first labels of a host. The server must commit a transaction, be
 /// in its own configuration, and list a majority of `expected` there. So it stays ready while members are replaced.
+/// Without dynamic reconfiguration, it must also be one of `expected`.
 /// A standalone server is ready only if one member is expected.
 ///
 /// ```no_run
@@ -35,6 +37,12 @@ pub async fn check_readiness(
 ) -> Result<MemberStatus, String> {
     let one_server = "name one server, as with --server localhost:2181";
     target.hosts().filter(|hosts| hosts.hosts().len() == 1).ok_or(one_server)?;
+    let expected: Vec<_> = expected.iter().map(|name| name.trim().to_owned()).collect();
+    if let Some(name) =
+        expected.iter().find(|name| name.is_empty() || name.matches(':').count() == 1)
+    {
+        return Err(format!("{name:?} is not a server id or a host; leave out ports"));
+    }
     let survey = survey_listed(target, options).await;
     let roster = Roster::of(&survey);
     let rows: Vec<_> = roster.rows.iter().filter(|row| row.seen.is_some()).collect();
@@ -50,18 +58,23 @@ pub async fn check_readiness(
         (Some(Role::Standalone), _) if expected.len() == 1 => Ok(status),
         (Some(Role::Standalone), _) => Err(format!("{status} is standalone")),
         (Some(Role::Leader | Role::Follower | Role::Observer), Some(membership)) => {
-            if lists_majority(membership, status.id, expected) {
+            if lists_majority(membership, status.id, &expected) {
                 return Ok(status);
             }
             let members = membership.members.iter().map(|it| format!("{}={}", it.id, it.host));
-            Err(format!("{status} is in another ensemble, with the members {}", listed(members)))
+            Err(format!(
+                "{status} is in another ensemble or not expected; it lists the members {}",
+                listed(members)
+            ))
         }
+        (_, None) => Err(format!("{status} cannot be identified: {NO_MEMBERSHIP}")),
         _ => Err(format!("{status} serves clients, but is not a member of an ensemble")),
     }
 }
 
 /// Whether `membership`, which is that of the server `own`, has a majority of `expected`.
 fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]) -> bool {
+    let has_hosts = expected.iter().any(|name| name.parse::<u64>().is_err());
     let is_expected = |member: &Member| {
         let host = member.host.to_lowercase();
         let is_named = |name: &String| {
@@ -71,10 +84,14 @@ fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]
                 Err(_) => rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
             }
         };
-        // A server often has 0.0.0.0 in its own line.
-        expected.iter().any(is_named) || (member.has_wildcard_host() && Some(member.id) == own)
+        // A server often has 0.0.0.0 in its own line, and then does not know its host.
+        let may_be_named = member.has_wildcard_host() && Some(member.id) == own && has_hosts;
+        expected.iter().any(is_named) || may_be_named
     };
-    membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
+    // With a static configuration, a server keeps its own line after the others have dropped it.
+    let is_wanted = membership.version != 0
+        || own.and_then(|id| membership.member(id)).is_some_and(is_expected);
+    is_wanted && membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
 }
 
 #[cfg(test)]
@@ -90,6 +107,7 @@ mod tests {
         };
         assert!(lists("1=0.0.0.0 2=zk-1.zk.svc 4=zk-3.zk.svc", "zk-0,zk-1,zk-2"));
         assert!(lists("1=a 2=b 3=c", "1,2,3"));
+        assert!(!lists("1=0.0.0.0 2=b 3=c 4=d", "2,3,4"), "the others have dropped it");
         assert!(!lists("1=zk-0.zk.svc", "zk-0,zk-1,zk-2"));
         assert!(!lists("1=0.0.0.0 2=zk-10 3=zk-20", "zk-0,zk-1,zk-2"));
     }

@@ -265,13 +265,16 @@ impl<'a> Roster<'a> {
             return;
         }
         let mut others = self.rows.iter_mut().filter(|row| row.status.role == Some(Role::Voter));
-        if let (Some(row), None) = (others.next(), others.next())
-            && row.observed().is_some_and(|it| it.first().is_not_serving)
-        {
-            row.status.state = MemberState::Unchecked;
-            row.status.problem =
-                Some("it serves no clients, but seems to lead, as with leaderServes=no".into());
-        }
+        let (Some(row), None) = (others.next(), others.next()) else { return };
+        let problem = if row.observed().is_some_and(|it| it.first().is_not_serving) {
+            "it serves no clients, but seems to lead, as with leaderServes=no"
+        } else if row.status.state == MemberState::Down {
+            "its address refuses connections, but it seems to lead, because all other voters follow"
+        } else {
+            return;
+        };
+        row.status.state = MemberState::Unchecked;
+        row.status.problem = Some(problem.into());
     }
 
     /// Returns the rows of the configured voters.
@@ -420,7 +423,12 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             (MemberState::Foreign, "the other servers do not know its sessions".into())
         }
         _ if server.is_behind_balancer() && server.config.as_deref() == Some("") => {
-            (MemberState::Foreign, "it is behind the load balancer, but lists no members".into())
+            // A leader that has started from the data of a standalone server lists none either.
+            let members = survey.membership().unwrap_or_default().members;
+            let has_id = |session| members.iter().any(|it| has_opened(it.id, session));
+            let may_be_member = server.session().is_some_and(has_id);
+            let state = if may_be_member { MemberState::Unchecked } else { MemberState::Foreign };
+            (state, "it is behind the load balancer, but lists no members".into())
         }
         (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
         _ if server.first().mode == Some("read-only") => {

@@ -106,6 +106,9 @@ pub(crate) async fn survey(
         }
         all = surveyor.try_all(newcomer.clone()).await;
     }
+    if matches!(&all[..], [only] if has_timed_out(&only.observed)) {
+        all = surveyor.try_again_at_once(all, newcomer).await;
+    }
     let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
     let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
     if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
@@ -120,6 +123,10 @@ pub(crate) async fn survey(
     }
     surveyor.close(&mut all).await;
     Surveyed { survey, probers: all.into_iter().map(|tried| tried.prober).collect() }
+}
+
+fn has_timed_out(server: &Observed) -> bool {
+    server.srvr == WordReply::Silent || server.write == Some(WriteTest::TimedOut)
 }
 
 /// Tries only the servers in the connect string of `target`, and does not compare them.
@@ -151,6 +158,22 @@ impl<'a> Surveyor<'a> {
         let closing = join_all(sessions.iter().map(|it| it.close()));
         // A session that cannot be closed expires.
         let _ = timeout(self.options.probe_timeout, closing).await;
+    }
+
+    /// Repeats the survey `failed` of one address, behind which a load balancer may have chosen a frozen member.
+    ///
+    /// The attempts run concurrently, because each can cost a timeout.
+    async fn try_again_at_once(
+        &self,
+        failed: Vec<Tried>,
+        newcomer: Option<(u64, Hosts)>,
+    ) -> Vec<Tried> {
+        let attempts = (0..SAMPLES_PER_MEMBER).map(|_| self.try_all(newcomer.clone()));
+        let mut attempts = join_all(attempts).await;
+        let best = attempts.iter().position(|all| all.iter().any(|it| it.session.is_some()));
+        let chosen = best.map_or(failed, |index| attempts.swap_remove(index));
+        self.close(&mut attempts.into_iter().flatten().collect::<Vec<_>>()).await;
+        chosen
     }
 
     async fn try_all(&self, newcomer: Option<(u64, Hosts)>) -> Vec<Tried> {

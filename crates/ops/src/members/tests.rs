@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::Survey;
+use super::observed::Observed;
 use super::words::WordReply;
 use crate::model::{Check, CheckOptions, MemberState, Verdict};
 
@@ -52,6 +53,26 @@ fn a_member_that_could_not_be_asked_is_never_spare() {
     let report = recorded("one-address-without-client-ports").judge(&CheckOptions::default());
     assert_eq!((report.verdict, report.spare_voters), (Verdict::Unknown, None));
     assert_eq!(report.members.iter().filter(|it| it.state == MemberState::Unchecked).count(), 3);
+}
+
+#[test]
+fn a_member_that_shows_no_digest_yet_may_have_none() {
+    let mut survey = recorded("healthy");
+    survey.servers.iter_mut().for_each(|server| server.digests = Some(Default::default()));
+    let report = survey.judge(&CheckOptions::default());
+    assert!(report.unchecked().iter().any(|gap| gap.check == Check::TreesDiffer));
+}
+
+#[test]
+fn a_voter_whose_address_refuses_is_not_down_if_it_must_be_the_leader() {
+    let mut survey = recorded("healthy");
+    let leader = survey.servers.iter_mut().find(|it| it.leads()).unwrap();
+    let refused = WordReply::Refused("connection refused".into());
+    let expected_id = leader.expected_id;
+    *leader =
+        Observed { expected_id, ..Observed::new(leader.host.clone(), leader.source, refused) };
+    let report = survey.judge(&CheckOptions::default());
+    assert_eq!(report.member(expected_id.unwrap()).unwrap().state, MemberState::Unchecked);
 }
 
 #[test]

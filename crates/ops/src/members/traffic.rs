@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -146,9 +147,14 @@ impl std::fmt::Debug for TrafficMeter {
 }
 
 async fn read(prober: &Prober) -> Result<Sample, &'static str> {
-    let (srvr, connections) = futures::join!(prober.srvr(), prober.connections());
+    // A frozen server fails `srvr` soon, whereas the list of connections has a long timeout.
+    let srvr = async {
+        let reply = prober.srvr().await;
+        parse(&reply).mode.ok_or("it does not serve, or does not reply")?;
+        Ok(reply)
+    };
+    let (srvr, connections) = futures::try_join!(srvr, prober.connections().map(Ok::<_, &str>))?;
     let srvr = parse(&srvr);
-    srvr.mode.ok_or("it does not serve, or does not reply")?;
     let connections = connections.ok_or(
         "it does not list its connections; give --admin-port, or add cons to 4lw.commands.whitelist and restart the server",
     )?;

@@ -159,7 +159,7 @@ pub(super) enum Subcommand {
     Queue(queue::QueueCommand),
     #[command(flatten)]
     Server(servers::ServerCommand),
-    /// Show the busiest clients and paths of a gateway
+    /// Show the busiest clients of a cell, or of a gateway
     Top(top::TopArgs),
     /// Generate load, and measure throughput and latency
     Load(load::LoadArgs),
