@@ -289,8 +289,8 @@ impl<'a> Surveyor<'a> {
         let is_reachable = matches!(observed.srvr, WordReply::Text(_) | WordReply::HungUp);
         if is_reachable && !observed.first().is_not_serving {
             observed.admin_problem = self.find_admin(&mut prober).await.err();
-            let before = prober.metrics().await;
-            let (settings, members) = prober.settings().await.unzip();
+            let (before, settings) = futures::join!(prober.metrics(), prober.settings());
+            let (settings, members) = settings.unzip();
             observed.settings = settings;
             observed.conf_members = members.flatten().filter(|it| it.len() <= MAX_CONFIG_BYTES);
             observed.properties = prober.properties().await;
@@ -427,9 +427,9 @@ impl<'a> Surveyor<'a> {
     ) -> Result<WriteTest, Error> {
         let session = session.insert(self.open(server).await?);
         // With local sessions, the handshake alone does not need a quorum.
-        session.sync("/").await?;
-        let node =
-            session.get(CONFIG_NODE).await.ok().filter(|it| it.data.len() <= MAX_CONFIG_BYTES);
+        let (synced, node) = futures::join!(session.sync("/"), session.get(CONFIG_NODE));
+        synced?;
+        let node = node.ok().filter(|it| it.data.len() <= MAX_CONFIG_BYTES);
         *config = node.map(|node| String::from_utf8_lossy(&node.data).into_owned());
         Ok(WriteTest::Committed { session: session.id(), timeout: session.timeout() })
     }
