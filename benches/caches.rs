@@ -181,7 +181,8 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     for server in servers.iter().flat_map(|servers| servers.split(',')) {
         before += packets(server).await?;
     }
-    let mut changes = view::watch(reader.clone(), "/zk/*/hosts/*", ViewOptions::default())?;
+    let mut changes =
+        view::watch(reader.clone(), "/zk/*/hosts/*", ViewOptions::default())?.changes();
     let mut nodes = BTreeMap::new();
     let mut live = 0;
     let start = Instant::now();

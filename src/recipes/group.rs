@@ -39,7 +39,7 @@ use crate::recipes::common::{
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
-use crate::view::{self, Change, MergedViews, State, ViewOptions};
+use crate::view::{self, Change, State, ViewOptions, WildcardView};
 use crate::wildcard::{self, IntoPattern, Pattern};
 
 /// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
@@ -156,11 +156,10 @@ impl Members {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::Group;
 /// use zkcells::{Cells, MetaConn};
 /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
-/// let conn = Arc::new(MetaConn::new(cells));
+/// let conn = MetaConn::new(cells);
 /// let me = Group::new(conn.clone(), "/zk/nyc/svc/web").join("web-7", "10.0.0.7:80").await?;
 /// me.set_data("10.0.0.7:81").await?;
 ///
@@ -360,16 +359,12 @@ impl Group {
     ///
     /// `BadPattern`. All other errors are in [`Partial::failed`].
     pub fn follow(&self) -> Result<LiveMembers> {
-        let conn = Arc::new(self.conn.clone());
-        let pattern = self.member_pattern()?;
-        let views = MergedViews::new(conn, pattern, ViewOptions::default());
+        let members =
+            view::watch(self.conn.clone(), self.member_pattern()?, ViewOptions::default())?;
         let mut unread = Members::default();
         unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
         let (sender, latest) = watch::channel(Arc::new(unread));
-        view::task::spawn(
-            MemberViews { views, layout: self.layout, root_error: None, has_published: false }
-                .publish(sender),
-        );
+        view::task::spawn(publish(members, self.layout, sender));
         Ok(LiveMembers { latest: Latest::new(latest) })
     }
 
@@ -522,76 +517,38 @@ fn still_reading(root: &ZkPath) -> Error {
     Error::new("members", root, ErrorKind::Timeout).with_detail("it is still being read")
 }
 
-/// The task behind a `LiveMembers`, which turns the views of all cells into lists.
-struct MemberViews {
-    views: MergedViews,
-    layout: GroupLayout,
-    /// Why the cells are not known.
-    root_error: Option<Error>,
-    has_published: bool,
-}
-
-impl MemberViews {
-    /// Sends each new list to `latest`, until the views end or no `LiveMembers` is left.
-    async fn publish(mut self, latest: watch::Sender<Arc<Members>>) {
-        loop {
-            let change = tokio::select! {
-                change = self.views.next() => change,
-                () = latest.closed() => None,
-            };
-            let Some(change) = change else { return };
-            self.note(change);
-            for _ in 0..MAX_COMBINED_CHANGES {
-                let Some(change) = self.views.next().now_or_never().flatten() else { break };
-                self.note(change);
-            }
-            let Some(members) = self.current() else { continue };
-            self.has_published = true;
-            if !latest.borrow().is_same(&members) {
-                latest.send_replace(Arc::new(members));
-            }
+/// Sends each new list of the members in `view` to `latest`, until the view ends or no `LiveMembers` is left.
+async fn publish(view: WildcardView, layout: GroupLayout, latest: watch::Sender<Arc<Members>>) {
+    let mut changes = view.changes();
+    // The first list waits until a cell has been read or has failed.
+    let mut has_list = false;
+    let ends_read = |change: &Change| matches!(change, Change::State(_, state) if !matches!(state, State::Reading));
+    loop {
+        let change = tokio::select! {
+            change = changes.next() => change,
+            () = latest.closed() => None,
+        };
+        let Some(change) = change else { return };
+        has_list |= ends_read(&change);
+        for _ in 0..MAX_COMBINED_CHANGES {
+            let Some(change) = changes.next().now_or_never().flatten() else { break };
+            has_list |= ends_read(&change);
         }
-    }
-
-    fn note(&mut self, change: Change) {
-        if let Change::State(path, State::Ended(err)) = change
-            && !self.views.views().any(|(root, _)| *root == path)
-        {
-            self.root_error = Some(err);
+        if !has_list {
+            continue;
         }
-    }
-
-    /// The members in all views; `None` while all views are being read for the first list.
-    fn current(&self) -> Option<Members> {
+        let nodes = view.nodes();
         let mut members = Members::default();
-        let mut views = 0;
-        let mut reading = 0;
-        for (root, view) in self.views.views() {
-            let error = |path: &ZkPath, kind| Error::new("members", path, kind);
-            views += 1;
-            let failure = match view.state() {
-                State::Live => None,
-                State::Reading => {
-                    reading += 1;
-                    Some(still_reading(root))
-                }
-                State::Away(None) => Some(error(root, ErrorKind::ConnectionLoss)),
-                State::Away(Some(err)) | State::Ended(err) => Some(err),
-            };
-            if let Some(err) = failure {
-                members.fail(root.clone(), err);
-            }
-            for path in view.unreadable() {
-                members.fail(path.clone(), error(&path, ErrorKind::NoAuth));
-            }
-            for (path, node) in view.snapshot().iter() {
-                members.add(self.layout, path.clone(), node.data.clone(), node.stat);
-            }
+        for failed in nodes.failed {
+            members.fail(failed.prefix, failed.error);
         }
-        if let Some(err) = &self.root_error {
-            members.fail(ZkPath::root(), err.clone());
+        for (path, node) in nodes.found {
+            members.add(layout, path, node.data, node.stat);
         }
-        (self.has_published || views == 0 || reading < views).then(|| members.sorted())
+        let members = members.sorted();
+        if !latest.borrow().is_same(&members) {
+            latest.send_replace(Arc::new(members));
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Live views: in-memory copies of subtrees, kept current by recursive watches.
 //!
 //! A [`TreeView`] has all nodes of a subtree in memory. Reading them needs no request. [`watch`]
-//! follows the nodes that match a pattern, such as `/zk/*/vt/tablets/*`, while cells are added,
+//! returns a [`WildcardView`] of the nodes that match a pattern, such as `/zk/*/vt/tablets/*`, while cells are added,
 //! removed, or cannot be reached.
 //!
 //! Both report [`Change`]s. Applied to an empty map, these give the current nodes, and then each
@@ -9,28 +9,25 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use std::collections::BTreeMap;
-//! use zkcells::view::{self, Change, State, ViewOptions};
-//! use zkcells::{Cells, ConnExt, MetaConn, Mode, tree};
-//! use std::sync::Arc;
+//! use zkcells::view::{self, Change, ViewOptions};
+//! use zkcells::{Cells, MetaConn, Mode, tree};
 //!
 //! let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
-//! let conn = Arc::new(MetaConn::new(cells));
+//! let conn = MetaConn::new(cells);
 //! tree::create_all(&conn, "/zk/nyc/tablets/1", "a", Mode::Persistent).await?;
 //!
-//! let mut changes = view::watch(conn.clone(), "/zk/*/tablets/*", ViewOptions::default())?;
-//! let mut tablets = BTreeMap::new();
-//! let mut live = 0;
-//! while live < 2 {
-//!     let change = changes.next().await.unwrap();
-//!     live += usize::from(matches!(change, Change::State(_, State::Live)));
-//!     change.apply(&mut tablets);
-//! }
-//! assert_eq!(tablets.len(), 1);
+//! let tablets = view::watch(conn.clone(), "/zk/*/tablets/*", ViewOptions::default())?;
+//! tablets.ready().await?;
+//! assert_eq!(tablets.get("/zk/nyc/tablets/1").unwrap().data, "a");
 //!
+//! let mut changes = tablets.changes();
 //! tree::create_all(&conn, "/zk/sjc/tablets/2", "b", Mode::Persistent).await?;
-//! let Some(Change::Created(path, node)) = changes.next().await else { panic!() };
-//! assert_eq!((path.as_str(), &node.data[..]), ("/zk/sjc/tablets/2", &b"b"[..]));
+//! while let Some(change) = changes.next().await {
+//!     if matches!(change, Change::Created(path, _) if path == "/zk/sjc/tablets/2") {
+//!         break;
+//!     }
+//! }
+//! assert_eq!(tablets.nodes().found.len(), 2);
 //! # Ok(()) }
 //! ```
 //!
@@ -66,5 +63,4 @@ pub use changes::{Change, State};
 pub use nodes::Snapshot;
 pub use options::ViewOptions;
 pub use tree_view::TreeView;
-pub(crate) use watch::MergedViews;
-pub use watch::watch;
+pub use watch::{WildcardView, watch};

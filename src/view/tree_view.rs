@@ -58,10 +58,26 @@ impl TreeView {
     /// `BadPath`. All other errors are in [`state`](Self::state).
     pub fn new(conn: impl Conn, path: impl IntoPath, options: ViewOptions) -> Result<TreeView> {
         let root = path.into_path().map_err(|err| err.with_op("view"))?;
-        let mirror = Arc::new(Mirror::new(Arc::new(conn), root, options));
+        Ok(TreeView::at(Arc::new(conn), root, options))
+    }
+
+    pub(super) fn at(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> TreeView {
+        let mirror = Arc::new(Mirror::new(conn, root, options));
         let stopped = mirror.clone();
         let task = ViewTask::spawn(mirror.clone().follow(), move || stopped.end());
-        Ok(TreeView(Arc::new(TaskOwner { mirror, _task: task })))
+        TreeView(Arc::new(TaskOwner { mirror, _task: task }))
+    }
+
+    pub(super) fn is_clone_of(&self, other: &TreeView) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Waits until the view is not being read, and returns its state then.
+    pub(super) async fn settled(&self) -> State {
+        let mut states = self.0.mirror.state.subscribe();
+        let state = states.wait_for(|state| !matches!(state, State::Reading)).await;
+        // The sender lives as long as `self`.
+        state.map_or(State::Reading, |state| state.clone())
     }
 
     /// Waits until the view is up to date.

@@ -1,120 +1,293 @@
-//! `view::watch`: one stream of changes for all nodes that match a wildcard pattern.
+//! `view::watch`: a live view of all nodes that match a wildcard pattern.
 //!
-//! It merges one `TreeView` per matching cell, and adds or drops views when the configuration changes.
+//! It has one `TreeView` per matching cell. A task adds and drops them when the configuration changes.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::join_all;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::changes::{Change, State};
 use super::options::ViewOptions;
+use super::task::ViewTask;
 use super::tree_view::TreeView;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Result, Updates, Watch, ZkPath};
+use crate::model::{
+    Error, ErrorKind, Failed, Moment, Node, Partial, Result, Updates, Watch, ZkPath,
+};
+use crate::runtime::background::check_not_forked;
 use crate::wildcard::{IntoPattern, Pattern};
 
-/// Follows all nodes that match `pattern`: first the current nodes, and then each change.
+/// Follows all nodes that match `pattern`. The first read runs in the background.
 ///
 /// In `/zk/*/vt/tablets/*`, the first star stands for all cells. Each cell has its own [`State`], and a
 /// cell that cannot be reached does not delay the others. Cells that are added to the configuration are
-/// followed, too. When a cell is removed from it, its nodes end with a [`Change::Reset`].
+/// followed, too.
 ///
 /// Each cell needs one session and one recursive watch. Servers before 3.6 have no recursive watches. The
 /// [module page](super) has an example.
 ///
 /// # Errors
 ///
-/// `BadPattern`. Later errors are in the states.
+/// `BadPattern`. Later errors are in [`WildcardView::nodes`].
 pub fn watch(
     conn: impl Conn,
     pattern: impl IntoPattern,
     options: ViewOptions,
-) -> Result<Updates<Change>> {
+) -> Result<WildcardView> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
-    let merged = MergedViews::new(Arc::new(conn), pattern, options);
-    Ok(Updates::new(stream::unfold(merged, |mut merged| async move {
-        merged.next().await.map(|change| (change, merged))
-    })))
+    let (sender, cells) = watch::channel(CellViews::default());
+    let following = follow_cells(Arc::new(conn), pattern.clone(), options, sender.clone());
+    let task = ViewTask::spawn(following, move || {
+        sender.send_if_modified(|cells| {
+            // The task could not start, or has panicked.
+            if !cells.is_final {
+                let err = Error::new("watch", "/", ErrorKind::Closed);
+                cells.error = Some(err.with_detail("its task has stopped; create a new view"));
+            }
+            !cells.is_final
+        });
+    });
+    Ok(WildcardView { pattern, cells, started: Moment::now(), _task: Arc::new(task) })
+}
+
+/// The nodes that match a pattern, in memory. [`watch`](watch()) returns it.
+///
+/// It follows the servers until its last clone and all streams of its changes are dropped. A cell that is unreachable
+/// keeps its last known nodes. Modelled on the `Store` of kube's reflector.
+#[derive(Clone)]
+#[must_use = "nodes are followed only while this exists"]
+pub struct WildcardView {
+    pattern: Pattern,
+    cells: watch::Receiver<CellViews>,
+    started: Moment,
+    _task: Arc<ViewTask>,
+}
+
+/// The views of all matching cells.
+#[derive(Clone, Default)]
+struct CellViews {
+    /// By the root of their subtree. `None` until the cells are listed.
+    views: Option<BTreeMap<ZkPath, TreeView>>,
+    /// Why the cells are no longer listed.
+    error: Option<Error>,
+    /// Whether the task has ended by itself, so that no cell will be added or removed.
+    is_final: bool,
+}
+
+impl CellViews {
+    fn iter(&self) -> impl Iterator<Item = (&ZkPath, &TreeView)> {
+        self.views.iter().flatten()
+    }
+}
+
+impl WildcardView {
+    /// Waits until each cell has been read, or has turned out to be unusable. Returns the latter.
+    ///
+    /// So a cell that is down delays this call by the deadline of one request, and does not fail it.
+    ///
+    /// # Errors
+    ///
+    /// The error of the first cell, if no cell could be read. `UnknownCell` if the pattern is outside of `/zk`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn ready(&self) -> Result<Vec<Failed>> {
+        let error =
+            |why| Error::new("watch", self.pattern.as_str(), ErrorKind::Closed).with_detail(why);
+        check_not_forked().map_err(error)?;
+        let mut cells = self.cells.clone();
+        // The task stores one of the two before it drops its sender.
+        drop(cells.wait_for(|it| it.views.is_some() || it.error.is_some()).await);
+        let cells = cells.borrow().clone();
+        let states = join_all(cells.iter().map(|(_, view)| view.settled())).await;
+        let mut failed = Vec::from_iter(
+            cells.error.clone().map(|error| Failed { prefix: ZkPath::root(), error }),
+        );
+        failed.extend(
+            cells.iter().zip(&states).filter_map(|((root, _), state)| failure(root, state)),
+        );
+        match failed.first() {
+            Some(first) if !states.iter().any(|it| matches!(it, State::Live)) => {
+                Err(first.error.clone())
+            }
+            _ => Ok(failed),
+        }
+    }
+
+    /// Returns the node at `path`, if the view has it. No I/O.
+    ///
+    /// The cell must be spelled as in the pattern, so `/zk/local/…` is found only by a pattern that says `local`.
+    pub fn get(&self, path: impl AsRef<str>) -> Option<Node> {
+        self.cells.borrow().iter().find_map(|(_, view)| view.get(&path))
+    }
+
+    /// Returns all nodes, sorted by path within each cell, and the parts that may be out of date or missing. No I/O.
+    ///
+    /// A cell that is still being read has the error `Timeout`, and a node that may not be read has `NoAuth`.
+    pub fn nodes(&self) -> Partial<(ZkPath, Node)> {
+        let cells = self.cells.borrow().clone();
+        let mut nodes = Partial::default();
+        for (root, view) in cells.iter() {
+            nodes.failed.extend(failure(root, &view.state()));
+            for prefix in view.unreadable() {
+                let error = Error::new("watch", &prefix, ErrorKind::NoAuth);
+                nodes.failed.push(Failed { prefix, error });
+            }
+            nodes
+                .found
+                .extend(view.snapshot().iter().map(|(path, node)| (path.clone(), node.clone())));
+        }
+        let listing =
+            cells.error.map(State::Ended).or(cells.views.is_none().then_some(State::Reading));
+        nodes.failed.extend(listing.and_then(|state| failure(&ZkPath::root(), &state)));
+        nodes
+    }
+
+    /// Returns how long ago the stalest cell was up to date; zero while all are.
+    pub fn age(&self) -> Duration {
+        let cells = self.cells.borrow();
+        match cells.iter().map(|(_, view)| view.age()).max() {
+            Some(age) => age,
+            None if cells.views.is_some() && cells.error.is_none() => Duration::ZERO,
+            None => self.started.elapsed(),
+        }
+    }
+
+    /// Returns all current nodes as changes, and then each difference.
+    ///
+    /// When a cell is removed from the configuration, its nodes end with a [`Change::Reset`]. The stream ends when
+    /// all cells have [ended](State::Ended), and no more can be added.
+    pub fn changes(&self) -> Updates<Change> {
+        let mut cells = self.cells.clone();
+        cells.mark_changed();
+        let reader = MergedChanges {
+            _view: self.clone(),
+            cells: Some(cells),
+            readers: BTreeMap::new(),
+            changes: SelectAll::new(),
+            queued: Vec::new(),
+        };
+        Updates::new(stream::unfold(reader, |mut reader| async move {
+            reader.next().await.map(|change| (change, reader))
+        }))
+    }
+}
+
+impl fmt::Debug for WildcardView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WildcardView").field("pattern", &self.pattern).finish_non_exhaustive()
+    }
+}
+
+/// Returns why the subtree `root` in this `state` is not up to date.
+fn failure(root: &ZkPath, state: &State) -> Option<Failed> {
+    let error = match state {
+        State::Live => return None,
+        State::Reading => {
+            Error::new("watch", root, ErrorKind::Timeout).with_detail("it is still being read")
+        }
+        State::Away(None) => Error::new("watch", root, ErrorKind::ConnectionLoss),
+        State::Away(Some(err)) | State::Ended(err) => err.clone(),
+    };
+    Some(Failed { prefix: root.clone(), error })
 }
 
 /// The subtrees with matching nodes. Each item replaces the previous item.
 type Roots = BoxStream<'static, Result<Vec<ZkPath>>>;
 
-/// The subtrees with matching nodes, and their views.
-pub(crate) struct MergedViews {
+/// Keeps one view in `sender` for each subtree with matching nodes.
+async fn follow_cells(
     conn: Arc<dyn Conn>,
+    pattern: Pattern,
     options: ViewOptions,
-    roots: Roots,
-    /// The followed subtrees. Dropping a sender ends the changes of its view.
-    views: BTreeMap<ZkPath, (TreeView, oneshot::Sender<()>)>,
+    sender: watch::Sender<CellViews>,
+) {
+    let mut listings = roots(conn.clone(), pattern.clone());
+    let options = options.with_pattern(pattern);
+    while let Some(listing) = listings.next().await {
+        sender.send_modify(|cells| match listing {
+            Ok(roots) => {
+                let mut old = cells.views.take().unwrap_or_default();
+                let view = |root: ZkPath| {
+                    let view = old.remove(&root).unwrap_or_else(|| {
+                        TreeView::at(conn.clone(), root.clone(), options.clone())
+                    });
+                    (root, view)
+                };
+                cells.views = Some(roots.into_iter().map(view).collect());
+            }
+            Err(err) => cells.error = Some(err),
+        });
+    }
+    sender.send_modify(|cells| cells.is_final = true);
+}
+
+/// Merges the changes of all cells.
+struct MergedChanges {
+    /// Keeps the task running.
+    _view: WildcardView,
+    /// `None` once the list of cells can no longer change.
+    cells: Option<watch::Receiver<CellViews>>,
+    /// The views that `changes` reads. Dropping a sender ends the changes of its view.
+    readers: BTreeMap<ZkPath, (TreeView, oneshot::Sender<()>)>,
     changes: SelectAll<BoxStream<'static, Change>>,
     /// Changes to report first.
     queued: Vec<Change>,
 }
 
-impl MergedViews {
-    pub(crate) fn new(conn: Arc<dyn Conn>, pattern: Pattern, options: ViewOptions) -> Self {
-        MergedViews {
-            roots: roots(conn.clone(), pattern.clone()),
-            conn,
-            options: options.with_pattern(pattern),
-            views: BTreeMap::new(),
-            changes: SelectAll::new(),
-            queued: Vec::new(),
-        }
-    }
-
-    /// The followed subtrees and their views, which may be ahead of the changes that `next` has returned.
-    pub(crate) fn views(&self) -> impl Iterator<Item = (&ZkPath, &TreeView)> {
-        self.views.iter().map(|(root, (view, _))| (root, view))
-    }
-
-    /// Waits for the next change in any view. Dropping the future loses no change.
-    pub(crate) async fn next(&mut self) -> Option<Change> {
+impl MergedChanges {
+    async fn next(&mut self) -> Option<Change> {
         loop {
             if let Some(change) = self.queued.pop() {
                 return Some(change);
             }
+            let listed = async {
+                let cells = self.cells.as_mut()?;
+                // Without a sender, the last value is final.
+                let _ = cells.changed().await;
+                Some(cells.borrow_and_update().clone())
+            };
             tokio::select! {
                 biased;
-                Some(roots) = self.roots.next() => match roots {
-                    Ok(roots) => self.follow(&roots),
-                    Err(err) => {
-                        let top = ZkPath::root();
-                        self.queued.push(Change::State(top, State::Ended(err)));
-                    }
-                },
+                Some(cells) = listed => self.follow(cells),
                 Some(change) = self.changes.next() => return Some(change),
                 else => return None,
             }
         }
     }
 
-    /// Follows the subtrees at `roots`, and no others.
-    fn follow(&mut self, roots: &[ZkPath]) {
+    /// Reads the changes of `cells`, and of no other views.
+    fn follow(&mut self, cells: CellViews) {
+        if cells.is_final || cells.error.is_some() {
+            self.cells = None;
+        }
         let queued = &mut self.queued;
-        self.views.retain(|root, _| {
-            let stays = roots.contains(root);
+        self.readers.retain(|root, (view, _)| {
+            // The cell may have been removed and added again since the last call.
+            let stays = cells
+                .views
+                .as_ref()
+                .and_then(|all| all.get(root))
+                .is_some_and(|it| it.is_clone_of(view));
             if !stays {
                 queued.push(Change::Reset(root.clone()));
             }
             stays
         });
-        for root in roots {
-            if self.views.contains_key(root) {
-                continue;
-            }
-            match TreeView::new(self.conn.clone(), root, self.options.clone()) {
-                Ok(view) => {
-                    let (stop, stopped) = oneshot::channel();
-                    self.changes.push(view.changes().take_until(stopped).boxed());
-                    self.views.insert(root.clone(), (view, stop));
-                }
-                Err(err) => queued.push(Change::State(root.clone(), State::Ended(err))),
-            }
+        for (root, view) in cells.iter() {
+            self.readers.entry(root.clone()).or_insert_with(|| {
+                let (stop, stopped) = oneshot::channel();
+                self.changes.push(view.changes().take_until(stopped).boxed());
+                (view.clone(), stop)
+            });
         }
+        queued.extend(cells.error.map(|err| Change::State(ZkPath::root(), State::Ended(err))));
     }
 }
 

@@ -223,8 +223,9 @@ async fn a_pattern_follows_cells_that_come_fail_and_go() {
     let dir = fresh_root();
     let config = Config::new(&format!(r#"{{"nyc": "{nyc}"}}"#));
     let conn = config.tree();
-    let mut changes =
-        view::watch(conn.clone(), format!("/zk/*/{dir}/*"), ViewOptions::default()).unwrap();
+    let mut changes = view::watch(conn.clone(), format!("/zk/*/{dir}/*"), ViewOptions::default())
+        .unwrap()
+        .changes();
     let mut nodes = BTreeMap::new();
     until(&mut changes, &mut nodes, in_cell("nyc", is_live)).await;
     assert!(nodes.is_empty());

@@ -103,7 +103,7 @@ impl MetaConn {
 
     fn read_cell_list(&self, read: &Read) -> Result<ReadReply> {
         let request = Request::new(read.op(), read.path().clone());
-        read.reply(self.cell_list.answer(&self.cells(), &request)?)
+        read.reply(self.0.cell_list.answer(&self.cells(), &request)?)
     }
 
     /// Sends a transaction. Rejects it if it spans cells.

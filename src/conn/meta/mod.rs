@@ -54,8 +54,14 @@ use pool::{CellRoute, ConnCache};
 /// assert_eq!(conn.get("/zk/nyc/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
+///
+/// Clones share the sessions and the configuration, so [`close`](Conn::close) closes all of them.
+#[derive(Clone)]
 #[doc(alias = "NewMetaConn")]
-pub struct MetaConn {
+pub struct MetaConn(Arc<Router>);
+
+/// What the clones of a `MetaConn` share.
+struct Router {
     cache: ConnCache,
     reload: reload::Reload,
     cell_list: cell_list::CellList,
@@ -84,11 +90,8 @@ impl MetaConn {
 
     /// A tree that shares its connections with other users of `cache`.
     pub fn from_cache(cache: ConnCache) -> Self {
-        MetaConn {
-            cache,
-            reload: reload::Reload::default(),
-            cell_list: cell_list::CellList::default(),
-        }
+        let reload = reload::Reload::default();
+        MetaConn(Arc::new(Router { cache, reload, cell_list: cell_list::CellList::default() }))
     }
 
     /// Uses any connection for the configured `cell`, in place of its address, credentials and read server.
@@ -113,13 +116,13 @@ impl MetaConn {
     ///
     /// `UnknownCell`; `BadArguments` if the cell has a connection already; `Closed`.
     pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
-        self.cache.supply(cell, Arc::new(conn))?;
+        self.0.cache.supply(cell, Arc::new(conn))?;
         Ok(self)
     }
 
     /// The current cells.
     pub fn cells(&self) -> Cells {
-        self.cache.cells()
+        self.0.cache.cells()
     }
 
     fn route(&self, path: &ZkPath) -> Result<Arc<CellRoute>> {
@@ -129,7 +132,7 @@ impl MetaConn {
             // `cell_of` returns the precise error.
             _ => return Err(Cells::cell_of(path).err().unwrap_or_else(|| no_cell(path))),
         };
-        self.cache.route(written).map_err(|err| err.at(path))
+        self.0.cache.route(written).map_err(|err| err.at(path))
     }
 }
 
@@ -139,7 +142,7 @@ fn no_cell(path: &ZkPath) -> Error {
 
 /// Returns the configuration with the address to which `zk split` has moved `cell`, if `conn` has followed it there.
 pub fn moved_to(conn: &MetaConn, cell: &CellName) -> Option<CellConfig> {
-    conn.cache.moved_to(cell)
+    conn.0.cache.moved_to(cell)
 }
 
 impl Conn for MetaConn {
@@ -149,6 +152,7 @@ impl Conn for MetaConn {
             Op::ReadMany(_) => return self.read_many(request),
             Op::Multi(_) => self.multi(request),
             _ if cell_list::is_cell_list(&request.path) => self
+                .0
                 .cell_list
                 .answer(&self.cells(), &request)
                 .map(|reply| Pending::ready(Ok(reply))),
@@ -159,20 +163,20 @@ impl Conn for MetaConn {
     }
 
     fn close(&self) -> Pending<()> {
-        self.reload.stop();
-        self.cell_list.close();
-        self.cache.close()
+        self.0.reload.stop();
+        self.0.cell_list.close();
+        self.0.cache.close()
     }
 }
 
 impl fmt::Display for MetaConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "meta({})", self.cache)
+        write!(f, "meta({})", self.0.cache)
     }
 }
 
 impl fmt::Debug for MetaConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MetaConn").field("cache", &self.cache).finish_non_exhaustive()
+        f.debug_struct("MetaConn").field("cache", &self.0.cache).finish_non_exhaustive()
     }
 }

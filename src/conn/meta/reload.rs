@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tracing::{info, warn};
 use zkcells_os::files::Stamp;
 
-use super::MetaConn;
+use super::{MetaConn, Router};
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind, Result};
 use crate::runtime::background::SESSION_IO;
@@ -63,7 +63,7 @@ impl MetaConn {
                 Ok(())
             }
             Err(err) => {
-                self.reload.record_failure(&err);
+                self.0.reload.record_failure(&err);
                 Err(err)
             }
         }
@@ -74,17 +74,17 @@ impl MetaConn {
         let before = self.cells().listed();
         let after = cells.listed();
         let has_list_changed = before != after;
-        self.cache.replace(cells);
-        self.reload.state.lock().last_error = None;
+        self.0.cache.replace(cells);
+        self.0.reload.state.lock().last_error = None;
         info!(target: TARGET, cells = after.len(), "configuration reloaded");
         if has_list_changed {
-            self.cell_list.changed();
+            self.0.cell_list.changed();
         }
     }
 
     /// The error of the last reload; `None` if it succeeded.
     pub fn reload_error(&self) -> Option<Error> {
-        self.reload.state.lock().last_error.clone()
+        self.0.reload.state.lock().last_error.clone()
     }
 
     /// Reloads the configuration whenever its file changes, until this tree is dropped or closed.
@@ -97,13 +97,13 @@ impl MetaConn {
     ///
     /// `Config` if the configuration did not come from a file, `NotSent` if this process cannot
     /// start a thread.
-    pub fn reload_when_changed(self: &Arc<Self>, period: Duration) -> Result<()> {
+    pub fn reload_when_changed(&self, period: Duration) -> Result<()> {
         let files = self.cells().files().to_vec();
         if files.is_empty() {
             return Err(Error::new("reload", "", ErrorKind::Config)
                 .with_detail("the configuration came from no file; call replace instead"));
         }
-        let tree = Arc::downgrade(self);
+        let tree = Arc::downgrade(&self.0);
         let seen = stamps(&files);
         SESSION_IO
             .spawn(async move { poll_files(&tree, &files, seen, period).await })
@@ -117,7 +117,7 @@ fn stamps(files: &[PathBuf]) -> Vec<Option<Stamp>> {
 
 /// Reloads `tree` whenever one of `files` changes, until the tree is dropped or closed.
 async fn poll_files(
-    tree: &Weak<MetaConn>,
+    tree: &Weak<Router>,
     files: &[PathBuf],
     mut seen: Vec<Option<Stamp>>,
     period: Duration,
@@ -129,7 +129,8 @@ async fn poll_files(
         // Blocking here would stop all sessions of the process, and file systems can hang.
         let polled = tokio::task::spawn_blocking(move || {
             let now = stamps(&files);
-            let tree = tree.upgrade().filter(|tree| !tree.reload.state.lock().stopped)?;
+            let tree =
+                tree.upgrade().map(MetaConn).filter(|tree| !tree.0.reload.state.lock().stopped)?;
             if now != seen {
                 // The error is kept for `reload_error`.
                 let _ = tree.reload();

@@ -147,8 +147,8 @@ pub(super) async fn watch(
     let slot = app.streams.reserve(client)?;
     let conn = source.uncached.clone();
     let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
-    let changes = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
-    let batches = changes.map_err(|err| error_reply(&err))?.ready_chunks(MAX_PATHS);
+    let view = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
+    let batches = view.map_err(|err| error_reply(&err))?.changes().ready_chunks(MAX_PATHS);
     let public = PublicChanges { conn, pattern, sent: BTreeSet::new() };
     let batches = stream::unfold((batches, public), |(mut batches, mut public)| async move {
         let changes = public.filter(batches.next().await?).await?;

@@ -74,7 +74,7 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         let mut subtrees = HashMap::new();
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
-        let each = view::watch(context.conn.clone(), pattern, ViewOptions::default())?;
+        let each = view::watch(context.conn.clone(), pattern, ViewOptions::default())?.changes();
         let each = if is_one_cell { until_rejected(each).boxed() } else { each.boxed() };
         changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
     }
