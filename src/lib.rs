@@ -128,7 +128,10 @@
 )]
 
 pub mod cells;
-pub mod change;
+/// Updates a node that several clients write: read, compute, compare-and-set, and retry on conflict.
+pub mod change {
+    pub use crate::conn::change::{ChangeOptions, Changed, retry_change};
+}
 pub mod conn;
 mod model;
 pub mod naming;
@@ -168,11 +171,11 @@ pub use conn::{
     Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, Pending,
 };
 pub use model::{
-    Acl, Auth, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Event,
-    EventKind, Failed, Hosts, Identity, IntoPath, Lease, Loss, Mode, Moment, Multi, MultiOp,
-    MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session, SessionState, Stat,
-    StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath, fault, is_directory,
-    null,
+    Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
+    Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
+    Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session,
+    SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath,
+    fault, is_directory, null,
 };
 
 /// The examples of the README.

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use super::change::{ChangeOptions, Changed, change};
 use super::{Conn, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, Error, ErrorKind, Identity, IntoPath, Lease, LeaseFrom,
-    LeaveWatch, Moment, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply, Request,
-    Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
+    Acl, BoxError, Children, CreateOptions, Error, ErrorKind, Identity, IntoDeadline, IntoPath,
+    Lease, LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
+    Request, Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -203,6 +206,18 @@ pub trait ConnExt: Conn {
         send(self, op, path.into_path(), expect!(Reply::Stat(stat) => stat))
     }
 
+    /// Replaces the data of a node by the result of `compute`, and starts again after a conflict.
+    ///
+    /// [`change::retry_change`](crate::change::retry_change) is the same as a function, and describes the errors.
+    fn retry_change<D: Into<Bytes> + Send>(
+        &self,
+        path: impl IntoPath,
+        options: impl Into<ChangeOptions>,
+        compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError> + Send,
+    ) -> impl Future<Output = Result<Changed>> + Send {
+        change(self, path.into_path(), options.into(), compute)
+    }
+
     /// Deletes a node without children.
     ///
     /// # Errors
@@ -310,15 +325,15 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// The reason why the cell was not ready within `wait`, for example `NotSent`. `BadPath`,
+    /// The reason why the cell was not ready by `deadline`, for example `NotSent`. `BadPath`,
     /// `UnknownCell`, `AuthFailed` and `Closed` are returned at once.
     fn until_ready(
         &self,
         path: impl IntoPath,
-        wait: Duration,
+        deadline: impl IntoDeadline,
     ) -> impl Future<Output = Result<()>> + Send {
         let path = path.into_path();
-        let deadline = Moment::after(wait);
+        let deadline = deadline.into_deadline();
         async move {
             let sync = Request::new(Op::Sync, path?).with_deadline(deadline);
             let mut pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));

@@ -7,6 +7,7 @@
 pub(crate) mod bound;
 #[cfg(feature = "cache")]
 pub(crate) mod cached;
+pub(crate) mod change;
 pub(crate) mod engine;
 mod ext;
 pub(crate) mod global;
@@ -18,6 +19,7 @@ pub(crate) mod options;
 pub(crate) mod order;
 mod pending;
 pub(crate) mod rebase;
+pub(crate) mod receipt;
 pub(crate) mod timeout;
 pub(crate) mod zk;
 

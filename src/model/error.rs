@@ -124,6 +124,9 @@ pub enum ErrorKind {
     #[error("cancelled")]
     #[doc(alias = "ErrInterrupted")]
     Cancelled,
+    /// The caller's own function has failed, so nothing was written. Its error is the [`source`](StdError::source).
+    #[error("aborted by the caller")]
+    Aborted,
     /// A newer token has been used, so the holder of this token has lost the lock.
     #[error("stale token")]
     StaleToken,
@@ -153,6 +156,9 @@ pub enum ErrorKind {
     #[error("unexpected reply")]
     Unexpected,
 }
+
+/// Any error of the caller's own function, such as that of [`retry_change`](crate::change::retry_change).
+pub type BoxError = Box<dyn StdError + Send + Sync>;
 
 /// The error type of this crate.
 ///
@@ -246,6 +252,18 @@ impl Error {
     pub fn with_cause(mut self, cause: impl StdError + Send + Sync + 'static) -> Self {
         Arc::make_mut(&mut self.0).cause = Some(Arc::new(cause));
         self
+    }
+
+    /// Returns the error for a failed function of the caller. An error of this crate stays as it is.
+    pub(crate) fn of_caller(op: &'static str, path: impl Into<Arc<str>>, err: BoxError) -> Self {
+        err.downcast().map_or_else(
+            |cause| {
+                let mut err = Error::new(op, path, ErrorKind::Aborted);
+                Arc::make_mut(&mut err.0).cause = Some(cause.into());
+                err
+            },
+            |own| *own,
+        )
     }
 
     /// Replaces the path.

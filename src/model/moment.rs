@@ -67,6 +67,36 @@ impl Moment {
     }
 }
 
+/// A deadline: a [`Moment`], an `Instant` of the standard library or of Tokio, or a [`Duration`] from now.
+pub trait IntoDeadline {
+    /// Converts this value.
+    fn into_deadline(self) -> Moment;
+}
+
+impl IntoDeadline for Moment {
+    fn into_deadline(self) -> Moment {
+        self
+    }
+}
+
+impl IntoDeadline for Duration {
+    fn into_deadline(self) -> Moment {
+        Moment::after(self)
+    }
+}
+
+impl IntoDeadline for std::time::Instant {
+    fn into_deadline(self) -> Moment {
+        Moment::after(self.saturating_duration_since(Self::now()))
+    }
+}
+
+impl IntoDeadline for tokio::time::Instant {
+    fn into_deadline(self) -> Moment {
+        Moment::after(self.saturating_duration_since(Self::now()))
+    }
+}
+
 /// Returns the time since 1970 by the system clock. Never use it for deadlines: that clock can jump.
 pub fn wall_clock() -> Duration {
     paused_clock::wall_clock().unwrap_or_else(system_time)

@@ -14,7 +14,7 @@ pub use super::multi::{Multi, MultiOp, MultiReply};
 use super::auth::Identity;
 use super::error::{Error, ErrorKind, Result};
 use super::lease::Lease;
-use super::moment::{DEFAULT_TIMEOUT, Moment};
+use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::path::{IntoPath, Rebase, ZkPath};
 use super::session::Session;
@@ -467,7 +467,8 @@ impl Request {
 
     /// Sets the deadline. [`WithTimeout`](crate::WithTimeout) does not change it afterwards.
     #[must_use]
-    pub fn with_deadline(mut self, deadline: Moment) -> Self {
+    pub fn with_deadline(mut self, deadline: impl IntoDeadline) -> Self {
+        let deadline = deadline.into_deadline();
         self.timing = Timing { deadline, is_default: false, limit: None };
         self
     }

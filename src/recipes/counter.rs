@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use crate::change::receipt::{set_once, sweep};
+use crate::conn::receipt::{set_once, sweep};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, Node, Result,

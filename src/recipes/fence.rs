@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::common::{Json, LockMode, Token, directory, random_id};
-use crate::change::{Outcome, retry_change};
+use crate::conn::change::{Changed, retry_change};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, ZkPath, if_exists,
@@ -143,11 +143,11 @@ impl FencedRegister {
                 .await;
             match changed {
                 Ok(
-                    Outcome::Created(node) | Outcome::Set(node) | Outcome::Unchanged(Some(node)),
+                    Changed::Created(node) | Changed::Set(node) | Changed::Unchanged(Some(node)),
                 ) => {
                     return Ok(node.stat);
                 }
-                Ok(Outcome::Unchanged(None)) => {}
+                Ok(Changed::Unchanged(None)) => {}
                 Err(err)
                     if err.kind() == ErrorKind::OutcomeUnknown && unknown_outcome.is_none() =>
                 {
@@ -212,8 +212,9 @@ impl FencedRegister {
         path: &ZkPath,
         id: &str,
         mut compute: impl FnMut(Option<&Node>) -> Result<Option<Bytes>>,
-    ) -> Result<Outcome> {
+    ) -> Result<Changed> {
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone()).with_id(id);
+        let mut compute = |node: Option<&Node>| Ok(compute(node)?);
         let changed = retry_change(&self.conn, path, &options, &mut compute).await;
         match (changed, path.parent()) {
             (Err(err), Some(parent)) if err.kind() == ErrorKind::NoNode => {

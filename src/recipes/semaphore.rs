@@ -27,7 +27,7 @@ use super::common::{
     PrimaryAckConn, Token, Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
 };
 use super::semaphore_layout::{Directory, SemaphoreLayout, store_first_limit};
-use crate::change::retry_change;
+use crate::conn::change::retry_change;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Result, Stat, Version, ZkPath, if_exists,
@@ -257,7 +257,7 @@ impl Semaphore {
         let changed = retry_change(conn, &dir, Mode::Persistent, |node| {
             let node = node.filter(|_| !is_in_use);
             let conflict = node.and_then(|node| self.layout.data_conflict(&node.data));
-            conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why)))
+            conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why).into()))
         });
         let changed = conn.confirmed(&dir, changed).await;
         changed.map(drop).map_err(|err| err.with_op(OP).after_write_if(is_new))

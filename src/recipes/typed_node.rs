@@ -17,10 +17,11 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tracing::{Level, warn};
 
-use crate::change::retry_change;
+use crate::conn::change::retry_change;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version, ZkPath,
+    Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
+    ZkPath,
 };
 use crate::recipes::common::{Latest, Wait, directory, json};
 use crate::runtime::background::check_not_forked;
@@ -277,54 +278,45 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// client writes at the same time. An update is never applied twice. It can overwrite a node that another client
     /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set).
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() {
+    /// let stock = zkcells::recipes::TypedNode::<u32>::new(zkcells::MemoryConn::new(), "/stock");
+    /// let sold = stock.update(|old| Ok(old.unwrap_or(0).checked_sub(1).ok_or("sold out")?)).await;
+    /// assert_eq!(sold.unwrap_err().kind(), zkcells::ErrorKind::Aborted);
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
-    /// The errors of `compute`, and `BadData` if the current data is bad. Nothing is written then. Otherwise the
-    /// errors of [`set`](Self::set).
+    /// The errors of `compute`, as for [`retry_change`], and `BadData` if the current data is bad. Nothing is written
+    /// then. Otherwise the errors of [`set`](Self::set).
     ///
     /// # Cancel safety
     ///
     /// The same as for [`set`](Self::set).
     pub async fn update(
         &self,
-        compute: impl FnMut(Option<T>) -> Result<T>,
+        mut compute: impl FnMut(Option<T>) -> Result<T, BoxError>,
     ) -> Result<Versioned<T>> {
-        self.update_with_error(compute).await
-    }
-
-    /// Like [`update`](Self::update), with the caller's error type.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() {
-    /// let stock = zkcells::recipes::TypedNode::<u32>::new(zkcells::MemoryConn::new(), "/stock");
-    /// let sold: Result<_, Box<dyn std::error::Error>> =
-    ///     stock.update_with_error(|old| Ok(old.unwrap_or(0).checked_sub(1).ok_or("sold out")?)).await;
-    /// assert_eq!(sold.unwrap_err().to_string(), "sold out");
-    /// # }
-    /// ```
-    ///
-    /// Errors and cancel safety are the same as for [`update`](Self::update).
-    pub async fn update_with_error<E: From<Error>>(
-        &self,
-        mut compute: impl FnMut(Option<T>) -> Result<T, E>,
-    ) -> Result<Versioned<T>, E> {
         const OP: &str = "update";
+        let path = self.path(OP)?;
         let mut data = Vec::new();
         let written = self.write(OP, |node| {
             let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
-            data = self.encode(OP, &compute(old)?)?;
-            Ok::<_, E>(data.clone())
+            let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
+            data = self.encode(OP, &new)?;
+            Ok(data.clone())
         });
         let stat = written.await?;
         Ok(Versioned { value: self.decode(OP, &data)?, stat })
     }
 
     /// Writes the result of `compute` with `retry_change`, and creates missing ancestors.
-    async fn write<E: From<Error>>(
+    async fn write(
         &self,
         op: &'static str,
-        mut compute: impl FnMut(Option<&Node>) -> Result<Vec<u8>, E>,
-    ) -> Result<Stat, E> {
+        mut compute: impl FnMut(Option<&Node>) -> Result<Vec<u8>>,
+    ) -> Result<Stat> {
         let path = self.path(op)?;
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         // After a stale read, a write could be skipped as unchanged, or refused as a conflict.
@@ -343,7 +335,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
                 Err(err) => err.with_op(op),
             };
             let Some(dir) = parent.take().filter(|_| err.kind() == ErrorKind::NoNode) else {
-                return Err(err.into());
+                return Err(err);
             };
             let made = directory::make(&*self.conn, &dir, "", &[], Mode::Persistent).await;
             made.map_err(|err| err.with_op(op))?;

@@ -32,7 +32,6 @@ const LAYERS: &[&str] = &[
     "conn::global",
     "conn::meta",
     "conn::cached",
-    "change",
     "wildcard",
     "view",
     "recipes",

@@ -20,7 +20,7 @@ on_each_backend!(
     a_live_value_keeps_the_last_good_value,
 );
 
-fn increment(old: Option<u32>) -> Result<u32, Error> {
+fn increment(old: Option<u32>) -> Result<u32, zkcells::BoxError> {
     Ok(old.unwrap_or(0) + 1)
 }
 
@@ -38,7 +38,7 @@ async fn concurrent_updates_are_not_lost(backend: Backend) {
     let mut values: Vec<u32> = join_all(updates).await.into_iter().map(Result::unwrap).collect();
     values.sort_unstable();
     assert_eq!(values, [1, 2, 3, 4, 5, 6, 7, 8]);
-    let refused = node.update(|_| Err(Error::from(ErrorKind::Cancelled))).await;
+    let refused = node.update(|_| Err(Error::from(ErrorKind::Cancelled).into())).await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Cancelled);
     assert_eq!(node.get().await.unwrap().value, 8);
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
+use crate::model::{Error, ErrorKind, IntoDeadline, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
 /// Extra time at the deadline, so that the error can say what the wait was for.
@@ -48,15 +48,15 @@ type Start<'a, T> =
     Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
 impl<'a, T: Send + 'a> Wait<'a, T> {
-    /// Sets a timeout of `wait` from now. When it expires, the wait fails with `Timeout`, and the error says
+    /// Sets a timeout: a `Duration` from now, or an `Instant`. When it expires, the wait fails with `Timeout`, and the error says
     /// what it waited for.
     ///
-    /// With [`Duration::ZERO`] it fails as soon as it would have to wait for another client; its requests
+    /// With [`Duration::ZERO`] or a past instant, it fails as soon as it would have to wait for another client; its requests
     /// have their usual deadline.
-    pub fn within(mut self, wait: Duration) -> Self {
+    pub fn within(mut self, deadline: impl IntoDeadline) -> Self {
         if let Ok(limit) = &mut self.limit {
-            limit.may_wait = !wait.is_zero();
-            limit.deadline = limit.may_wait.then(|| Moment::after(wait));
+            limit.deadline = Some(deadline.into_deadline()).filter(|it| !it.is_past());
+            limit.may_wait = limit.deadline.is_some();
         }
         self
     }

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::layout::{Dirs, create_dir};
 use super::{MAX_BATCH, Queue};
-use crate::change::receipt::{Receipt, sweep, write_once};
 use crate::conn::ConnExt;
+use crate::conn::receipt::{Receipt, sweep, write_once};
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Version,
     ZkPath, wall_clock,

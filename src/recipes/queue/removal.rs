@@ -5,8 +5,8 @@
 
 use super::claim::Claim;
 use super::layout::create_dir;
-use crate::change::receipt::Receipt;
 use crate::conn::ConnExt as _;
+use crate::conn::receipt::Receipt;
 use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Result, Stat, Version};
 use crate::recipes::common::{loss_error, pause_after, random_id};
 

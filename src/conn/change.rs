@@ -1,22 +1,20 @@
 //! Updates a node that several clients write: read, compute, compare-and-set, and retry on conflict.
 
-pub(crate) mod receipt;
-
 use std::future::Future;
 
 use bytes::Bytes;
 
-use crate::conn::Conn;
+use crate::conn::{Conn, receipt};
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Mode, Moment, Node, Op,
-    Reply, Request, Result, Stat, Version, ZkPath,
+    BoxError, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoDeadline, IntoPath, LeaveWatch,
+    Mode, Moment, Node, Op, Reply, Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
 
 /// The result of [`retry_change`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Outcome {
+pub enum Changed {
     /// The node was missing, and was created.
     Created(Node),
     /// The node has new data.
@@ -25,18 +23,18 @@ pub enum Outcome {
     Unchanged(Option<Node>),
 }
 
-impl Outcome {
+impl Changed {
     /// Returns the node after the change; `None` if it does not exist.
     pub fn into_node(self) -> Option<Node> {
         match self {
-            Outcome::Created(node) | Outcome::Set(node) => Some(node),
-            Outcome::Unchanged(node) => node,
+            Changed::Created(node) | Changed::Set(node) => Some(node),
+            Changed::Unchanged(node) => node,
         }
     }
 
     /// Whether something was written.
     pub fn is_written(&self) -> bool {
-        !matches!(self, Outcome::Unchanged(_))
+        !matches!(self, Changed::Unchanged(_))
     }
 }
 
@@ -45,6 +43,7 @@ impl Outcome {
 pub struct ChangeOptions {
     create: CreateOptions,
     is_exactly_once: bool,
+    deadline: Option<Moment>,
 }
 
 impl ChangeOptions {
@@ -72,19 +71,28 @@ impl ChangeOptions {
     /// The mode must be `Persistent`. Do not use this on an existing container, which servers delete after its last
     /// child. Writers need the permissions `CREATE` and `DELETE` on the node.
     ///
-    /// The outcome can still be unknown if no server is reachable for a minute, or by the deadline of
-    /// [`retry_change_by`], or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
+    /// The outcome can still be unknown if no server is reachable for a minute, or by the
+    /// [deadline](Self::with_deadline), or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
     /// that deletes the node with its receipt during the call can make the change apply again.
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.is_exactly_once = true;
         self
     }
+
+    /// Ends the call and all its requests at `deadline`. By default, conflicts are retried for 10 s.
+    ///
+    /// A `Duration` counts from this call, so do not keep such options for later changes.
+    #[must_use]
+    pub fn with_deadline(mut self, deadline: impl IntoDeadline) -> Self {
+        self.deadline = Some(deadline.into_deadline());
+        self
+    }
 }
 
 impl From<CreateOptions> for ChangeOptions {
     fn from(create: CreateOptions) -> Self {
-        ChangeOptions { create, is_exactly_once: false }
+        ChangeOptions { create, ..ChangeOptions::default() }
     }
 }
 
@@ -112,25 +120,23 @@ impl From<Mode> for ChangeOptions {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{MemoryConn, Mode, change};
+/// use zkcells::{ConnExt, ErrorKind, MemoryConn, Mode};
 /// let conn = MemoryConn::new();
-/// for _ in 0..3 {
-///     change::retry_change(&conn, "/visits", Mode::Persistent, |node| {
-///         let visits = node.map_or(0, |node| node.data.len());
-///         Ok(Some("x".repeat(visits + 1)))
-///     })
-///     .await?;
-/// }
-/// let left = change::retry_change(&conn, "/visits", Mode::Persistent, |_| {
-///     Ok(None::<String>)
+/// conn.create("/stock", "1", Mode::Persistent).await?;
+/// // It is also a method of every connection. `?` works on any error.
+/// let sell = || conn.retry_change("/stock", Mode::Persistent, |node| {
+///     let stock: u32 = serde_json::from_slice(&node.ok_or("not for sale")?.data)?;
+///     Ok(Some(stock.checked_sub(1).ok_or("sold out")?.to_string()))
 /// });
-/// assert_eq!(left.await?.into_node().unwrap().data, "xxx");
+/// assert_eq!(sell().await?.into_node().unwrap().data, "0");
+/// assert_eq!(sell().await.unwrap_err().kind(), ErrorKind::Aborted);
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
 ///
-/// - Errors of `compute`. Nothing is written then. For your own error type, use [`retry_change_with_error`].
+/// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
+///   crate is returned as it is. Nothing is written then.
 /// - `Contended` if other clients change the node on every try for 10 s.
 /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
 ///   [`ChangeOptions::exactly_once`].
@@ -146,66 +152,20 @@ pub fn retry_change<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<ChangeOptions>,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
-) -> impl Future<Output = Result<Outcome>> {
-    retry_change_with_error(conn, path, options, None, compute)
+    compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError>,
+) -> impl Future<Output = Result<Changed>> {
+    change(conn, path.into_path(), options.into(), compute)
 }
 
-/// Like [`retry_change`], with `deadline` instead of the limit of 10 s.
-///
-/// # Errors
-///
-/// The errors of [`retry_change`].
-///
-/// # Cancel safety
-/// The same as for [`retry_change`].
-pub fn retry_change_by<D: Into<Bytes>>(
-    conn: &dyn Conn,
-    path: impl IntoPath,
-    options: impl Into<ChangeOptions>,
-    deadline: Moment,
-    compute: impl FnMut(Option<&Node>) -> Result<Option<D>>,
-) -> impl Future<Output = Result<Outcome>> {
-    retry_change_with_error(conn, path, options, Some(deadline), compute)
-}
-
-/// Like [`retry_change`], with the caller's error type. A `limit` is the deadline of [`retry_change_by`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() {
-/// use zkcells::{MemoryConn, Mode, change};
-/// let conn = MemoryConn::new();
-/// let changed: Result<_, Box<dyn std::error::Error>> =
-///     change::retry_change_with_error(&conn, "/stock", Mode::Persistent, None, |node| {
-///         let stock: u32 = str::from_utf8(&node.ok_or("not for sale")?.data)?.parse()?;
-///         Ok(Some(stock.checked_sub(1).ok_or("sold out")?.to_string()))
-///     })
-///     .await;
-/// assert_eq!(changed.unwrap_err().to_string(), "not for sale");
-/// # }
-/// ```
-///
-/// # Errors
-///
-/// The errors of [`retry_change`], converted to `E`.
-///
-/// # Cancel safety
-///
-/// The same as for [`retry_change`].
-pub fn retry_change_with_error<D, E>(
-    conn: &dyn Conn,
-    path: impl IntoPath,
-    options: impl Into<ChangeOptions>,
-    limit: Option<Moment>,
-    mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, E>,
-) -> impl Future<Output = Result<Outcome, E>>
-where
-    D: Into<Bytes>,
-    E: From<Error>,
-{
+/// `retry_change` for any type of connection, which the method of `ConnExt` needs.
+pub(super) fn change<C: Conn + ?Sized, D: Into<Bytes>>(
+    conn: &C,
+    path: Result<ZkPath>,
+    options: ChangeOptions,
+    mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError>,
+) -> impl Future<Output = Result<Changed>> {
+    let limit = options.deadline;
     let deadline = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
-    let path = path.into_path();
-    let options = options.into();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let refusal = match options.create.mode {
@@ -218,16 +178,17 @@ where
             _ => None,
         };
         if let Some(why) = refusal {
-            let err = Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why);
-            return Err(err.into());
+            return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
         }
         let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, conflicts: 0 };
         loop {
             let old = attempt.get().await?;
-            let Some(data) = compute(old.as_ref())? else { return Ok(Outcome::Unchanged(old)) };
+            let data = compute(old.as_ref())
+                .map_err(|err| Error::of_caller(OPERATION, &attempt.path, err))?;
+            let Some(data) = data else { return Ok(Changed::Unchanged(old)) };
             let data: Bytes = data.into();
             let done = match old {
-                Some(old) if old.data == data => return Ok(Outcome::Unchanged(Some(old))),
+                Some(old) if old.data == data => return Ok(Changed::Unchanged(Some(old))),
                 Some(old) => attempt.set(data, old.stat).await?,
                 None => attempt.create(data).await?,
             };
@@ -243,8 +204,8 @@ where
 const OPERATION: &str = "retry_change";
 
 /// The state of one `retry_change` call across its retries.
-struct ChangeAttempt<'a> {
-    conn: &'a dyn Conn,
+struct ChangeAttempt<'a, C: ?Sized> {
+    conn: &'a C,
     path: ZkPath,
     options: ChangeOptions,
     /// When to stop trying again.
@@ -255,7 +216,7 @@ struct ChangeAttempt<'a> {
     conflicts: u32,
 }
 
-impl ChangeAttempt<'_> {
+impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
     async fn get(&self) -> Result<Option<Node>> {
         match self.call(Op::Get(LeaveWatch::No)).await {
             Ok(Reply::Node(node, _)) => Ok(Some(node)),
@@ -265,13 +226,13 @@ impl ChangeAttempt<'_> {
     }
 
     /// Creates the node; `None` if another client was faster.
-    async fn create(&self, data: Bytes) -> Result<Option<Outcome>> {
+    async fn create(&self, data: Bytes) -> Result<Option<Changed>> {
         let options = &self.options.create;
         if self.options.is_exactly_once {
             let created =
                 receipt::create_once(self.conn, &self.path, data.clone(), options, self.limit);
             match created.await {
-                Ok(Some(stat)) => return Ok(Some(Outcome::Created(Node { data, stat }))),
+                Ok(Some(stat)) => return Ok(Some(Changed::Created(Node { data, stat }))),
                 Ok(None) => {}
                 Err(err) if err.kind() == ErrorKind::NodeExists => return Ok(None),
                 Err(err) => return Err(self.error(Err(err))),
@@ -279,14 +240,14 @@ impl ChangeAttempt<'_> {
         }
         let op = Op::Create { data: data.clone(), options: options.clone() };
         match self.call(op).await {
-            Ok(Reply::Created(_, stat)) => Ok(Some(Outcome::Created(Node { data, stat }))),
+            Ok(Reply::Created(_, stat)) => Ok(Some(Changed::Created(Node { data, stat }))),
             Err(err) if err.kind() == ErrorKind::NodeExists => Ok(None),
             other => Err(self.error(other)),
         }
     }
 
     /// Sets the data; `None` if another client was faster.
-    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Outcome>> {
+    async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Changed>> {
         let written = if self.options.is_exactly_once {
             let acl = &self.options.create.acl;
             let set = receipt::set_once(self.conn, &self.path, data.clone(), &old, acl, self.limit);
@@ -295,7 +256,7 @@ impl ChangeAttempt<'_> {
             self.call(Op::Set { data: data.clone(), version: Version::Exact(old.version) }).await
         };
         match written {
-            Ok(Reply::Stat(stat)) => Ok(Some(Outcome::Set(Node { data, stat }))),
+            Ok(Reply::Stat(stat)) => Ok(Some(Changed::Set(Node { data, stat }))),
             Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => Ok(None),
             other => Err(self.error(other)),
         }
@@ -345,7 +306,7 @@ mod tests {
     use crate::model::{Acl, Perms};
     use crate::spy::Spy;
 
-    type Never = Result<Option<&'static str>>;
+    type Never = Result<Option<&'static str>, BoxError>;
 
     fn file() -> CreateOptions {
         CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)])
@@ -361,7 +322,7 @@ mod tests {
         })
         .await
         .unwrap();
-        let Outcome::Created(node) = change else { panic!("{change:?}") };
+        let Changed::Created(node) = change else { panic!("{change:?}") };
         assert_eq!(node, conn.get("/n").await.unwrap());
         assert!(node.stat.is_ephemeral());
         assert_eq!(conn.acl("/n").await.unwrap().0, file().acl);
@@ -379,7 +340,7 @@ mod tests {
         .await
         .unwrap();
         assert!(change.is_written());
-        let Outcome::Set(node) = change else { panic!("{change:?}") };
+        let Changed::Set(node) = change else { panic!("{change:?}") };
         assert_eq!((node.data.as_ref(), node.stat.version), (&b"new"[..], 1));
         assert_eq!(conn.acl("/n").await.unwrap().0, Acl::open());
     }
@@ -399,7 +360,7 @@ mod tests {
     async fn none_writes_nothing() {
         let spy = Spy::new(MemoryConn::new());
         let change = retry_change(&spy, "/n", file(), |_| -> Never { Ok(None) }).await.unwrap();
-        assert_eq!(change, Outcome::Unchanged(None));
+        assert_eq!(change, Changed::Unchanged(None));
         assert_eq!(spy.take(), ["get /n"]);
     }
 
@@ -461,35 +422,22 @@ mod tests {
         })
         .await
         .unwrap();
-        let Outcome::Created(node) = change else { panic!("{change:?}") };
+        let Changed::Created(node) = change else { panic!("{change:?}") };
         assert_eq!(node.data, "second");
         assert_eq!(spy.acl("/n").await.unwrap().0, file().acl);
-    }
-
-    #[derive(Debug, PartialEq)]
-    enum Mine {
-        Refused,
-        Conn(ErrorKind),
-    }
-
-    impl From<Error> for Mine {
-        fn from(err: Error) -> Self {
-            Mine::Conn(err.kind())
-        }
     }
 
     #[tokio::test]
     async fn an_error_of_the_callback_is_returned_and_nothing_is_written() {
         let spy = Spy::new(MemoryConn::new());
-        let refused = retry_change_with_error(&spy, "/n", file(), None, |_| {
-            Err::<Option<String>, _>(Mine::Refused)
-        });
-        assert_eq!(refused.await, Err(Mine::Refused));
+        let refused = spy.retry_change("/n", file(), |_| -> Never { Err(std::fmt::Error)? });
+        let err = refused.await.unwrap_err();
+        assert_eq!(err.to_string(), "retry_change /n: aborted by the caller");
+        assert!(std::error::Error::source(&err).unwrap().is::<std::fmt::Error>());
         assert_eq!(spy.take(), ["get /n"]);
-        spy.close().await.unwrap();
-        let closed =
-            retry_change_with_error(&spy, "/n", file(), None, |_| Ok::<Option<String>, Mine>(None));
-        assert_eq!(closed.await, Err(Mine::Conn(ErrorKind::Closed)));
+        let own = Error::new("check", "/n", ErrorKind::BadData);
+        let refused = spy.retry_change("/n", file(), |_| -> Never { Err(own.clone())? });
+        assert_eq!(refused.await.unwrap_err().to_string(), own.to_string());
     }
 
     async fn with_permissions(perms: Perms) -> (MemoryConn, Arc<AtomicUsize>) {
@@ -547,7 +495,7 @@ mod tests {
         assert_eq!(spy.take(), ["get /n", "create /n"]);
     }
 
-    async fn append_once(conn: &dyn Conn) -> Result<Outcome> {
+    async fn append_once(conn: &dyn Conn) -> Result<Changed> {
         retry_change(conn, "/n", ChangeOptions::default().exactly_once(), |old| {
             Ok(Some([old.map_or(&[][..], |node| &node.data[..]), b"x"].concat()))
         })
@@ -603,7 +551,9 @@ mod tests {
         let start = tokio::time::Instant::now();
         let options = ChangeOptions::default().exactly_once();
         let deadline = Moment::after(Duration::from_secs(3));
-        let change = retry_change_by(&spy, "/n", options, deadline, |_| -> Never { Ok(Some("x")) });
+        let change = retry_change(&spy, "/n", options.with_deadline(deadline), |_| -> Never {
+            Ok(Some("x"))
+        });
         assert_eq!(change.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         assert!(start.elapsed() < Duration::from_secs(4));
     }
@@ -621,9 +571,9 @@ mod tests {
             None
         });
         let deadline = Moment::after(Duration::from_millis(500));
-        let err = retry_change_by(&spy, "/n", file(), deadline, |_| -> Never { Ok(Some("ours")) })
-            .await
-            .unwrap_err();
+        let options = ChangeOptions::from(file()).with_deadline(deadline);
+        let err =
+            retry_change(&spy, "/n", options, |_| -> Never { Ok(Some("ours")) }).await.unwrap_err();
         assert_eq!((err.kind(), err.path()), (ErrorKind::Contended, "/n"), "{err}");
         assert!(err.detail().unwrap().contains("other clients changed it on each of"), "{err}");
         assert!(spy.count("set") < 200, "tried {} times", spy.count("set"));

@@ -35,8 +35,8 @@ const VERSIONS_PER_SWEEP: i32 = 256;
 ///
 /// If the node is ephemeral, or its ACL denies `CREATE`, it is set without a receipt. The call does not outlast
 /// `limit`.
-pub(crate) async fn set_once(
-    conn: &dyn Conn,
+pub(crate) async fn set_once<C: Conn + ?Sized>(
+    conn: &C,
     path: &ZkPath,
     data: Bytes,
     old: &Stat,
@@ -68,8 +68,8 @@ pub(crate) async fn set_once(
 }
 
 /// Creates the persistent node `path` exactly once, and returns its stat. `None` if its ACL forbids a receipt.
-pub(super) async fn create_once(
-    conn: &dyn Conn,
+pub(super) async fn create_once<C: Conn + ?Sized>(
+    conn: &C,
     path: &ZkPath,
     data: Bytes,
     options: &CreateOptions,
@@ -216,7 +216,7 @@ impl<'a> Receipt<'a> {
         Receipt::with_sender(move |request| conn.call(request), dir, None)
     }
 
-    fn borrowing(conn: &'a dyn Conn, dir: &ZkPath, limit: Option<Moment>) -> Self {
+    fn borrowing<C: Conn + ?Sized>(conn: &'a C, dir: &ZkPath, limit: Option<Moment>) -> Self {
         Receipt::with_sender(move |request| conn.call(request), dir, limit)
     }
 
@@ -279,11 +279,11 @@ impl Drop for Receipt<'_> {
 }
 
 /// Deletes the abandoned receipts in `dir`. Errors are ignored: receipts only take up space.
-pub(crate) async fn sweep(conn: &dyn Conn, dir: &ZkPath) {
+pub(crate) async fn sweep<C: Conn + ?Sized>(conn: &C, dir: &ZkPath) {
     sweep_at(conn, dir, SystemTime::UNIX_EPOCH + wall_clock()).await;
 }
 
-async fn sweep_at(conn: &dyn Conn, dir: &ZkPath, now: SystemTime) {
+async fn sweep_at<C: Conn + ?Sized>(conn: &C, dir: &ZkPath, now: SystemTime) {
     let Ok(children) = conn.children(dir).await else { return };
     let names = children.names.iter().filter(|name| is_receipt(name));
     let paths: Vec<ZkPath> = names.take(MAX_SWEPT).map(|name| dir.child(name)).collect();
