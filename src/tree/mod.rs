@@ -49,7 +49,7 @@ pub(crate) use openness::hidden_acl;
 pub use origin::{Origin, Place};
 pub use path_filter::PathFilter;
 pub(crate) use read::LevelWalk;
-pub use remove::remove_all;
+pub use remove::{remove_all, remove_all_if};
 pub(crate) use scan::get_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
 pub use versions::Versions;

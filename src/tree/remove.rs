@@ -53,21 +53,59 @@ pub fn remove_all(
     conn: &dyn Conn,
     path: impl IntoPath,
 ) -> impl Future<Output = Result<usize>> + Send {
+    remove_all_if(conn, path, Version::Any)
+}
+
+/// Like [`remove_all`], if the data of `path` has this `version`. The versions of its descendants do not matter.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{ErrorKind, MemoryConn, Mode, Version, tree};
+/// let conn = MemoryConn::new();
+/// tree::create_all(&conn, "/app/jobs", "", Mode::Persistent).await?;
+/// let refused = tree::remove_all_if(&conn, "/app", Version::Exact(7)).await.unwrap_err();
+/// assert_eq!(refused.kind(), ErrorKind::BadVersion);
+/// assert_eq!(tree::remove_all_if(&conn, "/app", Version::Exact(0)).await?, 2);
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `BadVersion`, and the errors of [`remove_all`]. The version is checked with the first delete and with the last. So
+/// if `path` is set during the call, it stays, but its descendants may be gone.
+///
+/// # Cancel safety
+///
+/// The same as for [`remove_all`].
+pub fn remove_all_if(
+    conn: &dyn Conn,
+    path: impl IntoPath,
+    version: Version,
+) -> impl Future<Output = Result<usize>> + Send {
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
-        remove_all_pinned(conn, &pin, &path).await
+        remove_until_done(conn, &pin, &path, version).await
     }
 }
 
 /// Like [`remove_all`], with a `pin` that was taken at `path`.
 pub async fn remove_all_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<usize> {
+    remove_until_done(conn, pin, path, Version::Any).await
+}
+
+async fn remove_until_done(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    path: &ZkPath,
+    version: Version,
+) -> Result<usize> {
     let mut tally = Tally::default();
     let mut interruptions = 0;
     loop {
         let before = tally.removed;
-        let Err(err) = remove(conn, pin, path, &mut tally).await else {
+        let Err(err) = remove(conn, pin, path, version, &mut tally).await else {
             return Ok(tally.total());
         };
         let has_written = tally.total() > 0;
@@ -117,15 +155,21 @@ impl Tally {
 }
 
 /// Deletes the subtree `path`. The first delete shows whether this client may delete `path` at all.
-async fn remove(conn: &dyn Conn, pin: &TreePin, path: &ZkPath, tally: &mut Tally) -> Result<()> {
-    let delete = MultiOp::Delete { path: path.clone(), version: Version::Any };
+async fn remove(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    path: &ZkPath,
+    version: Version,
+    tally: &mut Tally,
+) -> Result<()> {
+    let delete = MultiOp::Delete { path: path.clone(), version };
     let deleted = batch::send_one(conn, pin, delete).await.map(drop);
     if deleted.as_ref().err().is_none_or(is_lost) {
         tally.maybe_removed.insert(path.clone());
     }
     match deleted {
         Err(err) if err.kind() == ErrorKind::NotEmpty => {
-            remove_with_children(conn, pin, path, tally).await
+            remove_with_children(conn, pin, path, version, tally).await
         }
         // The lost write has arrived after all.
         Err(err) if err.kind() == ErrorKind::NoNode && tally.total() > 0 => Ok(()),
@@ -138,6 +182,7 @@ async fn remove_with_children(
     conn: &dyn Conn,
     pin: &TreePin,
     path: &ZkPath,
+    version: Version,
     tally: &mut Tally,
 ) -> Result<()> {
     let mut contended = path.clone();
@@ -163,7 +208,10 @@ async fn remove_with_children(
         let mut nodes = walked.found;
         nodes.push(path.clone());
         tally.settle(&nodes);
-        let delete = |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
+        let delete = |node: &ZkPath| {
+            let version = if node == path { version } else { Version::Any };
+            MultiOp::Delete { path: node.clone(), version }
+        };
         let ops = nodes.iter().map(delete).collect();
         let skipped = match batch::write_pinned(conn, pin, ops, OPERATION).await {
             Err(err) if is_interrupted(&err) => {
