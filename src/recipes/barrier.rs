@@ -278,13 +278,14 @@ impl Barrier {
     /// # Cancel safety
     ///
     /// Dropping the future removes its watch and changes nothing else.
-    pub fn wait(&self) -> Wait<'_, ()> {
+    pub fn wait<'a>(&self) -> Wait<'a, ()> {
+        let this = self.clone();
         Wait::new("wait", &self.path, async move |limit| {
-            match wait_for_session(&self.conn, &limit).await {
+            match wait_for_session(&this.conn, &limit).await {
                 // The address may be wrong. Later outages do not end the wait.
                 Err(err) if retry_pause(&err).is_some() => Err(err),
                 // The first read reports any other error.
-                session => self.wait_for_opening(&limit, session.ok()).await,
+                session => this.wait_for_opening(&limit, session.ok()).await,
             }
         })
     }

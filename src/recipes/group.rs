@@ -228,18 +228,19 @@ impl Group {
     /// # Cancel safety
     ///
     /// Dropping the future deletes the node in the background.
-    pub fn join(&self, id: &str, data: impl Into<Bytes>) -> Wait<'_, Membership> {
+    pub fn join<'a>(&self, id: &str, data: impl Into<Bytes>) -> Wait<'a, Membership> {
         let (path, contents) = match self.node_of(id, data.into()) {
             Ok((path, contents)) => (Ok(path), contents),
             Err(err) => (Err(err), Bytes::new()),
         };
+        let this = self.clone();
         Wait::new("join", &path, async move |limit| {
-            retry_after_expiry(&limit, || self.prepare(&limit.path)).await?;
-            let node = PidNode::new(self.conn.clone(), &limit.path).for_member();
-            let node = self.jitter.into_iter().fold(node, PidNode::with_jitter);
+            retry_after_expiry(&limit, || this.prepare(&limit.path)).await?;
+            let node = PidNode::new(this.conn.clone(), &limit.path).for_member();
+            let node = this.jitter.into_iter().fold(node, PidNode::with_jitter);
             let guard =
-                node.with_contents(contents).with_acl(self.acl.clone()).start(limit).await?;
-            Ok(Membership { guard, layout: self.layout })
+                node.with_contents(contents).with_acl(this.acl.clone()).start(limit).await?;
+            Ok(Membership { guard, layout: this.layout })
         })
     }
 
@@ -258,7 +259,11 @@ impl Group {
     /// # Errors
     ///
     /// `BadData` if `value` has no JSON form. The other errors and cancel safety are the same as for `join`.
-    pub fn join_json<T: Serialize + ?Sized>(&self, id: &str, value: &T) -> Wait<'_, Membership> {
+    pub fn join_json<'a, T: Serialize + ?Sized>(
+        &self,
+        id: &str,
+        value: &T,
+    ) -> Wait<'a, Membership> {
         match json::encode("join", self.dirs.as_ref().map_or("", Pattern::as_str), value) {
             Ok(data) => self.join(id, data),
             Err(err) => Wait::failed(err),

@@ -100,7 +100,7 @@ impl Lock {
     /// Dropping the future leaves the queue; this client's node is deleted in the background.
     #[doc(alias = "Lock")]
     #[doc(alias = "LockWithTimeout")]
-    pub fn acquire(&self) -> Wait<'_, Guard> {
+    pub fn acquire<'a>(&self) -> Wait<'a, Guard> {
         self.queue.wait()
     }
 

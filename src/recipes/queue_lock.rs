@@ -89,11 +89,12 @@ impl QueueLock {
     /// # Cancel safety
     ///
     /// Dropping the future gives up the turn; the node is deleted in the background.
-    pub fn wait(&self) -> Wait<'_, Guard> {
+    pub fn wait<'a>(&self) -> Wait<'a, Guard> {
+        let this = self.clone();
         Wait::new(OP, &self.path, async move |limit| {
             // It outlives the attempts, because the next attempt needs the node.
-            let cleanup = LookupCleanup { lock: self, is_armed: AtomicBool::new(false) };
-            retry_after_expiry(&limit, || self.acquire_once(&limit, &cleanup)).await
+            let cleanup = LookupCleanup { lock: &this, is_armed: AtomicBool::new(false) };
+            retry_after_expiry(&limit, || this.acquire_once(&limit, &cleanup)).await
         })
     }
 
@@ -120,10 +121,11 @@ impl QueueLock {
     /// # Cancel safety
     ///
     /// Dropping the future leaves the node. It may have its turn by then.
-    pub fn turn(&self) -> Wait<'_, Token> {
+    pub fn turn<'a>(&self) -> Wait<'a, Token> {
+        let this = self.clone();
         Wait::new(OP, &self.path, async move |limit| {
             let attempt = || async {
-                let (mut waiter, dir) = self.look_up(&limit).await?;
+                let (mut waiter, dir) = this.look_up(&limit).await?;
                 waiter.own_node.disown();
                 let token = wait_for_grant(&waiter, &dir).await?;
                 confirm_turn(&waiter, &dir).await.map(|()| token)

@@ -120,9 +120,10 @@ impl RwLock {
     /// # Cancel safety
     ///
     /// Dropping the future leaves the queue; this client's node is deleted in the background.
-    pub fn read(&self) -> Wait<'_, Guard> {
+    pub fn read<'a>(&self) -> Wait<'a, Guard> {
+        let this = self.clone();
         Wait::new("read", &self.queue.dir, async move |limit| {
-            ContenderQueue { role: LockRole::Reader, ..self.queue.clone() }.acquire(&limit).await
+            ContenderQueue { role: LockRole::Reader, ..this.queue.clone() }.acquire(&limit).await
         })
     }
 
@@ -160,10 +161,11 @@ impl RwLock {
     /// # Cancel safety
     ///
     /// Same as [`read`](Self::read).
-    pub fn write(&self) -> Wait<'_, WriteGuard> {
+    pub fn write<'a>(&self) -> Wait<'a, WriteGuard> {
+        let this = self.clone();
         Wait::new("write", &self.queue.dir, async move |limit| {
-            let guard = self.queue.acquire(&limit).await?;
-            Ok(WriteGuard::new(guard, self.queue.acl.clone()))
+            let guard = this.queue.acquire(&limit).await?;
+            Ok(WriteGuard::new(guard, this.queue.acl.clone()))
         })
     }
 

@@ -146,7 +146,7 @@ impl Semaphore {
     /// # Cancel safety
     ///
     /// Dropping the future leaves the queue; this client's nodes are deleted in the background.
-    pub fn acquire(&self) -> Wait<'_, Guard> {
+    pub fn acquire<'a>(&self) -> Wait<'a, Guard> {
         self.acquire_many(1)
     }
 
@@ -161,9 +161,10 @@ impl Semaphore {
     /// # Cancel safety
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub fn acquire_many(&self, count: u32) -> Wait<'_, Guard> {
+    pub fn acquire_many<'a>(&self, count: u32) -> Wait<'a, Guard> {
+        let this = self.clone();
         Wait::new(self.queue.op, &self.queue.dir, async move |wait| {
-            retry_after_expiry(&wait, || self.attempt(&wait, count)).await?
+            retry_after_expiry(&wait, || this.attempt(&wait, count)).await?
         })
     }
 

@@ -129,18 +129,19 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// # Errors
     ///
     /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`].
-    pub fn follow(&self) -> Wait<'_, LiveValue<T>>
+    pub fn follow<'a>(&self) -> Wait<'a, LiveValue<T>>
     where
         T: Send + Sync + 'static,
     {
+        let this = self.clone();
         Wait::new("follow", &self.path, async move |limit| {
-            let Versioned { value, stat } = self.get().await?;
+            let Versioned { value, stat } = this.get().await?;
             let options = ViewOptions::default().with_depth(0);
-            let view = TreeView::new(self.conn.clone(), &limit.path, options)?;
+            let view = TreeView::new(this.conn.clone(), &limit.path, options)?;
             view.ready().await?;
             let first = LastGood { value: Arc::new(value), write: last_write(&stat), error: None };
             let (sender, latest) = watch::channel(first);
-            view::task::spawn(self.clone().run(limit.path.clone(), view, sender));
+            view::task::spawn(this.clone().run(limit.path.clone(), view, sender));
             Ok(LiveValue { path: limit.path, latest: Latest::new(latest) })
         })
     }

@@ -99,8 +99,9 @@ impl ContenderQueue {
     }
 
     /// Waits until this client's node is first, and returns its guard.
-    pub(crate) fn wait(&self) -> Wait<'_, Guard> {
-        Wait::new(self.op, &self.dir, async move |limit| self.acquire(&limit).await)
+    pub(crate) fn wait<'a>(&self) -> Wait<'a, Guard> {
+        let this = self.clone();
+        Wait::new(self.op, &self.dir, async move |limit| this.acquire(&limit).await)
     }
 
     /// Same as [`wait`](Self::wait), with the limit of another wait.

@@ -145,10 +145,11 @@ impl CyclicBarrier {
     /// Dropping the future after the arrival breaks the barrier in the background, as an interrupt does in
     /// Java.
     #[doc(alias = "await")]
-    pub fn wait(&self) -> Wait<'_, usize> {
+    pub fn wait<'a>(&self) -> Wait<'a, usize> {
+        let this = self.clone();
         Wait::with_end(OP, &self.path, async move |limit, end| {
             let mut party = None;
-            let waited = async { party.insert(Party::new(self, limit).await?).run().await };
+            let waited = async { party.insert(Party::new(&this, limit).await?).run().await };
             let err = tokio::select! {
                 biased;
                 opened = waited => {

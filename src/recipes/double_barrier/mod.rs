@@ -141,15 +141,16 @@ impl DoubleBarrier {
     ///
     /// Dropping the future deletes this party's node in the background. It may already have been counted: to
     /// the others, the party then entered and left immediately.
-    pub fn enter(&self) -> Wait<'_, Inside> {
+    pub fn enter<'a>(&self) -> Wait<'a, Inside> {
+        let this = self.clone();
         Wait::new(OP, &self.dir, async move |limit| {
-            let own = self.own_path(&limit)?;
+            let own = this.own_path(&limit)?;
             loop {
-                if let Some(inside) = Entrant::new(self, &own, &limit).await?.enter().await? {
+                if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
                     return Ok(inside);
                 }
                 // Another round is in progress.
-                wait_for_round_end(&self.conn, &limit.path).await?;
+                wait_for_round_end(&this.conn, &limit.path).await?;
             }
         })
     }

@@ -19,6 +19,8 @@
 mod observe;
 mod run;
 
+use std::convert::Infallible;
+
 use futures::stream;
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +32,8 @@ use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Contender, ContenderQueue, Guard, Json, LockNames, LockRole, NameChoice, Owner, PrimaryAckConn,
-    RETRY_PAUSE, Token, Wait, contenders,
+    Contender, ContenderQueue, Guard, Json, LONG_PAUSE, LockNames, LockRole, NameChoice, Owner,
+    PrimaryAckConn, RETRY_PAUSE, Token, Wait, contenders,
 };
 use crate::runtime::background::sleep;
 
@@ -166,11 +168,12 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the future withdraws the candidate.
-    pub fn campaign(&self) -> Wait<'_, Guard> {
+    pub fn campaign<'a>(&self) -> Wait<'a, Guard> {
+        let this = self.clone();
         Wait::new(OP, &self.queue.dir, async move |limit| {
             loop {
-                let guard = self.queue.acquire(&limit).await?;
-                match self.announce(&guard).await {
+                let guard = this.queue.acquire(&limit).await?;
+                match this.announce(&guard).await {
                     Err(err) if err.kind() == ErrorKind::SessionExpired && limit.may_wait => {}
                     announced => return announced.map(|()| guard),
                 }
@@ -215,8 +218,8 @@ impl Election {
 
     /// A stream of leaders: first the current leader, then the new leader after each change.
     ///
-    /// If another client deletes or overwrites `leader`, the stream shows no leader until the next one is
-    /// elected. Tokens never decrease. Leaderships that end before they can be read are left out. The stream
+    /// If another client deletes or overwrites `leader`, the stream shows no leader until [`run`](Self::run) has repaired
+    /// it, or the next leader is elected. Tokens never decrease. Leaderships that end before they can be read are left out. The stream
     /// continues in new sessions.
     ///
     /// ```
@@ -260,6 +263,25 @@ impl Election {
         let leader = self.has_leader_node().then(|| path.child("leader"));
         let candidates = self.queue.dir.clone().map_err(|err| err.with_op("observe"))?;
         Ok(Observer::new(self.queue.conn.clone(), leader, candidates))
+    }
+
+    /// Writes `leader` again whenever another client has deleted or overwritten it. It never returns.
+    async fn keep_announced(&self, guard: &Guard) -> Infallible {
+        if self.has_leader_node()
+            && let Ok(mut observer) = self.observer()
+        {
+            loop {
+                let is_own = |leader: Leader| leader.token == *guard.token();
+                if observer.next().await.is_ok_and(|leader| !leader.is_some_and(is_own)) {
+                    // If this fails, the leadership is lost, or the ACL of `leader` no longer allows a repair.
+                    let _ = self.announce(guard).await;
+                    observer.forget();
+                    // A client that keeps overwriting the node must not cause a flood of writes.
+                    sleep(LONG_PAUSE).await;
+                }
+            }
+        }
+        std::future::pending().await
     }
 
     /// Writes `leader`, if this process still leads.

@@ -57,6 +57,12 @@ impl Observer {
         }
     }
 
+    /// Makes the next call of `next` return the current leader, even if that has not changed.
+    pub(super) fn forget(&mut self) {
+        self.last = None;
+        self.newest = None;
+    }
+
     /// Whether a lagging server returned an earlier leader.
     fn is_outdated(&self, leader: &Option<Leader>) -> bool {
         match (&self.newest, leader) {

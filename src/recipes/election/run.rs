@@ -61,6 +61,8 @@ impl Election {
     /// campaigns again. If the task has run for less than a second, the run pauses first, so that a task that keeps
     /// failing does not flood the servers. These pauses double from about 100 ms up to 5 s.
     ///
+    /// While the task runs, the node `leader` is written again if another client deletes or overwrites it.
+    ///
     /// Returns the value of `Break`, or `None` if `stop` has ended the run. Either way, the task has returned.
     ///
     /// ```
@@ -107,7 +109,11 @@ impl Election {
                 leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
             };
             let started = Moment::now();
-            let (ended, interrupted) = lead(&leader, &mut task, stop.as_mut()).await;
+            let (ended, interrupted) = tokio::select! {
+                biased;
+                led = lead(&leader, &mut task, stop.as_mut()) => led,
+                never = self.keep_announced(&leader) => match never {},
+            };
             let is_short = started.elapsed() < SHORT_TASK;
             // The task's result is returned even if the release fails.
             let _ = leader.release().await;

@@ -239,3 +239,22 @@ async fn a_leadership_is_a_guard() {
     assert_eq!(done, 7);
     assert_eq!(election.leader().await.unwrap(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_run_repairs_its_overwritten_leader_node() {
+    let conn = Arc::new(MemoryConn::new());
+    let election = Election::new(conn.clone(), "/repaired");
+    let ran = election.run(std::future::pending(), |leadership| {
+        let conn = conn.clone();
+        let election = election.clone();
+        async move {
+            for _ in 0..2 {
+                conn.set("/repaired/leader", "junk", Version::Any).await.unwrap();
+                tokio::time::sleep(Duration::from_secs(5)).await;
+                assert_eq!(&election.leader().await.unwrap().unwrap().token, leadership.token());
+            }
+            std::ops::ControlFlow::Break(())
+        }
+    });
+    ran.await.unwrap();
+}

@@ -186,8 +186,9 @@ impl PidNode {
     /// # Cancel safety
     ///
     /// Dropping the future deletes the node in the background.
-    pub fn hold(&self) -> Wait<'_, PidGuard> {
-        Wait::new(OP, &self.path, |limit| self.start(limit))
+    pub fn hold<'a>(&self) -> Wait<'a, PidGuard> {
+        let this = self.clone();
+        Wait::new(OP, &self.path, async move |limit| this.start(limit).await)
     }
 
     /// Creates the node at the path of `limit`, and starts the task that keeps it.

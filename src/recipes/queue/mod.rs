@@ -203,7 +203,7 @@ impl Queue {
     /// # Cancel safety
     ///
     /// If the future is dropped, the item is stored once or not at all.
-    pub fn put(&self, item: impl Into<NewItem>) -> Wait<'_, ()> {
+    pub fn put<'a>(&self, item: impl Into<NewItem>) -> Wait<'a, ()> {
         self.put_all([item])
     }
 
@@ -224,7 +224,7 @@ impl Queue {
     /// # Errors
     ///
     /// `BadData` if `value` has no JSON form. The other errors and cancel safety are the same as for `put`.
-    pub fn put_json<T: Serialize + ?Sized>(&self, value: &T) -> Wait<'_, ()> {
+    pub fn put_json<'a, T: Serialize + ?Sized>(&self, value: &T) -> Wait<'a, ()> {
         match NewItem::json(value) {
             Ok(item) => self.put(item),
             Err(err) => Wait::failed(err.at(self.path.as_ref().map_or("", ZkPath::as_str))),
@@ -234,9 +234,12 @@ impl Queue {
     /// Stores all `items` in one transaction, or none. They are at most 1,000, and 1 MiB with their paths.
     ///
     /// Errors and cancel safety are the same as for [`put`](Self::put).
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl Into<NewItem>>) -> Wait<'_, ()> {
+    pub fn put_all<'a>(&self, items: impl IntoIterator<Item = impl Into<NewItem>>) -> Wait<'a, ()> {
         let items: Vec<NewItem> = items.into_iter().take(MAX_BATCH + 1).map(Into::into).collect();
-        Wait::with_end("put", &self.path, move |limit, end| put::put(self, items, limit, end))
+        let this = self.clone();
+        Wait::with_end("put", &self.path, async move |limit, end| {
+            put::put(&this, items, limit, end).await
+        })
     }
 
     /// Waits for the next item, and returns its claim. The wait continues across outages and in later sessions.
@@ -252,8 +255,9 @@ impl Queue {
     ///
     /// If the future is dropped, no item is lost or stays claimed. Do not keep it without polling it: the takes of
     /// this queue's clones may have to wait for it.
-    pub fn take(&self) -> Wait<'_, Claim> {
-        Wait::new("take", &self.path, async |limit| self.take_one(&limit).await)
+    pub fn take<'a>(&self) -> Wait<'a, Claim> {
+        let this = self.clone();
+        Wait::new("take", &self.path, async move |limit| this.take_one(&limit).await)
     }
 
     /// Returns the claim of the next item; `None` if no item can be taken now.
@@ -276,8 +280,9 @@ impl Queue {
     /// queue.ack_all(claims).await?;
     /// # Ok(()) }
     /// ```
-    pub fn take_batch(&self, max: usize) -> Wait<'_, Vec<Claim>> {
-        Wait::new("take", &self.path, async move |limit| self.take_some(max, &limit).await)
+    pub fn take_batch<'a>(&self, max: usize) -> Wait<'a, Vec<Claim>> {
+        let this = self.clone();
+        Wait::new("take", &self.path, async move |limit| this.take_some(max, &limit).await)
     }
 
     /// Like [`take`](Self::take), and decodes the item as JSON. Items that are not a valid `T` are set aside.
@@ -291,14 +296,15 @@ impl Queue {
     /// claim.ack().await?;
     /// # Ok(()) }
     /// ```
-    pub fn take_json<'a, T: DeserializeOwned + Send + 'a>(&'a self) -> Wait<'a, (T, Claim)> {
-        Wait::new("take", &self.path, async |limit| {
+    pub fn take_json<'a, T: DeserializeOwned + Send + 'a>(&self) -> Wait<'a, (T, Claim)> {
+        let this = self.clone();
+        Wait::new("take", &self.path, async move |limit| {
             loop {
-                let claim = self.take_one(&limit).await?;
+                let claim = this.take_one(&limit).await?;
                 if let Ok(value) = serde_json::from_slice(claim.data()) {
                     return Ok((value, claim));
                 }
-                self.set_aside(claim, "it is not JSON of the expected type").await?;
+                this.set_aside(claim, "it is not JSON of the expected type").await?;
             }
         })
     }

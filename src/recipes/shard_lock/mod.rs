@@ -190,12 +190,13 @@ impl ShardLock {
     ///
     /// Dropping the future leaves the group. This worker's node is deleted in the background, and the group
     /// if it is empty then. The same happens after an error.
-    pub fn acquire(&self) -> Wait<'_, ShardGuard> {
+    pub fn acquire<'a>(&self) -> Wait<'a, ShardGuard> {
+        let this = self.clone();
         Wait::new(OP, &self.path, async move |limit| {
             let acquired = || async {
                 loop {
                     // `None` means that this worker must join another group.
-                    if let Some(guard) = self.join(&limit).await?.wait().await? {
+                    if let Some(guard) = this.join(&limit).await?.wait().await? {
                         return Ok(guard);
                     }
                 }
