@@ -36,6 +36,7 @@ const LAYERS: &[&str] = &[
     "view",
     "recipes",
     "naming",
+    "telemetry",
     "spy",
     "unstable",
 ];

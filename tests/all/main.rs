@@ -57,6 +57,7 @@ mod moves;
 mod naming;
 mod observability;
 mod old_ensembles;
+mod one_liners;
 mod origins;
 mod outcomes;
 mod paused_clock;

@@ -1,0 +1,47 @@
+//! The log events and metrics of this crate.
+//!
+//! Connections to servers report through [`tracing`](https://docs.rs/tracing) and
+//! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports. They never
+//! contain data or secrets. Paths appear only in debug events, except in warnings of recipes and in
+//! `leases lost`, so that the owner of the nodes can find them. The field `cell` is the name in the
+//! configuration. For a connection without a configuration it is [`SessionOptions::with_label`], or else the
+//! list of servers. If cells share a session ([`ConnCache`]), its events and gauges have the name of the cell
+//! that opened it; operations are counted for each cell.
+//!
+//! | target | level | events |
+//! |---|---|---|
+//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `cell still unreachable`, when the reason changes to a failure of authentication or TLS; `session expired`; `session timeout shortened`; `read-only session`; `leases lost` |
+//! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
+//! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
+//! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
+//! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
+//! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
+//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::LockNames`]; `member data overwritten`; `last good value kept`, with the `reason` |
+//! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
+//!
+//! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
+//! `generation`, `timeout_ms`, `away_ms`, `server`, `reason`, `outcome`, `paths`, `quorum` (its number in a
+//! replicated cell).
+//!
+//! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its
+//! counters run on the thread of all sessions. The crate `zookeeper-client`, which this crate uses, logs
+//! nothing once there is a subscriber. If your process logs through the crate `log` instead, filter the target:
+//! `RUST_LOG=info,zookeeper_client=off`.
+//!
+//! | metric | labels | meaning |
+//! |---|---|---|
+//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that currently are not |
+//! | `zkcells_sessions_opened_total` | `cell` | opened sessions |
+//! | `zkcells_watches` | `cell` | gauge: active watches, tree watches included |
+//! | `zkcells_operations_ok_total`, `…_refused_total` | `cell`, `op` | operations that a server performed, or rejected, for example with `NoNode` |
+//! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |
+//! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
+//! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
+//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::EnsembleStatus`] |
+//! | `zkcells_failover_ready` | `cell` | gauge of a replicated cell, updated every 15 s: 1 if [a failover](GlobalConn::plan_failover) would succeed without accepting a loss |
+//!
+//! Install the recorder before the first connection is made, because handles are created once. A
+//! `read_many` counts as the requests that it needs.
+
+#[cfg(doc)]
+use crate::{ConnCache, GlobalConn, SessionOptions, recipes, replication};
