@@ -76,6 +76,7 @@ pub(super) struct Site {
 pub(super) struct ClaimGuard {
     /// `None` once the item is removed.
     pub(super) guard: Option<Guard>,
+    /// The grant of `guard`, which `Claim::grant` still needs after the item is removed.
     pub(super) grant: Arc<Grant>,
     pub(super) removal: Removal,
 }
@@ -219,6 +220,7 @@ impl Claim {
         let options = CreateOptions::from(mode).with_acl(site.acl.clone());
         let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
+        // A lane for delayed items is created only when it is first needed.
         if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
             create_dir(&site.conn, &dir, &site.acl).await?;
             moved = remove(std::slice::from_mut(&mut self), copy).await;
@@ -230,6 +232,7 @@ impl Claim {
     #[doc(alias = "nack")]
     pub async fn release(mut self) -> Released {
         if matches!(self.guard.removal, Removal::InDoubt(_)) {
+            // A plain delete could hit another worker's claim. Dropping `self` reads the node before it deletes it.
             return Released::Unconfirmed;
         }
         let Some(guard) = self.guard.guard.take() else { return Released::WasLost };
@@ -264,10 +267,13 @@ impl fmt::Debug for Claim {
 
 /// How often the item `name` with this `stat` has been claimed, in the native layout.
 pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
+    // Each claim creates and deletes a child, so it adds 2 to `cversion`.
     earlier_attempts(name).unwrap_or(0).saturating_add(stat.cversion.cast_unsigned() / 2)
 }
 
 /// Claims all items of `tickets`, or none. Their data is not decoded yet.
+///
+/// `is_contended` says that other workers are taking items too, so that the transaction may well fail.
 ///
 /// # Errors
 ///
@@ -293,6 +299,7 @@ pub(super) async fn claim(
         Attempt { site: Arc::new(site), conn, session, owner: Owner::here(&random_id()).to_json() };
     let mut running = MustFinish(Some(Box::pin(attempt.run(tickets, is_contended))));
     let claims = or_pending(running.0.as_mut()).await;
+    // Otherwise `MustFinish` would poll the finished future again in the background.
     running.0 = None;
     claims
 }
@@ -319,6 +326,7 @@ struct Attempt {
 }
 
 impl Attempt {
+    /// Creates the claims at once, then reads the items and takes a lease on each claim.
     async fn run(self, tickets: Vec<Ticket>, is_contended: bool) -> Result<Vec<Claim>> {
         let dirs = &self.site.dirs;
         let paths: Vec<ZkPath> =
@@ -327,17 +335,23 @@ impl Attempt {
         // Older servers return no stat for a multi, so one claim is read too.
         let reads = paths.iter().take(1).chain(tickets.iter().map(|ticket| &ticket.item));
         let read = || self.conn.read_many(reads.clone().cloned().map(Read::Get));
+        // Reads that are pipelined behind the transaction save a round trip. Under contention they wait for its result,
+        // because a lost race would transfer the items' data for nothing.
         let early = (!is_contended).then(read);
         let is_confirmed = match written.await {
             Ok(_) => true,
             Err(err) if err.may_have_applied() => false,
             Err(err) => return Err(err),
         };
+        // Only reads behind a confirmed transaction are known to show its effects.
         let mut found =
             if is_confirmed { Some(nodes(early.unwrap_or_else(read).await)) } else { None };
         let stats = match found.as_ref().and_then(|found| found.as_ref().ok()?.first()) {
+            // One transaction has created all claims with the same data, so they have the same stat.
             Some(claim) if claim.data == self.owner => vec![Some(claim.stat); paths.len()],
             _ => {
+                // The reply was lost, a read has failed, or the first claim is not ours. Any claim that this attempt
+                // has created must still be found, or it would block its item until the session ends.
                 found = None;
                 self.find_claims(&paths).await?
             }
@@ -349,6 +363,7 @@ impl Attempt {
             .filter_map(|(path, stat)| Some(self.own(path, stat?)))
             .collect();
         if owned.len() < paths.len() {
+            // The caller treats this like a lost race, and chooses items again.
             return Err(Error::new("take", &dirs.claims, ErrorKind::NodeExists));
         }
         let items = match found {
@@ -361,6 +376,7 @@ impl Attempt {
         if let Some(late) = leases.iter().find(|lease| !lease.is_valid()) {
             return Err(Error::new("take", late.path(), ErrorKind::Timeout));
         }
+        // `items` starts with the claim that was read for its stat.
         let parts = tickets.into_iter().zip(items.into_iter().skip(1)).zip(owned).zip(leases);
         let claims = parts.map(|(((ticket, Node { data, stat }), (node, claim_stat)), lease)| {
             ticket.set_lease(&lease);
@@ -382,6 +398,7 @@ impl Attempt {
         let mark_name = format!("attempt-{:x}", fastrand::u32(..));
         for (Ticket { item, .. }, claim) in tickets.iter().zip(claims) {
             ops = ops.create(claim, &self.owner, options(Mode::Ephemeral));
+            // Both branches fail if the item is gone, so a removed item cannot be claimed.
             ops = if self.site.dirs.is_native() {
                 let mark = item.child(&mark_name);
                 ops.create(&mark, "", options(Mode::Persistent)).delete(&mark, Version::Any)
@@ -399,6 +416,7 @@ impl Attempt {
     /// Only errors that a retry cannot fix, because a claim that is not found blocks its item.
     async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>> {
         loop {
+            // After a reconnect, the server may not have applied the transaction yet.
             let synced = self.conn.sync(&self.site.dirs.claims);
             let claims = paths.iter().map(|path| self.conn.get(path)).collect::<Vec<_>>();
             let claims =
@@ -416,6 +434,7 @@ impl Attempt {
         }
     }
 
+    /// Returns a handle that deletes `claim` when it is dropped, together with `stat`.
     fn own(&self, claim: &ZkPath, stat: Stat) -> (OwnedNode, Stat) {
         let mut node = OwnedNode::new(self.conn.clone(), &self.session, claim, &stat);
         let dirs = &self.site.dirs;
