@@ -76,6 +76,7 @@ fn last_zxid_until(
         let first = Logs::new(std::slice::from_ref(file), None).next();
         matches!(first, Some(Ok(first)) if !point.is_before(&first))
     };
+    // Earlier logs need not be read, because this one already starts at or before `point`.
     let first = logs.iter().rposition(starts_in_time).unwrap_or(0);
     let mut last = None;
     for next in Logs::new(logs.split_at(first).1, None).with_snapshots(snapshots) {
@@ -88,6 +89,8 @@ fn last_zxid_until(
         }
         last = Some(next.zxid);
     }
+    // The logs end without passing `point`. A newer snapshot proves that transactions are missing, unless its name only
+    // marks the start of an epoch and it has no newer node.
     if let (Some(last), Some(newest)) = (last, snapshots.last())
         && newest.zxid > last
         && (!is_epoch_start(newest.zxid)
@@ -103,13 +106,18 @@ fn last_zxid_until(
 }
 
 impl Directory<'_> {
+    /// Tries the snapshots from the newest to the oldest, and returns the first tree that can be rebuilt.
     fn read(&self) -> Result<Replayed, Error> {
         let is_old_enough = |file: &&NumberedFile| self.target.is_none_or(|zxid| file.zxid <= zxid);
         let snapshots = self.snapshots.iter().rev().filter(is_old_enough).map(Some);
         let is_complete = self.logs.first().is_some_and(|log| FIRST_ZXIDS.contains(&log.zxid));
+        // The last candidate, `None`, is the tree of a new server. ZooKeeper 3.4 saves no snapshot of it.
         let initial = (is_complete && self.snapshots.iter().all(|it| it.zxid > 0)).then_some(None);
+        // If all candidates fail, the newest one's error is reported, because the others were only fallbacks.
         let mut first_error = None;
         let mut damaged = Vec::new();
+        // The zxid that the tree must reach. If `snapshot.500` is damaged and the logs end at 0x400, an older snapshot
+        // replays without an error, but its tree is outdated.
         let mut needed = 0;
         for file in snapshots.chain(initial) {
             match self.replay(file) {
@@ -119,6 +127,7 @@ impl Directory<'_> {
                     replayed.warnings.splice(..0, skipped);
                     return Ok(replayed);
                 }
+                // An even older snapshot would get no further with the same logs.
                 Ok(_) => break,
                 Err(Failure::Final(err)) => return Err(first_error.unwrap_or(err)),
                 Err(Failure::Fuzzy(err)) => first_error = first_error.or(Some(err)),
@@ -173,6 +182,7 @@ impl Directory<'_> {
             ))));
         }
         let warnings = std::mem::take(&mut logs.warnings);
+        // `fuzzy_end` can miss deletes and new ACLs, so the transactions after the target are searched for them.
         if self.target.is_some() && file.is_some() {
             // One transaction may have been half applied when the server noted the last zxid.
             let next_snapshot = self.snapshots.iter().map(|it| it.zxid).find(|next| *next > start);
@@ -183,6 +193,7 @@ impl Directory<'_> {
                 return Err(fuzzy(zxid, end));
             }
         }
+        // This must follow the replay, because a transaction can provide an ACL that the snapshot lacks.
         snapshot.check_acls().map_err(Failure::Damaged)?;
         let is_newest = self.target.is_none() && file == self.snapshots.last();
         let doubt = if is_newest { None } else { doubt_at(zxid, &self.logs, &self.snapshots) };
@@ -208,7 +219,9 @@ impl Directory<'_> {
     fn apply(&self, logs: &mut Logs, snapshot: &mut Snapshot, mut zxid: i64) -> Result<i64, Error> {
         let store = &mut snapshot.store;
         let saved_digest = snapshot.digest;
-        // The last zxid of an epoch, until a digest of a later epoch confirms that nothing followed it.
+        // Zxids cannot show a gap at the end of an epoch: 0x200000001 may follow 0x100000007 in the logs although
+        // 0x100000008 was committed. So the last zxid of an epoch is kept here, until a digest of a later epoch
+        // confirms that nothing followed it.
         let mut epoch_end = None;
         let ephemerals = &mut ephemerals_of(store);
         let mut replay = Replay { store, sessions: &mut snapshot.sessions, ephemerals };
@@ -279,6 +292,7 @@ pub(super) fn fuzzy_end(snapshot: &Snapshot) -> i64 {
 ///
 /// Only deletes and new ACLs need this search, because they leave no zxid in their node.
 fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -> Option<i64> {
+    // A node that one of `later` creates is rightly missing from `store`, so its absence proves nothing.
     let mut created = HashSet::new();
     let mut last = None;
     for Transaction { zxid, changes, .. } in later {
@@ -344,6 +358,7 @@ impl Replay<'_> {
                 *self.store.meta_mut(id) = meta;
                 self.ephemerals.extend(meta.session().map(|session| (session, id)));
                 let parent = self.store.meta_mut(parent);
+                // The snapshot may have saved the parent after later creates, and its counter must not go back.
                 if *next_sequence > parent.creates {
                     parent.creates = *next_sequence;
                     parent.pzxid = zxid;
@@ -368,6 +383,7 @@ impl Replay<'_> {
             LoggedOp::CloseSession(paths) => {
                 self.sessions.remove(&session);
                 paths.iter().for_each(|path| self.delete(path, zxid));
+                // Servers before 3.6 do not log `paths`, so the nodes are also looked up by their owner.
                 let owned = self.ephemerals.range((session, 0)..=(session, NodeId::MAX));
                 for (_, id) in owned.copied().collect::<Vec<_>>() {
                     self.store.parent(id).into_iter().for_each(|parent| self.touch(parent, zxid));
@@ -394,6 +410,7 @@ impl Replay<'_> {
         }
     }
 
+    /// Records that `parent` has lost a child at `zxid`, unless it already shows a later change.
     fn touch(&mut self, parent: NodeId, zxid: i64) {
         let parent = self.store.meta_mut(parent);
         parent.pzxid = parent.pzxid.max(zxid);
