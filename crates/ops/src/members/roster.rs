@@ -67,6 +67,7 @@ impl<'a> Roster<'a> {
             }
         }
         roster.add_missing_members(survey);
+        // The order matters: a role needs the final id of its row, and the corrections below need the roles.
         for row in &mut roster.rows {
             row.status.role = role_of(row, roster.membership.as_ref());
             row.status.real_host = real_host(row, roster.membership.as_ref());
@@ -96,14 +97,17 @@ impl<'a> Roster<'a> {
         let confirms = |it: &Observed| {
             it.resumption == Some(Resumption::Known) && it.membership() == self.membership
         };
+        // An outdated list may name an address at which a server of another ensemble runs by now.
         let is_doubtful = survey.authority().is_some_and(Observed::may_list_old_members)
             && !survey.servers.iter().any(confirms);
         let is_foreign = server.resumption == Some(Resumption::Unknown);
         let is_own = server.session().is_some() && !is_foreign;
         let is_discovered = matches!(server.source, Source::Membership | Source::Guess);
+        // An address that the user gave, or whose server commits in this ensemble, does not depend on any list.
         is_discovered && !is_own && (!is_named || (is_doubtful && is_foreign))
     }
 
+    /// Adds a row for `server`. If another address has led to the same server, keeps the better of the two.
     fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
         let status = status_of(server, self.id_of(server), survey);
         let is_listed = server.source == Source::ConnectString;
@@ -115,6 +119,7 @@ impl<'a> Roster<'a> {
         let has_same_id =
             |other: &Row<'_>| row.status.id.is_some() && other.status.id == row.status.id;
         let is_same = |other: &&mut Row<'_>| match &self.membership {
+            // A server of another ensemble may have the id of a member without being that member.
             Some(_) => has_same_id(other) && is_own(other) && is_own(&row),
             // Two addresses of one standalone server know each other's sessions.
             None => other.commits() && row.commits() && is_standalone(other) && is_standalone(&row),
@@ -127,20 +132,26 @@ impl<'a> Roster<'a> {
         };
         match self.rows.iter_mut().find(is_same) {
             None => self.rows.push(row),
+            // The earlier address is an alias, such as a load balancer or a forwarded port. The member's own address
+            // replaces it.
             Some(other) if is_direct(&row) && !is_direct(other) && other.commits() => {
                 *other = Row { is_listed: is_listed || other.is_listed, ..row };
             }
+            // The new address is the alias.
             Some(other) if is_direct(other) && !is_direct(&row) => other.is_listed |= is_listed,
+            // The earlier address does not work. That is no problem for clients, because the connect string lacks it.
             Some(other) if row.commits() && !other.commits() && !other.is_listed => *other = row,
             // A listed address that no longer leads to its member is reported by itself.
             Some(other) if row.commits() && !other.commits() => {
                 other.status.id = None;
                 self.rows.push(row);
             }
+            // The new address is no better, as with a second IP address of the same server.
             Some(other) => other.is_listed |= is_listed,
         }
     }
 
+    /// Returns the id that `server` states, or else the id that its session or its address implies.
     fn id_of(&self, server: &Observed) -> Option<u64> {
         if server.first().mode == Some("standalone") {
             return None;
@@ -150,11 +161,13 @@ impl<'a> Roster<'a> {
         else {
             return stated.or(server.expected_id);
         };
+        // A session id contains the id of its server, but only modulo 256, so it is matched against known ids.
         if let Some(expected) = server.expected_id.filter(|id| has_opened(*id, session)) {
             return Some(expected);
         }
         let ids = membership.members.iter().map(|member| member.id);
         match ids.filter(|id| has_opened(*id, session)).collect::<Vec<_>>()[..] {
+            // The server is not a member, for example because it is about to join.
             [] => Some(opener_of(session)),
             [id] => Some(id),
             _ => None,
@@ -197,6 +210,7 @@ impl<'a> Roster<'a> {
 
     /// Corrects the states of voters by what the ensemble itself shows. This machine sees only its own route to each.
     fn reconcile(&mut self) {
+        // Only a commit proves that the ensemble has a quorum, which all evidence below relies on.
         let Some(membership) =
             self.membership.as_ref().filter(|_| self.committing().next().is_some())
         else {
@@ -206,10 +220,14 @@ impl<'a> Roster<'a> {
             self.voters().filter(|row| states.contains(&row.status.state)).count()
         };
         let voters = self.voters().count();
+        // The voters that seem to be up are too few for that commit, so some of the others must be up, too. With
+        // groups, a quorum need not be a majority.
         let is_quorum_missing = !membership.has_groups
             && voters - count(&[MemberState::Down, MemberState::Frozen]) < membership.majority();
         let lost = self.lost_followers();
         let suspects = count(&[MemberState::Down, MemberState::Unchecked]);
+        // The leader lacks as many followers as there are suspects, and all other voters are healthy. So the suspects
+        // are the voters that it has lost.
         let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
         for Row { status, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
             let (state, evidence) = match status.state {
@@ -264,6 +282,7 @@ impl<'a> Roster<'a> {
         if self.leader().is_some() || self.committing().next().is_none() {
             return;
         }
+        // `Role::Voter` is a voter that has reported neither leading nor following.
         let mut others = self.rows.iter_mut().filter(|row| row.status.role == Some(Role::Voter));
         let (Some(row), None) = (others.next(), others.next()) else { return };
         let problem = if row.observed().is_some_and(|it| it.first().is_not_serving) {
@@ -316,6 +335,7 @@ fn says_nothing(server: &Observed, survey: &Survey) -> bool {
             WordReply::Unreachable(_) | WordReply::NoConnection,
         ) => true,
         (Source::Guess, WordReply::Refused(_) | WordReply::Silent) => !is_good_guess(),
+        // Something listens on the guessed port, but it may not be ZooKeeper.
         (Source::Guess, _) => {
             server.session().is_none()
                 && !server.first().is_not_serving
@@ -346,6 +366,7 @@ fn is_balancer(server: &Observed) -> bool {
 fn is_unused_family(server: &Observed, survey: &Survey) -> bool {
     let is_ipv4 = |it: &Observed| it.address.is_some_and(|address| address.is_ipv4());
     let replies = |it: &Observed| matches!(it.srvr, WordReply::Text(_));
+    // If neither family replies, the IPv4 address is kept, so that the host is reported once.
     let is_better = |other: &Observed| {
         other.host == server.host
             && is_ipv4(other) != is_ipv4(server)
@@ -379,6 +400,7 @@ fn role_of(row: &Row<'_>, membership: Option<&Membership>) -> Option<Role> {
 }
 
 fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatus {
+    // If one name resolves to several servers, only their IP addresses tell the rows apart.
     let shares_name = survey.servers.iter().any(|other| {
         other.host == server.host
             && other.address != server.address
@@ -395,6 +417,7 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
         zxid: latest.zxid.filter(|_| !server.is_behind_balancer()).map(|zxid| format!("{zxid:#x}")),
         lag: server.lag.filter(|_| state != MemberState::Foreign),
         nodes: latest.nodes,
+        // The reply to `srvr` counts the connection that has asked for it.
         connections: server.first().connections.map(|all| all.saturating_sub(1)),
         watches: server.metric("watch_count"),
         latency_ms: latest.latency_ms.filter(|latency| latency.is_finite()),
@@ -402,6 +425,7 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
     }
 }
 
+/// Returns the state of `server` as seen from this machine, and its problem. `Roster::reconcile` may correct both.
 fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>) {
     let wait = exact(survey.probe_timeout);
     let is_stalled = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
@@ -418,6 +442,7 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         }
         (WordReply::Silent, _) => (MemberState::Frozen, format!("no reply within {wait}")),
         (WordReply::TooLong, _) => (MemberState::Unchecked, "its reply is not ZooKeeper's".into()),
+        // The survey skips the write test if `srvr` says that the server is not serving.
         (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
         _ if server.resumption == Some(Resumption::Unknown) => {
             (MemberState::Foreign, "the other servers do not know its sessions".into())
@@ -434,6 +459,7 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         _ if server.first().mode == Some("read-only") => {
             (MemberState::NotServing, "it has no quorum, and is in read-only mode".into())
         }
+        // A stalled disk or lag can also make the write test time out, so these more precise causes come first.
         _ if is_stalled => {
             let queued = counted(server.growth(QUEUED).unwrap_or_default(), "request");
             (
