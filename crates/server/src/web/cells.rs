@@ -23,6 +23,7 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
     if cell.root == RootProbe::Missing {
         return (CellState::Down, Some(ErrorKind::NoCellRoot.to_string()));
     }
+    // The root is read from the primary, so its reply says nothing about the replicas.
     let has_answered = |index| index == cell.primary && cell.root == RootProbe::Answered;
     let ensembles = cell.ensembles.iter().enumerate();
     let states: Vec<_> =
@@ -38,7 +39,9 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
     });
     let is_refused = cell.replication.is_failover_ready() == Some(false);
     let failing = failing.or(is_refused.then(|| "a failover would be refused".into()));
+    // The primary serves the cell, so problems elsewhere can only turn `Up` into `Degraded`.
     match states.get(cell.primary).cloned() {
+        // Healthy servers are not enough, because the cell's root may still turn out to be missing.
         Some((CellState::Up, _)) if cell.root == RootProbe::Unchecked => {
             (CellState::Checking, None)
         }
@@ -47,8 +50,10 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
     }
 }
 
+/// Returns the fields of a cell that both the overview and the `status` event have.
 fn summary(site: &Site, cell: &MonitoredCell) -> Value {
     let (state, error) = state_of(cell);
+    // The web UI restarts its views of the cell when this sum changes, which it does when a server changes its role.
     let revision: u64 = cell.ensembles.iter().map(|(_, it)| it.health.lock().revision).sum();
     json!({
         "name": cell.config.name.as_str(),
@@ -73,6 +78,7 @@ pub(super) struct OverviewQuery {
     details: Option<String>,
 }
 
+/// Returns the summary of `cell` with its address, the health of each ensemble, and the outcome of a failover.
 fn details(site: &Site, cell: &MonitoredCell, query: &OverviewQuery) -> Value {
     let is_brief = query.details.as_ref().is_some_and(|name| name != cell.config.name.as_str());
     let ensembles = cell.ensembles.iter().enumerate().map(|(index, (address, monitor))| {
@@ -85,6 +91,7 @@ fn details(site: &Site, cell: &MonitoredCell, query: &OverviewQuery) -> Value {
             *name = cell.config.name.as_str().into();
         }
         if is_brief {
+            // `report` may be null. Unlike indexing, `pointer_mut` does not turn that into an object.
             for list in ["/history", "/report/unchecked"] {
                 if let Some(list) = ensemble.pointer_mut(list) {
                     *list = json!([]);
@@ -115,6 +122,7 @@ fn details(site: &Site, cell: &MonitoredCell, query: &OverviewQuery) -> Value {
 fn failover(cell: &MonitoredCell) -> Option<Value> {
     let (ensemble, risks) = match cell.replication.failover.as_ref()? {
         Ok(plan) => {
+            // The promotion itself warns about locks.
             let losses = plan.risks.iter().filter(|risk| !risk.kind.is_about_locks());
             let risks = losses.map(
                 |it| json!({ "text": it.to_string(), "refused": it.kind.needs_accept_loss() }),
@@ -130,11 +138,13 @@ fn failover(cell: &MonitoredCell) -> Option<Value> {
     )
 }
 
+/// Handles `GET /v1/cells`. Waits briefly for cells that have not been polled yet.
 pub(super) async fn overview(
     State(AppState { site, .. }): State<AppState>,
     Extension(user): Extension<HttpUser>,
     Params(query): Params<OverviewQuery>,
 ) -> Json<Value> {
+    // Subscribing before the first check ensures that no poll result is missed.
     let mut changed = site.fleet.changed.subscribe();
     let is_checking = |cell: &MonitoredCell| state_of(cell).0 == CellState::Checking;
     let checked = async {

@@ -57,6 +57,7 @@ pub(crate) struct CacheReader {
 }
 
 impl CacheReader {
+    /// Returns the reader's session id in the watch table. Its lowest bit is the spelling.
     fn id(self) -> i64 {
         self.key * 2 + i64::from(self.spelling > 0)
     }
@@ -213,6 +214,7 @@ impl LinkCache {
     ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
         let node = self.nodes.get_mut(path)?;
         let fetched = node.fetched;
+        // Rules 3 and 4: the entry must be within the ACL bound, and newer than the client's last `sync`.
         let is_fresh = fetched.at > least.at && fetched.reply > least.reply;
         let entry = node.entry.as_ref().filter(|_| is_fresh)?;
         node.was_hit = true;
@@ -263,6 +265,7 @@ impl LinkCache {
             node.kept = node.kept.with(read);
         }
         match (wanted, stat, part) {
+            // Only `exists` leaves a watch on a missing node.
             (WantedWatch::Watch, Ok(_), Part::Stat)
             | (WantedWatch::Watch, Ok(Some(_)), Part::Data) => {
                 self.watches.add(reader.id(), path, Kinds::DATA);
@@ -314,6 +317,7 @@ impl LinkCache {
             was_hit: false,
             weight: 0,
         });
+        // Most nodes have one fetch at a time, and the default growth would allocate room for several.
         node.fetches.reserve_exact(1);
         node.fetches.push_back(Fetch { part, waiters: Vec::from_iter(waiter) });
         (path, if node.stat.is_some() { node.armed } else { Kinds::NONE })
@@ -337,6 +341,7 @@ impl LinkCache {
         node.fetched = fetched;
         if let Ok(_) | Err(ErrorCode::NO_NODE) = found.result {
             node.stat = found.result.as_ref().ok().map(|(_, stat)| *stat);
+            // A part from an earlier fetch stays valid only if the stat is unchanged.
             entry = entry.filter(|_| node.stat == seen).or_else(|| Some(CachedParts::default()));
             // A copy, so that the entry does not keep the link's whole buffer alive.
             let body = || found.result.as_ref().ok().map(|(body, _)| Bytes::copy_from_slice(body));
@@ -345,6 +350,7 @@ impl LinkCache {
                 (Some(entry), Part::Children) => entry.children = body(),
                 _ => {}
             }
+            // Rule 3. A missing node can have no child watch, but its data watch reports the create.
             let is_armed = node.armed.has(Kinds::DATA)
                 && (node.stat.is_none() || node.armed.has(Kinds::CHILDREN));
             // Servers send no events for the empty path, which is the root, nor for the usage of quotas.
@@ -358,6 +364,7 @@ impl LinkCache {
         self.by_age.insert(fetched.reply, path.clone());
         self.bytes += weight;
         self.total.fetch_add(weight, Ordering::Relaxed);
+        // This must precede the watches of the waiters, which get the new state and so have missed nothing.
         self.fire_missed(path, seen, now);
         let bytes = found.result.as_ref().map_or(0, |(body, _)| body.len()) / waiters.len().max(1);
         for waiter in waiters {
@@ -464,9 +471,11 @@ impl LinkCache {
         let Some(node) = self.nodes.get_mut(path) else { return false };
         node.entry = None;
         node.kept = Kinds::NONE;
+        // Fetches and watchers still need the node's last stat and the link's watches.
         if !node.fetches.is_empty() || self.watches.is_watched(path) {
             return false;
         }
+        // Rule 9: a node whose entry was useful is admitted again at its next read.
         if node.was_hit {
             self.recent.note(path);
         }
@@ -553,6 +562,7 @@ impl LinkCache {
         for reader in CacheReader::all(key) {
             for (path, kinds) in self.watches.end(reader.id()) {
                 let exists = self.nodes.get(&path).is_some_and(|node| node.stat.is_some());
+                // The table has one kind of data watch, but `setWatches` has a separate list for missing nodes.
                 let lists = [if exists { List::Data } else { List::Exist }, List::Child];
                 let lists = lists.into_iter().filter(|list| kinds.has(list.kinds()));
                 taken.extend(lists.map(|list| (reader.spelling, list, path.clone())));

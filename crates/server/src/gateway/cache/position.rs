@@ -99,6 +99,7 @@ impl ClientPosition {
     /// Notes that the client gets a reply of the cell `tag`, after all events up to `zxid`.
     pub(crate) fn advance(&mut self, tag: Option<Tag>, zxid: i64) {
         let Some(tag) = tag else { return };
+        // Header zxids must not decrease, because the Rust client resumes with the highest one that it has seen.
         if *self.tag.get_or_insert(tag) == tag
             && is_transaction(zxid)
             && self.standing(tag, zxid) != Standing::Ahead

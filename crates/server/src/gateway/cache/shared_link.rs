@@ -157,6 +157,7 @@ impl Requests {
     }
 
     fn remove_watches(&mut self, path: &str) {
+        // 3 is ZooKeeper's `WatcherType.Any`.
         self.send(&Request::RemoveWatches { path: path.into(), kind: 3 }, SharedPurpose::Nobody);
     }
 }
@@ -229,6 +230,7 @@ impl SharedLinkState {
         for (key, part, armed) in fetches {
             let path = key.to_string();
             let watch = true;
+            // Rule 3: an entry needs a data watch. If the read may not leave one, an `exists` goes first.
             let sets_data_watch = match part {
                 Part::Stat => true,
                 // On a missing node, only `exists` leaves a watch.
@@ -260,12 +262,14 @@ impl SharedLinkState {
         }
         let missing = self.cache.missing_part(&path);
         match missing.map(|part| (part, self.cache.expected_bytes(&path, part))) {
+            // Rule 8: the size of the part is unknown until the stat is cached again.
             Some((_, None)) => self.fetch_for_nobody((&path, Part::Stat), now),
             Some((part, Some(bytes))) if bytes <= self.refreshes.allowed_bytes => {
                 self.refreshes.allowed_bytes -= bytes;
                 self.fetch_for_nobody((&path, part), now);
             }
             _ => {
+                // No part is missing, or it is too large for this tick, so only the stat is checked.
                 let exists = Request::Exists { path: path.to_string(), watch: true };
                 self.requests.send(&exists, SharedPurpose::Renewal(path));
             }
@@ -391,6 +395,8 @@ impl SharedLink {
         terms: ReadTerms,
     ) -> ReadOutcome {
         let state = &mut *self.state.lock();
+        // A queued event must reach the client before a result that shows its change. The link posts events under the
+        // same lock, so none can come between this check and the read.
         if peer.has_mail() {
             return ReadOutcome::NotSent(NotSent::MailFirst);
         }
@@ -400,6 +406,7 @@ impl SharedLink {
             return ReadOutcome::NotSent(NotSent::Down);
         }
         let node = (&*read.path, read.part);
+        // Entries do not age during an outage: the ACL bound is measured from its start.
         let as_of = if is_up { terms.now } else { status.since };
         let found = state.cache.get(node.0, node.1, self.least_freshness(as_of, terms.synced));
         match found.map(|result| ReadResult { zxid: state.zxid, result }) {
@@ -466,6 +473,7 @@ impl SharedLink {
     ) {
         let state = &mut *self.state.lock();
         let is_busy = state.requests.in_flight.len() >= MAX_AHEAD;
+        // With an ACL bound of zero, an entry would expire before the read that it was fetched for.
         if self.status().phase != Phase::Up || is_busy || self.options.acl_bound().is_zero() {
             return;
         }
@@ -581,6 +589,7 @@ impl SharedLink {
     pub(crate) fn on_enforcing(&self, now: Moment) {
         let mut state = self.state.lock();
         if self.status().phase != Phase::Enforcing {
+            // An earlier link has read anonymously. What it has cached must not be served without authentication now.
             if self.status.lock().tag.take().is_some() {
                 state.cache.reset_clients();
                 state.cache.clear();
@@ -610,6 +619,7 @@ impl SharedLink {
             }
             Continuity::Fresh => state.cache.clear(),
             Continuity::Broken => {
+                // The servers of another history may never reach the old zxid.
                 state.last_transaction = 0;
                 state.cache.reset_clients();
                 state.cache.clear();
@@ -685,6 +695,7 @@ impl SharedLink {
             state.refresh(path, now);
         }
         let requests = &mut state.requests;
+        // Rule 5: staged events wait for a reply, so an idle link must cause one.
         if requests.in_flight.is_empty() && !requests.staged.is_empty() {
             requests.send(&Request::Ping {}, SharedPurpose::Nobody);
         }
@@ -735,6 +746,7 @@ impl SharedLink {
         let exists_has_watch = is_ok || reply.code == ErrorCode::NO_NODE;
         match purpose {
             SharedPurpose::ChildWatches(paths) if is_ok => {
+                // For a missing node, the server sends a `Deleted` event instead of setting the watch.
                 for path in paths.iter().filter(|path| !deleted.contains(path)) {
                     state.cache.arm(path, Kinds::CHILDREN);
                 }
@@ -759,6 +771,8 @@ impl SharedLink {
                 }
                 let stat = reply.split_stat().ok().map(|(_, stat)| stat);
                 let fetched = state.freshness(now);
+                // If the stat has changed or is unknown, a fetch replaces the entry and fires the watches that have
+                // missed a change.
                 if !exists_has_watch || !state.cache.renew(&path, stat, fetched) {
                     state.fetch_for_nobody((&path, Part::Stat), now);
                 }

@@ -32,6 +32,9 @@ const FREE_PING_INTERVAL: Duration = Duration::from_millis(100);
 const AUDIT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The offsets in a frame, after its length: of the error code, and of the path of an event.
+///
+/// The code follows the xid (4 bytes) and the zxid (8). In an event, the type, the state and the length of the path (4
+/// each) follow the code.
 const OFFSETS: (usize, usize) = (12, 28);
 
 /// A request without a reply.
@@ -62,12 +65,14 @@ impl Paths {
         if !path.is_empty() {
             self.text += prefix;
         }
+        // The root of a cell is `/zk/<cell>`, without a trailing slash.
         if path != "/" || prefix.is_empty() {
             self.text += path;
         }
         start..self.end()
     }
 
+    /// Returns the position after the last path. Positions count removed bytes too, so ranges stay valid.
     fn end(&self) -> usize {
         self.removed + self.text.len()
     }
@@ -126,6 +131,7 @@ fn classify(request: &Request) -> (RequestKind, usize, usize) {
     }
 }
 
+/// Returns the big-endian integer at `offset`, or 0 if `payload` is too short.
 fn number_at(payload: &[u8], offset: usize) -> i32 {
     payload.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |it| i32::from_be_bytes(*it))
 }
@@ -134,6 +140,7 @@ fn number_at(payload: &[u8], offset: usize) -> i32 {
 fn take_request(pending: &mut VecDeque<Pending>, xid: i32) -> Option<Pending> {
     match pending.front()?.xid {
         first if first == xid => pending.pop_front(),
+        // Events and ping replies have no pending request, so the queue need not be searched.
         _ if xid == xid::EVENT || xid == xid::PING => None,
         // Replies to `auth` and `sasl` overtake others.
         _ => pending.remove(pending.iter().position(|request| request.xid == xid)?),
@@ -173,6 +180,8 @@ impl Meter {
         let (kind, operations, watches) = request.map_or((RequestKind::Other, 1, 0), classify);
         let op = request.map(Request::op);
         if op == Some(OpCode::Ping) {
+            // A client must be able to keep its session alive for free, but a flood of pings counts. The first ping is
+            // free because `None` sorts first.
             if self.last_ping.replace(now) <= Some(now.minus(FREE_PING_INTERVAL)) {
                 return;
             }
@@ -185,6 +194,7 @@ impl Meter {
                 *self.peer.oldest_pending.lock() = Some(now);
             }
         }
+        // Each operation or watch counts, so that a large `multi` or `setWatches` cannot bypass the limit.
         if let Some(debt) =
             self.budget.as_ref().map(|it| it.spend(operations.max(watches).max(1), now))
             && !debt.is_zero()
@@ -212,7 +222,7 @@ impl Meter {
         self.pause = Some(Box::pin(sleep(wanted.min(timeout / 6))));
     }
 
-    /// Notes `frames` that may now be sent to the client.
+    /// Records the errors, latencies and usage of `frames`, which may now be sent to the client.
     pub(super) fn on_output(&mut self, mut frames: &[u8]) {
         if frames.is_empty() {
             return;
@@ -220,6 +230,7 @@ impl Meter {
         let now = Moment::now();
         let slow = self.core.options.slow_request;
         let mut guard = self.core.traffic.lock();
+        // All connections share the lock on `traffic`, so a slow request is logged only after it is released.
         let mut first_slow = None;
         let traffic = &mut *guard;
         let mut top = traffic.top.as_mut().map(|top| top.entry(self.peer.address, now));
@@ -242,6 +253,7 @@ impl Meter {
                 traffic.replies.add_errors(kind, code, 1);
             }
             let Some(request) = request else {
+                // An event counts as bytes of its path. A ping is never pending, so its reply counts the request.
                 if let Some(top) = &mut top {
                     let path = payload.get(OFFSETS.1..).filter(|_| xid == xid::EVENT);
                     let path = String::from_utf8_lossy(path.unwrap_or_default());
@@ -277,6 +289,7 @@ impl Meter {
         }
         self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
         *self.peer.oldest_pending.lock() = self.pending.front().map(|request| request.arrived);
+        // Paths are removed last, because the log entry above reads the path of an answered request.
         let oldest = self.pending.front().map(|request| request.path.start);
         self.paths.remove_before(oldest.unwrap_or(self.paths.end()));
         // An idle connection must stay small.

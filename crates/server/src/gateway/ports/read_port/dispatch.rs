@@ -112,6 +112,8 @@ impl Dispatcher {
             bytes: watched.map_or(0, str::len),
         };
         let is_idle = self.is_idle(cx);
+        // The estimate ignores watches that have fired. Near the limit they are counted exactly, which is possible only
+        // while no request is in flight.
         let is_near_limit = added.paths > 0 && !fits(cx, [self.watch_estimate, added]);
         let is_on_current = matches!(target, Target::Cell(index) if index == self.current);
         if !is_idle && (is_near_limit || !is_on_current) {
@@ -135,6 +137,7 @@ impl Dispatcher {
         Ok(next)
     }
 
+    /// Starts the next step on the route `index`, or what that route needs first: a catch-up or a dedicated session.
     fn start_in_cell(
         &mut self,
         cx: &mut Context,
@@ -274,6 +277,7 @@ fn fits(cx: &Context, usages: [WatchUsage; 2]) -> bool {
     usage.paths <= cx.client.core.options.max_watches && usage.bytes <= MAX_WATCH_BYTES
 }
 
+/// Returns who serves `step`. For a request that spans cells, that is the gateway, which splits it.
 fn target(cx: &mut Context, step: &Step) -> Target {
     let request = match &step.work {
         Work::Part(index, _) | Work::Watches(index, ..) | Work::Watch(index, ..) => {
@@ -292,6 +296,7 @@ fn target(cx: &mut Context, step: &Step) -> Target {
     let Some(path) = request.path() else { return Target::Gateway };
     let first = cx.routes.locate(&cx.client, path);
     let others = spread::places(cx, request).into_iter().filter(|place| *place != first);
+    // One unknown cell fails the whole request, so it takes precedence over the other places.
     let other = others.max_by_key(|place| matches!(place, Place::Unknown(_)));
     match (first, other) {
         (Place::Unknown(name), _) | (_, Some(Place::Unknown(name))) => Target::UnknownCell(name),
@@ -315,6 +320,7 @@ fn need(cx: &Context, index: usize, step: &Step) -> Need {
     if own > Need::SharedLink || route.session.is_some() {
         return own;
     }
+    // The shared link is anonymous.
     if !client.credentials.is_empty() || route.upstream().is_enforcing() {
         Need::Session
     } else if matches!(route.reading, Reading::Bulk { .. }) && route.upstream().is_up() {
@@ -344,6 +350,7 @@ impl Dispatcher {
         let other_spelling =
             kinds.and_then(|_| route.mount().other_spelling(step.request()?.path()?));
         let Some(session) = &mut route.session else { return Next::Wait };
+        // A hang-up would lose the replies in flight, and a reply from the gateway would overtake them.
         if session.relay.is_full() || (!is_idle && (is_returning || other_spelling.is_some())) {
             return Next::Wait;
         }
@@ -427,6 +434,7 @@ impl Dispatcher {
         }
         let route = &mut cx.routes[self.current];
         route.is_entered = true;
+        // The client's own `sync` may not have gone through this link, so the catch-up stands in for it.
         if route.has_synced || cx.client.has_synced_all {
             route.synced = *number;
         }
@@ -447,11 +455,14 @@ impl Dispatcher {
             };
             return match is_first {
                 true => self.read_cache(cx),
+                // Rule 4: the cache answers only the first request. A read that bypasses it can be pipelined.
                 false if is_admitted() => Ok(Next::Wait),
                 false => self.forward(cx),
             };
         }
         let kinds = step.request().map(|request| removal(&cx.client, request));
+        // The server does not know the watches of single clients, so the gateway checks and removes them itself. The
+        // only step here without a request is a part of a `setWatches`.
         match kinds {
             Some(None) => self.forward(cx),
             _ if !is_first => Ok(Next::Wait),
@@ -484,6 +495,7 @@ impl Dispatcher {
                 }
             }
             ReadOutcome::StaleHit(found) => {
+                // Rule 7: no link backs this watch, so the client is disconnected unless the cell recovers in time.
                 if watch != WantedWatch::NoWatch {
                     let deadline = cx.clock.now.plus(cx.client.timeout * 2 / 3);
                     cx.routes[self.current].watch_deadline.get_or_insert(deadline);
@@ -541,6 +553,7 @@ impl Dispatcher {
         };
         let put_body = |to: &mut BytesMut| {
             to.put_slice(&body);
+            // Unlike `getChildren2`, `getChildren` has no stat in its reply.
             if request.op() != OpCode::GetChildren {
                 raw::put_stat(to, &stat);
             }
@@ -570,6 +583,7 @@ impl Dispatcher {
             && route.upstream().is_up()
             && self.reads_in_bulk(route)
         {
+            // The step stays in the queue. Its next attempt asks for a dedicated session.
             route.reading = Reading::BULK;
             return Ok(Next::Continue);
         }
@@ -608,6 +622,7 @@ impl Dispatcher {
         let mut first_reads = Vec::new();
         let mut others = 0;
         for step in waiting.filter(|step| step.unknown_sizes() > 0) {
+            // Reads that the cache will take do not count, and neither does a repeated read of a node.
             match node_read(route, step) {
                 None => others += step.unknown_sizes(),
                 Some(read)
@@ -639,9 +654,11 @@ impl Dispatcher {
         let (Work::Request(mut request) | Work::Part(_, mut request)) = work else { return Ok(()) };
         let route = &mut cx.routes[self.current];
         route.reading.on_reply(reply.body.len(), cx.clock.now);
+        // Rule 4: from now on, the client uses only entries that are fetched after this reply.
         if request.op() == OpCode::Sync {
             route.synced = *number;
         }
+        // `forward` has translated only a copy, because the step must be able to start again after a break.
         let paths = route.translation.outbound(&mut request);
         cx.client.position.advance(route.tag, reply.zxid);
         if is_part {
@@ -704,6 +721,7 @@ impl Dispatcher {
         };
         let xid = step.xid;
         let request = match &step.work {
+            // ZooKeeper also closes the connection after this reply.
             Work::Reply(Err(code @ ErrorCode::UNIMPLEMENTED)) => {
                 cx.client.log_refusal("a request has an unknown opcode");
                 raw::put_reply(&mut cx.output, xid, -1, &Err(*code));
@@ -739,6 +757,7 @@ impl Dispatcher {
             Request::SetWatches { .. } | Request::SetWatches2 { .. } => {
                 return self.restore_watches(cx);
             }
+            // Rule 10: no write reaches a cell, so the session owns no nodes.
             Request::GetEphemerals { .. } => Ok(Response::GetEphemerals { paths: Vec::new() }),
             Request::WhoAmI {} => Ok(who_am_i(cx)),
             Request::MultiRead { ops } if check_multi_read(ops).is_err() => {

@@ -36,6 +36,7 @@ pub(super) struct Machine {
     commands: Vec<Command>,
     /// The bytes that the client's socket has not taken yet.
     unsent: usize,
+    /// The pings without a reply. They are only counted, so that they take no memory while the client does not read.
     pongs_due: usize,
 }
 
@@ -86,6 +87,7 @@ impl Machine {
     /// Does all that the inputs so far allow. It must run again at [`wake_at`](Self::wake_at), or if there is mail.
     pub(super) fn advance(&mut self) -> Result<(), Stop> {
         let cx = &mut self.cx;
+        // Each check below that waits for a time schedules its wake-up again, through `has_reached`.
         cx.clock.reset_wake(cx.clock.last_heard.plus(cx.client.timeout));
         self.take_mail()?;
         self.drop_silent_links()?;
@@ -216,6 +218,8 @@ impl Machine {
                 if !has_link && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
                 }
+                // Rule 2: pings bypass the queue, so that a request that waits for its cell does not time the client
+                // out.
                 self.pongs_due += 1;
                 return Ok(());
             }
@@ -244,6 +248,7 @@ impl Machine {
         }
         match self.dispatcher.start_next(&mut self.cx)? {
             Next::Continue => {}
+            // The request may be waiting for mail that has arrived since the last look.
             Next::Wait => return self.take_mail(),
             Next::Dial(index, need) => self.dial(index, need)?,
             Next::HangUp(index) => self.hang_up(index),
@@ -288,11 +293,13 @@ impl Machine {
                 route.tag = tag.filter(|_| route.session.is_none() || route.tag == tag);
                 let is_read_only =
                     route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
+                // Rule 7: a client that has lost a request or a watch, or is read-only, can now reconnect with success.
                 if is_read_only || route.harm > Harm::None {
                     cx.clock.leave_within(Duration::ZERO);
                 }
             }
             Mail::CellsChanged => self.dispatcher.on_cells_changed(cx),
+            // This mail only wakes the machine. `check_departure` closes the connection.
             Mail::Draining => {}
         }
         Ok(())
@@ -333,8 +340,10 @@ impl Machine {
         let Some((index, need)) = self.dialing.take() else { return Ok(()) };
         let Context { client, routes, clock, .. } = &mut self.cx;
         let route = &mut routes[index];
+        // A timeout of 0 in the reply means that the server has refused the session.
         match greeting.filter(|greeting| greeting.timeout > 0) {
             Some(greeting) => route.install(client, &greeting, clock.now),
+            // A bulk reader does not depend on the session, so it goes on over the shared link.
             None if need == Need::Bulk => route.reading = Reading::Crowded,
             None => {
                 route.harm = route.harm.max(Harm::Refused);
@@ -390,6 +399,7 @@ impl Machine {
             (Purpose::Credentials | Purpose::Watches, ErrorCode::OK) | (Purpose::Nobody, _) => {
                 Ok(())
             }
+            // The session is behind what the client has seen, or lacks its credentials or watches.
             (Purpose::CatchUp(_) | Purpose::Credentials | Purpose::Watches, _) => {
                 self.lose_link(index)
             }
@@ -456,6 +466,7 @@ impl Machine {
         let is_backlogged = self.is_backlogged();
         for index in self.cx.routes.indexes() {
             let Some(session) = &mut self.cx.routes[index].session else { continue };
+            // Links are not read while the client is backlogged, so their silence is not the server's fault.
             if is_backlogged {
                 session.on_bytes(self.cx.clock.now);
             }
@@ -486,6 +497,7 @@ impl Machine {
             let could_share = is_unused && route.could_share(client);
             let Some(session) = &mut route.session else { continue };
             session.keep_alive(clock, client.timeout);
+            // The result is unused: this only schedules the wake-up at which `drop_silent_links` gives up.
             if let Some(since) = session.silent_since() {
                 clock.has_reached(since.plus(client.patience()));
             }
