@@ -112,6 +112,7 @@ impl Events {
             self.gap.get_or_insert("too many nodes changed while the tree was read");
             return;
         }
+        // A recursive watch has no event for the parent, although a create or a delete changes its stat.
         let is_structural = matches!(event.kind, EventKind::Created | EventKind::Deleted);
         if let Some(parent) = event.path.parent().filter(|it| is_structural && scope.contains(it)) {
             let count = &mut self.paths.entry(parent).or_default().children;
@@ -453,6 +454,7 @@ impl Tracker {
 
     async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool> {
         let request: usize = paths.iter().map(|path| path.as_str().len() + 16).sum();
+        // The sizes are checked last, because finding them may cost requests.
         Ok(paths.len() <= MAX_ATOMIC_PATHS
             && request <= MAX_ATOMIC_REQUEST
             && self.sizes(conn, paths).await?.iter().sum::<usize>() <= MAX_REPLY_BYTES)
@@ -569,6 +571,7 @@ impl Tracker {
         let mut late = Vec::new();
         for ((path, before), value) in before.into_iter().zip(values) {
             let counts = events.paths.get(&path).copied().unwrap_or_default();
+            // After another event, the read may show a later deletion than the one that `before` counts.
             let was_deleted_before_read = before.deleted > 0 && before == counts;
             late.push(LateRead { path, value, counts, was_deleted_before_read });
         }
@@ -611,6 +614,7 @@ async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option
             (Ok(Some(entry)), Some(Ok((acl, stat)))) => {
                 is_same_acl_version(&stat, &entry.stat).then(|| Ok(Some(Entry { acl, ..entry })))
             }
+            // No ACL was requested, or the node was missing or unreadable at the time of that request.
             (Ok(Some(_)), Some(Err(_))) => None,
             (value, _) => Some(value),
         });

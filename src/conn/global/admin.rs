@@ -120,6 +120,8 @@ impl GlobalConn {
             };
             let working =
                 status.iter().filter(|it| it.problem.is_none() && it.replicator.is_some()).count();
+            // Waiting helps only while each replica has a replicator. `WrongEnsemble` means that the route was
+            // outdated, so the next attempt may succeed anyway.
             if end.is_past()
                 || (working + 1 < cell.ensembles.len() && err.kind() != ErrorKind::WrongEnsemble)
             {
@@ -188,6 +190,7 @@ impl ReplicatedCell {
         for step in 0..20 {
             match self.enroll_step(setup).await {
                 Ok(false) => return Ok(step > 0),
+                // These three errors only mean that the survey is outdated, and the next step takes a new one.
                 Err(err) if !matches!(err.kind(), NodeExists | BadVersion | SessionExpired) => {
                     return Err(err);
                 }
@@ -219,8 +222,10 @@ impl ReplicatedCell {
             match survey.replica(index) {
                 Ok(_) => continue,
                 Err(err) if err.kind() != ErrorKind::WrongEnsemble => return Err(err),
+                // An earlier step has given it an identity, but has not added it to the list of members yet.
                 Err(_) if survey.members().iter().any(is_joining) => continue,
                 Err(_) if existing == Existing::Overwrite => {}
+                // An invalid identity is replaced only with `Overwrite`, even if the tree is empty.
                 Err(err) if matches!(survey.replies[index], Ok(Some(_))) => return Err(err),
                 Err(_) => self.check_empty(index, None).await?,
             }
@@ -230,6 +235,7 @@ impl ReplicatedCell {
         let require = self.options.required(count);
         let max_lease = self.options.max_lease;
         let Some(MemberState { identity: old, .. }) = primary else {
+            // A new cell starts with the first ensemble as its only member. Later steps add the others.
             let member = id();
             let identity = MemberIdentity {
                 cell: id(),
@@ -267,6 +273,7 @@ impl ReplicatedCell {
             it.max_lease = max_lease;
             it.grace = old.grace.max(max_lease);
         };
+        // The survey lacks the ids of the ensembles that have just joined, so the next step stores the members.
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
 
@@ -302,6 +309,7 @@ impl ReplicatedCell {
     async fn redefine(&self, survey: &MemberSurvey<'_>, existing: Existing) -> Result<bool> {
         let new = self.options.definition();
         let primary = &survey.primary()?.identity.member;
+        // All members are checked before any is changed, so that a refusal changes nothing.
         for member in survey.members().into_iter().filter(|it| it.identity.definition != new) {
             let old = &member.identity.definition;
             if new.exceeds(old)
@@ -336,6 +344,7 @@ impl ReplicatedCell {
                 Some(node) => node?,
                 None => return Ok(()),
             };
+            // An empty node that only leads to the replicated tree holds nothing that could be lost.
             let is_only_parent = node.data.is_empty()
                 && (node.path == *top || old.is_some_and(|old| old.root.is_in(&node.path)));
             if !is_only_parent && !old.is_some_and(|old| old.contains(&node.path)) {

@@ -84,10 +84,12 @@ impl ReplicatedCell {
     ) -> Result<()> {
         let Confirmations { written, awaited, seen, .. } = &self.confirmations;
         written.send_modify(|newest| *newest = Some(position).max(*newest));
+        // `close` waits for `written` in any case. `awaited` stays as it is, so that the observers stay idle.
         if enough(&[]) {
             return Ok(());
         }
         awaited.send_modify(|newest| *newest = Some(position).max(*newest));
+        // A position in a later term proves nothing, because the promotion may have lost the write.
         let reached = |it: &ReplicaProgress| {
             it.position.is_some_and(|at| at.0 == position.0 && at >= position)
         };
@@ -110,6 +112,7 @@ impl ReplicatedCell {
             () = sleep(deadline.remaining()) => {}
             () = self.stopped() => {}
         }
+        // The write is not confirmed. The rest finds the reason for each replica that lacks it.
         let Some(primary) = self.route.borrow().clone() else {
             return Err(self.error(ErrorKind::NotReplicated, "the primary is no longer available"));
         };
@@ -169,6 +172,7 @@ impl ReplicatedCell {
     async fn any_down_after(&self, delay: Duration) {
         sleep(delay).await;
         let is_any_down = |all: &Vec<Result<_, _>>| {
+            // The primary has an entry too, which is never a valid replica.
             all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
         };
         until(&self.replicas, |all| is_any_down(all).then_some(())).await;
@@ -191,6 +195,7 @@ impl ReplicatedCell {
 
     /// Reads the position of the replica `index` whenever a write waits for it.
     pub(super) async fn observe(&self, index: usize) {
+        // A connection that never waits for a write causes no reads here.
         until(&self.confirmations.awaited, |it| *it).await;
         loop {
             let (route, member) = self.next_replica(index).await;
@@ -211,6 +216,7 @@ impl ReplicatedCell {
         loop {
             let is_behind = |awaited: &Option<Position>| {
                 let seen = seen.borrow();
+                // A later round can copy a skipped subtree without moving the position, so reading goes on.
                 let has = |it: &ReplicaProgress| it.position >= *awaited && it.skipped.is_empty();
                 (!seen.get(&index).is_some_and(has)).then_some(())
             };
@@ -234,6 +240,7 @@ impl ReplicatedCell {
                     HeartbeatState::Unchanged(first) if first != zxid => HeartbeatState::Changed,
                     _ => HeartbeatState::Unchanged(zxid),
                 };
+                // The primary may have been restored, so a position beyond its heartbeat may be from before that.
                 position = applied.min(zxid.map(|zxid| (term, zxid)));
                 next_beat = (position < applied).then_some(watch);
             }

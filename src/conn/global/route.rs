@@ -128,6 +128,7 @@ impl ReplicatedCell {
             return Pending::ready(Err(request.error(ErrorKind::Closed)));
         }
         gate.calls += 1;
+        // Calls whose callers are gone must neither fill the gate nor make this call wait.
         while gate.waiting.front().is_some_and(|call| call.sent.is_closed()) {
             gate.waiting.pop_front();
         }
@@ -135,6 +136,8 @@ impl ReplicatedCell {
             route.session.state() == SessionState::Connected
                 && matches!(self.admit(&gate, route, &request), Admission::Send)
         });
+        // A call must not overtake waiting ones. A retry always queues, because `send_queued` must check that its
+        // versions are from the same primary.
         if let Some(route) = route
             && retry.is_none()
             && gate.waiting.is_empty()
@@ -225,6 +228,7 @@ impl ReplicatedCell {
         reply: Pending<Reply>,
     ) -> Result<Reply> {
         let mut reply = reply.await;
+        // The term check vouches only for replies that came before it, so it cannot be sent with the request.
         if is_grant(&request)
             && let Ok(unchecked) = reply
         {
@@ -323,6 +327,7 @@ impl ReplicatedCell {
                 checked = self.check_term(&route, Purpose::Session, Moment::after(RETRY_INTERVAL * 5)) => checked,
             };
             let mut gate = self.gate.lock();
+            // A survey may have replaced the route or withdrawn the trust during the check.
             if self.is_current(&route) && gate.trust == Trust::Checking {
                 gate.problem = checked.err();
                 if gate.problem.is_none() {
@@ -379,6 +384,7 @@ impl ReplicatedCell {
                         retry = retry.or(Some(Moment::after(RETRY_INTERVAL)));
                     }
                 }
+                // These two branches only end the wait, so that the decision below is made.
                 () = or_pending(decide_by.map(|end| sleep(end.remaining()))), if !has_decided => {}
                 () = std::future::ready(()), if reads.is_empty() && !has_decided => {}
                 // A call is rejected only because of replies that are newer than the call.
@@ -399,6 +405,7 @@ impl ReplicatedCell {
                         return;
                     }
                 }
+                // The primary or a lasting error is known, so an ensemble that is down must not delay calls for long.
                 _ => decide_by = decide_by.or(Some(Moment::after(STRAGGLER_WAIT))),
             }
             if reads.is_empty() || decide_by.is_some_and(Moment::is_past) {
@@ -455,6 +462,8 @@ impl ReplicatedCell {
         let route = primary.and_then(|primary| self.route_to(primary, &mut gate.last));
         if !route.as_ref().is_ok_and(|route| self.is_current(route)) {
             gate.trust = Trust::Waiting;
+            // No route is current during the reset. So the observers of the old route can store no position after it,
+            // and it erases none of the new route.
             self.route.send_replace(None);
             self.confirmations.reset();
             self.route.send_replace(route.clone().ok());
@@ -599,6 +608,7 @@ fn is_grant(request: &Request) -> bool {
 /// Whether `reply` shows that the route of `request` was out of date, so that nothing was done.
 fn shows_outdated_route(request: &Request, reply: &Result<Reply>) -> bool {
     let is_outdated = |err: &Error| match err.kind() {
+        // A caller that has named its session must see the expiry. Any other call can use the next session.
         ErrorKind::SessionExpired => request.session.is_none(),
         kind => kind == ErrorKind::WrongEnsemble,
     };

@@ -229,10 +229,12 @@ impl<'a> MemberSurvey<'a> {
     /// A connection that has not used a cell yet takes the cell id found in most replies.
     pub(super) fn members(&self) -> Vec<&MemberState> {
         let votes = |cell: &str| self.all().filter(|it| it.identity.cell == cell).count();
+        // A member id repeats if an ensemble is listed twice, or was started from the files of another one.
         let is_first = |it: &MemberState| {
             let mut earlier = self.all().filter(|other| other.index < it.index);
             !earlier.any(|other| other.identity.member == it.identity.member)
         };
+        // The known cell is given up only if all ensembles have replied and none of them belongs to it.
         let is_own = |cell: &str| match &self.known_cell {
             Some(known) if votes(known) > 0 || self.first_error().is_some() => known == cell,
             _ => 2 * votes(cell) > self.all().count(),
@@ -242,6 +244,7 @@ impl<'a> MemberSurvey<'a> {
 
     /// Returns the identity with the newest term.
     pub(super) fn newest(&self) -> Result<&MemberIdentity> {
+        // Within a term the primary's identity wins. `init` changes it last, so all members have its settings.
         let newest =
             self.members().into_iter().max_by_key(|it| (it.identity.term, it.is_primary()));
         newest.map(|it| &it.identity).ok_or_else(|| {
@@ -295,6 +298,7 @@ impl<'a> MemberSurvey<'a> {
                     self.cell.wrong_ensemble(it.index, "is an old primary; list all ensembles")
                 }))
             }
+            // It is blocked as restored, or has forgotten the term in which it became the primary.
             Some(it) => {
                 let why = format!("was restored from an old backup; {advice}");
                 Err(self.cell.wrong_ensemble(it.index, &why))
@@ -345,6 +349,7 @@ impl<'a> MemberSurvey<'a> {
             let _ = self.cell.update_identity(&primary, Multi::new(), block).await;
             primary.identity.blocked = Some(why);
             let index = primary.index;
+            // If the identity is unchanged, the update has failed. This survey still treats the primary as blocked.
             self.replies[index] = self.cell.read(index).await.map(|now| match now {
                 Some(now) if now.version != primary.version => Some(now),
                 _ => Some(primary),

@@ -112,6 +112,7 @@ impl ReplicatedCell {
     pub(super) fn required(&self, route: &Route) -> usize {
         match self.options.required(route.identity.members.len()) {
             0 => 0,
+            // Promotions rely on the stored value to find every confirmed write, so a client cannot go below it.
             own => own.max(route.identity.require),
         }
     }
@@ -155,6 +156,7 @@ impl ReplicatedCell {
                 reply
             }
         };
+        // If the deleted node was an ephemeral node of this session, replicas have nothing to confirm.
         if let Some(exists) = write.before_delete
             && let Ok(Reply::Exists(Some(stat), _)) = exists.await
             && route.session.owns(&stat)
@@ -193,10 +195,12 @@ impl ReplicatedCell {
         let is_confirmed = required > 0 && !written.paths.is_empty();
         if !written.paths.is_empty() {
             match self.announce_and_wait(route, request, written, required).await {
+                // If no replica is required, the write has succeeded even if its announcement fails.
                 Err(err) if is_confirmed => return Err(unconfirmed(request, &err)),
                 _ => {}
             }
         }
+        // A confirmation makes the term check unnecessary, because a sealed replica rejects batches.
         if needs_term_check(request) && !is_confirmed {
             let checked = self.check_grant(route, request.deadline()).await;
             checked.map_err(|err| unconfirmed(request, &err))?;
@@ -215,6 +219,7 @@ impl ReplicatedCell {
         let Written { mut zxid, paths, restricted } = written;
         // Newer servers hide the events of nodes that the replicator may not read.
         if (required > 0 && zxid.is_none()) || !restricted.is_empty() {
+            // If the zxid of the write is unknown, replicas must reach the later zxid of the notes instead.
             let announced = if zxid.is_none() { &paths } else { &restricted };
             zxid = Some(self.announce(route, request, announced).await?);
         }
@@ -264,6 +269,7 @@ impl ReplicatedCell {
         });
         let outdated = request.error(ErrorKind::WrongEnsemble);
         let is_multi = matches!(request.op, Op::Multi(_));
+        // The caller knows nothing of the guard, so indexes must refer to its own operations.
         reply.map_err(move |err| match err.index() {
             Some(..GUARD_OPS) if err.kind() == ErrorKind::NoAuth => err.at_index(None),
             Some(..GUARD_OPS) => outdated.with_detail("the identity of the primary has changed"),

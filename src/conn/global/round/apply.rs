@@ -138,6 +138,7 @@ impl<'a> Copier<'a> {
         self.read_ahead(inbox, &paths).await?;
         let pairs = self.known.pair(sources, &self.skipped)?;
         if pairs.is_some() {
+            // The plan notes these counters again if they are still low.
             self.counters.forget(&paths);
         }
         Ok(pairs)
@@ -162,6 +163,8 @@ impl<'a> Copier<'a> {
             };
             self.known.clear();
             let failed = ZkPath::new(err.path()).ok().filter(|it| self.options.is_replicated(it));
+            // The rejected node may have no pair, for example inside a deleted subtree. Its nearest ancestor with a
+            // pair is blamed then.
             let refused = std::iter::successors(failed, ZkPath::parent)
                 .find(|path| matches!(pairs.get(path), Some(Some(_))));
             let refused = refused.ok_or(err)?;
@@ -195,6 +198,7 @@ impl<'a> Copier<'a> {
             return Ok(false);
         }
         self.save(std::slice::from_ref(path), pairs).await?;
+        // A batch cannot set an ACL, so an empty batch first stores the integrity that `save` has changed.
         self.fence().await?;
         let version = Version::Exact(target.stat.aversion);
         Ok(self.conn.set_acl(path, source.acl.clone(), version).await.is_ok())
@@ -215,6 +219,7 @@ impl<'a> Copier<'a> {
         ops.into_iter().for_each(|op| batches.push([op]));
         self.add_counters(&mut batches, plan.counters, part);
 
+        // One multi takes the replica from one cut to the next atomically, so it needs no undo records.
         if end.is_some()
             && plan.acls.is_empty()
             && let Some(ops) = batches.as_one_multi(self.options.max_multi())

@@ -12,6 +12,7 @@ use crate::tree::{self, ScanOptions};
 
 /// Whether a node is known to be unchanged since `zxid`. An ACL change has no zxid, so `aversion` must be 0.
 fn is_unchanged_since(stat: &Stat, zxid: i64) -> bool {
+    // Once the sequence counter is exhausted, a new child no longer changes `pzxid`.
     zxid > 0
         && stat.mzxid.max(stat.pzxid) <= zxid
         && stat.aversion == 0
@@ -61,6 +62,7 @@ impl Copier<'_> {
             match entry {
                 Ok(entry) if is_unchanged_since(&entry.stat, since) => {}
                 Ok(entry) => paths.push(entry.path),
+                // Such a node is compared too, so that it is deleted on the replica or listed as skipped.
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
                     paths.push(ZkPath::new(err.path())?);
                 }
@@ -77,6 +79,7 @@ impl Copier<'_> {
     async fn copy_and_prune(&mut self, primary: &dyn Conn, paths: &[ZkPath]) -> Result<()> {
         for chunk in paths.chunks(CHUNK_SIZE) {
             let pairs = self.read(primary, chunk).await?;
+            // A scan of the primary cannot find deleted nodes. Only the child lists of their parents show them.
             let lists = chunk
                 .iter()
                 .filter(|path| has_replica_children(&pairs, path))

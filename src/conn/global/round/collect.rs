@@ -117,6 +117,7 @@ impl Inbox {
 
     /// Waits until a round is due. Without changes, a round shows from time to time that the replica is up to date.
     pub(super) async fn wait_for_work(&self) {
+        // This discards a wake-up for work that an earlier round has already taken.
         self.wake.notified().now_or_never();
         if !self.state.lock().is_due {
             let _ = timeout(IDLE_ROUND_INTERVAL, self.wake.notified()).await;
@@ -135,6 +136,7 @@ impl Inbox {
     /// Begins a round, and returns the paths that have changed before it.
     pub(super) fn take_paths(&self) -> BTreeSet<ZkPath> {
         let mut state = self.state.lock();
+        // Only a catch-up clears a gap, so another round stays due for it.
         state.is_due = state.changes.has_gap;
         std::mem::take(&mut state.changes.paths)
     }

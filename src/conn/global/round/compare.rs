@@ -24,6 +24,7 @@ pub(super) struct ReplicaNodes {
     bytes: usize,
 }
 
+/// Returns `paths` and all their ancestors, parents first.
 pub(super) fn with_ancestors<'a>(paths: impl IntoIterator<Item = &'a ZkPath>) -> BTreeSet<ZkPath> {
     let lineage = |path: &ZkPath| std::iter::successors(Some(path.clone()), ZkPath::parent);
     paths.into_iter().flat_map(lineage).collect()
@@ -44,6 +45,7 @@ impl ReplicaNodes {
         for (path, node) in missing.into_iter().zip(found) {
             match &node {
                 Ok(Some(entry)) => self.bytes += entry.data.len(),
+                // `NoAuth` is stored instead, so that the plan skips the subtree and the round goes on.
                 Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err.clone()),
                 _ => {}
             }
@@ -56,23 +58,30 @@ impl ReplicaNodes {
     ///
     /// Returns `None` if the replica lacks such an ancestor, unless it is in one of the subtrees `skipped`.
     pub(super) fn pair(&self, mut sources: Nodes, skipped: &[ZkPath]) -> Result<Option<Pairs>> {
+        // A node that the primary has deleted needs no ancestors on the replica.
         let existing = sources.iter().filter(|(_, it)| !matches!(it, Ok(None)));
         let required = with_ancestors(existing.map(|(path, _)| path));
         let mut pairs = Pairs::new();
         for path in with_ancestors(sources.keys()) {
             // Ancestors above the replicated tree are never read.
             let Some(target) = self.nodes.get(&path).cloned() else { continue };
+            // The left side is `None` for an ancestor that is not among `sources`. On the right side, `Ok(None)` is a
+            // node that the replica lacks, and `Err` is a node that may not be read.
             let source = match (sources.remove(&path), &target) {
                 (Some(source), _) => source,
+                // The ancestor has not changed, so the replica's node stands in for the primary's. An ephemeral node
+                // cannot: it is not a copy, and can have no children.
                 (None, Ok(Some(same))) if !same.stat.is_ephemeral() => {
                     // The zxids of the replica mean nothing on the primary.
                     let stat = Stat { mzxid: 0, pzxid: 0, ..same.stat };
                     Ok(Some(Entry { stat, ..same.clone() }))
                 }
+                // The pair becomes `None`, which makes the plan skip the subtree.
                 (None, Err(err)) => Err(err.clone()),
                 _ if skipped.iter().any(|top| path.is_in(top)) || !required.contains(&path) => {
                     continue;
                 }
+                // The ancestor must be created, but `sources` has neither its data nor its ACL.
                 _ => return Ok(None),
             };
             pairs.insert(path.clone(), pair(path, source, target)?);
@@ -85,6 +94,7 @@ impl ReplicaNodes {
         for op in ops {
             match op {
                 MultiOp::Create { path, data, options } => {
+                    // The default stat has the right counters and ACL version. Plans do not use the replica's zxids.
                     let node = Node { data: data.clone(), stat: Stat::default() };
                     let entry = Entry::without_acl(path.clone(), node);
                     self.bytes += data.len();
@@ -115,6 +125,7 @@ impl ReplicaNodes {
     /// Updates the stat of the parent of `child`, which has gained or lost a child.
     fn count_child(&mut self, child: &ZkPath, change: i32) {
         if let Some(Ok(Some(parent))) = child.parent().and_then(|it| self.nodes.get_mut(&it)) {
+            // `next_sequence` is computed from both fields, so a create raises it and a delete does not.
             parent.stat.num_children += change;
             parent.stat.cversion = parent.stat.cversion.wrapping_add(1);
         }

@@ -169,6 +169,7 @@ impl Raiser {
     /// Takes up to `max_steps` steps towards `counter.next`, and returns how many are left.
     async fn raise(&self, counter: &LowCounter, max_steps: u32) -> Result<u32> {
         let start = Moment::now();
+        // `counter.steps` may be outdated, because rounds and earlier calls have raised the counter since.
         let Some(stat) = self.conn.exists(&counter.path).await? else { return Ok(0) };
         let needed = counter.next.saturating_sub(stat.next_sequence());
         let steps = needed.min(max_steps);
@@ -203,6 +204,7 @@ impl Copier<'_> {
     pub(crate) async fn raise_counters(&mut self, max_steps: u32) -> Result<()> {
         let raiser = self.raiser();
         for counter in self.counters.low.clone().into_values() {
+            // With 0 steps, `raise` only measures how far the counter is behind.
             let max_steps = if counter.steps <= max_steps { max_steps } else { 0 };
             match raiser.raise(&counter, max_steps).await {
                 Ok(0) => self.counters.forget(&[counter.path]),

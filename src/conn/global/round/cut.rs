@@ -83,6 +83,7 @@ impl<'a> Cutter<'a> {
         self.heartbeat_version = stat.version;
         let heartbeat = Beat { id: Some(id), zxid: stat.mzxid, time: stat.mtime, writes: 0 };
         let cut = match found {
+            // The inbox does not pass gaps to the tracker, whose cut may therefore lack changes.
             Ok(_) if self.inbox.has_gap() => None,
             Ok(found) => Some(self.split(found.nodes)?),
             Err(err) if err.kind() == ErrorKind::Contended => None,

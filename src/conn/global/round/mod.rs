@@ -57,6 +57,7 @@ impl<'a> Rounds<'a> {
     ) -> Self {
         let member = &copier.replica.identity.member;
         let cutter = Cutter::new(copier.options, primary, inbox, member, heartbeat);
+        // Changes from before this replicator have no events, so the first round must scan for them.
         inbox.note_gap();
         inbox.retry_skipped();
         Rounds { primary, inbox, cutter, copier }
@@ -106,6 +107,7 @@ impl<'a> Rounds<'a> {
         let Rounds { primary, inbox, cutter, copier } = self;
         let finished = copier.replica.applied.beat;
         let has_skipped = copier.has_skipped();
+        // Nothing is sent on this channel. Dropping the sender ends the wait for more work when `apply` ends.
         let (is_applying, has_ended) = oneshot::channel::<()>();
         let apply = async {
             let _is_applying = is_applying;
@@ -122,6 +124,7 @@ impl<'a> Rounds<'a> {
                 _ = has_ended => return Ok(None),
                 () = inbox.wait_for_work() => {}
             }
+            // A catch-up writes to the replica, so it cannot overlap with `apply`. `begin` runs it afterwards.
             if inbox.needs_catch_up(has_skipped) {
                 return Ok(None);
             }

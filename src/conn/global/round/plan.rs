@@ -47,6 +47,7 @@ impl Plan {
         let mut counters = BTreeMap::<ZkPath, LowCounter>::new();
         for (path, pair) in pairs {
             let parent = path.parent().filter(|_| path != top);
+            // A parent that is not in `counters` is absent, deleted or skipped, which covers its whole subtree.
             if parent.as_ref().is_some_and(|parent| !counters.contains_key(parent)) {
                 continue;
             }
@@ -64,11 +65,13 @@ impl Plan {
                 path.clone(),
                 LowCounter { path: path.clone(), next, steps: pair.counter_lag() },
             );
+            // An ephemeral node belongs to a client of the replica, so it is replaced instead of updated.
             match pair.target.as_ref().filter(|target| !target.stat.is_ephemeral()) {
                 Some(target) => plan.update(pair, source, target, rewrite_after),
                 None => {
                     plan.remove(pair.target.as_ref());
                     plan.create(source);
+                    // The create itself raises the parent's counter by one.
                     if let Some(parent) = parent.and_then(|parent| counters.get_mut(&parent)) {
                         parent.steps = parent.steps.saturating_sub(1);
                     }

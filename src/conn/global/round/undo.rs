@@ -89,6 +89,7 @@ impl Copier<'_> {
         if self.replica.applied.position.is_none() {
             return Ok(());
         }
+        // Records from before the last cut are outdated, and would keep their nodes from being saved again.
         self.clear_records().await?;
         for chunk in paths.chunks(CHUNK_SIZE) {
             if !self.try_save(chunk, pairs).await? {
@@ -126,6 +127,7 @@ impl Copier<'_> {
         let mut saved = BTreeMap::new();
         for (path, node) in old {
             let (kind, data, options) = match node {
+                // The record needs the node's ACL, which cannot be copied without its password hashes.
                 Ok(Some(node)) if hidden_acl(&node).is_some() => return Ok(false),
                 Ok(Some(Entry { data, stat, acl, .. })) if !stat.is_ephemeral() => {
                     (stat.next_sequence().to_string(), data, CreateOptions::default().with_acl(acl))
@@ -140,9 +142,11 @@ impl Copier<'_> {
             saved.insert(record.clone(), path);
             batches.push(create(record, data, options));
         }
+        // `load_records` must be able to list all records in one reply.
         if bytes > MAX_SAVED_BYTES || list_size > self.options.max_multi() {
             return Ok(false);
         }
+        // Each batch stores the integrity, so the records count from the first batch on.
         self.replica.applied.integrity = Integrity::Undoable { bytes };
         for batch in batches.0 {
             let records: Vec<_> = batch.ops.iter().map(|op| op.path().clone()).collect();
@@ -178,7 +182,9 @@ impl Copier<'_> {
         let records: Vec<_> =
             paths.iter().filter_map(|path| self.records.by_path.get(path).cloned()).collect();
         let restore = |path: &ZkPath, record: Entry| {
+            // The name `absent` is not a number, so it yields `None`: the node did not exist.
             let counter: u32 = record.path.name().split_once('.')?.0.parse().ok()?;
+            // Without children, `next_sequence` is half of `cversion`.
             let stat = Stat { cversion: counter.wrapping_mul(2).cast_signed(), ..Stat::default() };
             Some(Entry { path: path.clone(), stat, ..record })
         };
@@ -213,6 +219,7 @@ impl Copier<'_> {
         if matches!(self.replica.applied.integrity, Integrity::Undoable { .. }) {
             self.replica.applied.integrity = Integrity::AtCut;
         }
+        // The new integrity must be stored before the records are deleted, in case this call is interrupted.
         self.fence().await?;
         self.clear_records().await
     }
