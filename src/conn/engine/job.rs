@@ -67,6 +67,7 @@ impl<S: Default> Job<S> {
 impl<S> Job<S> {
     /// Sends the reply to the caller. Only the first reply counts.
     pub(crate) fn answer(&mut self, result: Result<Reply>) {
+        // This is needed even if the caller has had its answer: dropping the reply then deletes abandoned nodes.
         let result = unclaimed(result, &self.request, self.abandon.as_ref());
         if let Some(responder) = self.responder.take() {
             let result = if self.may_be_applied {

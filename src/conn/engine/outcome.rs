@@ -62,7 +62,9 @@ pub(crate) async fn resolve(
         LateCopy::Possible => version_guard(conn, request).await?,
     };
     Ok(match (resolve_so_far(conn, request, zxid_before).await?, guard) {
+        // A retry is safe, because only one of the two copies can use up the version.
         (WriteOutcome::NotApplied, VersionGuard::Open) => WriteOutcome::Absent,
+        // Nothing would keep both the late copy and a retry from being applied.
         (WriteOutcome::NotApplied | WriteOutcome::Absent, VersionGuard::None) => {
             WriteOutcome::Unknown(
                 "it shows no effect yet, but servers with local sessions can still apply it".into(),
@@ -82,6 +84,7 @@ enum VersionGuard {
     Passed,
 }
 
+/// Finds out whether an expected version in `request` allows at most one of its copies to be applied.
 async fn version_guard(conn: &dyn Conn, request: &Request) -> Result<VersionGuard> {
     let condition = match &request.op {
         Op::Set { version: Version::Exact(expected), .. } => Some((&request.path, *expected)),
@@ -197,6 +200,7 @@ impl Resolver<'_> {
     async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool> {
         let parent = parent_of(path);
         let stat = self.nodes.stat(&parent).await?;
+        // Once the sequence counter is exhausted, a new child no longer changes `pzxid`.
         Ok(stat.is_some_and(|stat| stat.pzxid <= self.zxid_before && stat.sequences_left() > 0))
     }
 
@@ -220,6 +224,7 @@ impl Resolver<'_> {
                 _ => OpOutcome::Unknown("there is no node now".into()),
             });
         };
+        // The node is older than the write, so the create cannot have succeeded.
         if stat.czxid <= self.zxid_before {
             return Ok(OpOutcome::NotApplied);
         }
@@ -243,6 +248,7 @@ impl Resolver<'_> {
             None if found == data && owner.is_some() => {
                 OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
             }
+            // Without an id or an owner, another client may have created the same node.
             None if found == data => {
                 OpOutcome::Unknown("there is a node with the same data".into())
             }
@@ -285,6 +291,7 @@ impl Resolver<'_> {
                         may_be_ours |= stat.czxid > self.zxid_before && stat.mzxid != stat.czxid;
                     }
                     None => {
+                        // An unreadable node may have the id in its data, unless it is older than the write.
                         let stat = self.nodes.stat(found).await?;
                         may_be_ours |= stat.is_some_and(|stat| stat.czxid > self.zxid_before);
                     }
@@ -307,6 +314,7 @@ impl Resolver<'_> {
         if stat.mzxid <= self.zxid_before {
             return Ok(OpOutcome::NotApplied);
         }
+        // A node that was created again has started at version 0, so its version proves nothing.
         let same_node = stat.czxid <= self.zxid_before;
         Ok(match version {
             Version::Exact(expected) if same_node && stat.version == expected => {
@@ -318,6 +326,7 @@ impl Resolver<'_> {
             {
                 OpOutcome::NotApplied
             }
+            // Equal data is no proof, because another client may have written the same.
             _ if found == data => {
                 OpOutcome::Unknown(format!("version {} has the same data", stat.version))
             }

@@ -231,6 +231,7 @@ impl OwnedNode {
         let Some(node) = self.0.take().filter(|node| node.stat.czxid > 0) else { return };
         let denied = Arc::new(Notify::new());
         let node = Owned { release_write: None, denied: denied.clone(), ..node };
+        // Dropping a `Deletion` moves it to the background.
         drop(Deletion(Some(Box::pin(async move {
             tokio::select! {
                 removed = node.delete(None) => removed,
@@ -338,6 +339,7 @@ impl Owned {
         }
     }
 
+    /// Retries until the node is gone or its session has ended. `pending_delete` is an attempt that is already queued.
     async fn delete(mut self, mut pending_delete: Option<Pending<()>>) -> Removed {
         let mut delays = DELETE_BACKOFF;
         let mut may_have_deleted = false;
@@ -346,6 +348,7 @@ impl Owned {
             let is_attempt = pending_delete.is_some();
             let result = match pending_delete.take() {
                 Some(pending_delete) => pending_delete.await,
+                // The name may belong to another client's node by now, so the node is identified before a delete.
                 None => match self.read().await {
                     Ok(Some(stat)) if self.is_same_node(&stat) => {
                         pending_delete = Some(self.send_delete());
@@ -377,6 +380,7 @@ impl Owned {
                             "an own node may not be deleted; it stays until its session ends");
                     }
                 }
+                // A delete that has failed in this way may have been applied, but a failed read has changed nothing.
                 _ => may_have_deleted |= is_attempt,
             }
             tokio::select! {

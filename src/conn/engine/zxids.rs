@@ -68,6 +68,7 @@ impl SeenZxids {
         if let Some(bound) = self.by_cell.get_mut(cell) {
             *bound = zxid.max(*bound);
         } else if self.by_cell.len() < MAX_CELLS {
+            // Further cells keep the bound 0, which is safe because it is too low.
             self.by_cell.insert(cell.into(), zxid);
         }
     }

@@ -49,6 +49,7 @@ impl Driver {
         self.dials.succeeded();
         let Dialled { transport, server, sent, is_shortened, keeper } = dialled;
         let client = &transport.client;
+        // This dial has stopped early, so that leases are shortened without delay. Its connection must not be used.
         if is_shortened {
             self.shorten_timeout(client.session_timeout(), sent);
             return self.dial();
@@ -62,6 +63,7 @@ impl Driver {
             None => self.open_session(client, &server.host, sent),
         }
         self.sessions.set_keeper(keeper);
+        // Merged reads would bypass the cache of a gateway.
         let has_cache = zkcells_wire::rules::is_gateway_session(client.session_id());
         self.reads.connected(self.sessions.has_multi_read() && !has_cache);
         self.dials.attached(client.resume_token(), server);
@@ -178,6 +180,7 @@ impl Driver {
         if self.link.transport().is_some() {
             self.link.mark_moving();
         } else if !self.link.is_idle() {
+            // The dial or the pause that is under way is for the old servers.
             self.dial();
         }
     }

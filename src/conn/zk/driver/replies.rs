@@ -85,6 +85,8 @@ impl Driver {
             Err(err) => {
                 if err.kind() == ErrorKind::ConnectionLoss {
                     self.link.mark_failing();
+                    // If the client is still connected, the server has sent this error, as a gateway does for a cell
+                    // that is down.
                     job.state.refusals += u32::from(self.link.client().is_some());
                 }
                 // The call may have failed only because a throttled call before it was not executed.
@@ -142,6 +144,7 @@ impl Driver {
     fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
         let request = &job.request;
         if err.kind() == ErrorKind::ConnectionLoss {
+            // A read is safe to repeat. A write may have been applied, so its outcome must be resolved first.
             return if request.op.is_write() {
                 self.keep_unresolved(seq, job)
             } else {

@@ -72,6 +72,7 @@ impl Driver {
                 () = &mut late, if !is_late => is_late = true,
                 Some(command) = commands.recv() => self.handle_command(command),
             }
+            // Callers of `close` wait only until the deadline, but the attempt to end the session goes on.
             if is_late {
                 self.finish_close();
             }
@@ -82,6 +83,7 @@ impl Driver {
             reports::flush().await;
         }
         self.finish_close();
+        // Commands that are already in the channel still get a reply, including further `close` calls.
         commands.close();
         while let Ok(command) = commands.try_recv() {
             self.handle_command(command);

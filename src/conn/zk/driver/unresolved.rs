@@ -68,6 +68,7 @@ impl Driver {
             return self.link.mark_unhealthy();
         }
         let Some(job) = self.calls.resolved(seq) else { return };
+        // `resolve` fails with `Timeout` at the deadline, which does not show that the server is responding.
         if !outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::Timeout) {
             self.silence.replied();
         }

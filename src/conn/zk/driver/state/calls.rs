@@ -72,6 +72,7 @@ impl Calls {
         if let Some(until) = self.throttle.paused_until(now) {
             return SendTurn::At(until);
         }
+        // The server could throttle a call in flight and still execute this write, which would break their order.
         let may_overtake = self.throttle.is_cautious(now)
             && first.request.op.is_write()
             && self.in_flight.values().any(|job| !job.request.is_reorderable);

@@ -96,6 +96,7 @@ impl Ephemerals {
     }
 
     pub(crate) fn disconnected(&mut self) {
+        // No call is in flight any more. A create whose reply was lost is counted if it turns out to be applied.
         self.reserved = 0;
         self.is_listing = false;
         self.listed_for = 0;

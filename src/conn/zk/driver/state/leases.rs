@@ -173,6 +173,7 @@ impl Leases {
                 break;
             }
             bytes += path.as_str().len();
+            // The first path is taken however long it is, or it would block the rotation.
             if paths.len() == MAX_CHECKS_PER_WRITE || bytes > MAX_CHECKED_BYTES && !paths.is_empty()
             {
                 break;
@@ -186,9 +187,11 @@ impl Leases {
     /// Extends all leases to `until`, because the check of `paths` that was sent at `sent` is committed.
     pub(crate) fn renewed(&mut self, paths: &[ZkPath], sent: Moment, until: Moment) {
         self.is_renewing = false;
+        // The commit proves the session, so it also extends the leases whose nodes were not checked this time.
         for entry in self.by_path.values().flatten() {
             entry.sender.renew(until);
         }
+        // The checked nodes move to the end of the rotation, so that the next renewal checks the others.
         for path in paths {
             for entry in self.by_path.get_mut(path).into_iter().flatten() {
                 if let Some(checked) = entry.checked

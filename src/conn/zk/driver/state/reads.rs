@@ -71,6 +71,7 @@ impl Reads {
 
     /// Learns the round-trip time from a `reply` to a read. `took` returns the time since that was sent.
     pub(crate) fn replied(&mut self, reply: &Reply, took: impl FnOnce() -> Duration) {
+        // The minimum can only fall, so a near server stays near, and its replies need no clock read.
         let is_known_near = self.round_trip != Duration::MAX && !self.limits.is_distant();
         if !is_known_near && size_of_reply(reply).is_some_and(|bytes| bytes <= MAX_SAMPLE_BYTES) {
             self.round_trip = self.round_trip.min(took());

@@ -110,6 +110,7 @@ impl<M: Copy> Silence<M> {
         period.checks += 1;
         period.next_check = Moment::after(CHECK_INTERVAL);
         let silent_for = CHECK_INTERVAL * period.checks;
+        // Step 2: another probe would show nothing new, so only the pending requests decide.
         if period.is_responsive {
             return at_risk
                 .needs_second_attempt(silent_for, session_timeout)
@@ -140,6 +141,7 @@ impl AtRisk {
     /// Whether a pending request has waited long enough, and no large call may still be on its way.
     fn needs_second_attempt(self, silent_for: Duration, session_timeout: Duration) -> bool {
         let is_lease_at_risk = self.has_renewal && silent_for >= session_timeout / RENEWAL_DIVISOR;
+        // A call with no more time left than the silence has lasted has used at least half of its time.
         let is_call_at_risk =
             silent_for >= MIN_PATIENCE && self.time_left.is_some_and(|left| left <= silent_for);
         (is_lease_at_risk || is_call_at_risk) && self.first_bytes <= MAX_SMALL_REQUESTS

@@ -42,6 +42,7 @@ impl Default for Throttle {
 impl Throttle {
     /// Records that the call `seq` must be sent again.
     pub(super) fn repeat(&mut self, seq: u64, now: Moment) {
+        // One overload can throttle many calls in flight, but must lengthen the pause only once.
         if self.repeated.is_empty() {
             self.resume_at = Some(now.plus(self.pauses.next_delay()));
             self.window = 1;
