@@ -130,6 +130,7 @@ pub(super) async fn compare(
     let mut earlier = Earlier::default();
     let is_unsent = !progress.has_sent();
     for (number, subtree) in plan.edits.created_subtrees().enumerate() {
+        // The page only creates nodes below a missing node, so it need not even be loaded.
         if is_unsent && subtree.is_some_and(|subtree| earlier.is_new(subtree)) {
             continue;
         }
@@ -139,6 +140,7 @@ pub(super) async fn compare(
     Ok(())
 }
 
+/// Like `compare`, for one page. An undo or a rollback skips the edits whose nodes have changed, instead of failing.
 async fn compare_page(
     conn: &dyn Conn,
     plan: &CellPlan,
@@ -169,6 +171,7 @@ async fn compare_page(
         let is_in_doubt = progress.state(index) == EditState::InDoubt;
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
         let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
+        // This create makes its node unreadable, so `NoAuth` is all the evidence that there can be.
         if is_in_doubt && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
             applied.push(index);
             receipts.push(Receipt::of_data(edit.path(), 0, 0));
@@ -180,6 +183,7 @@ async fn compare_page(
         }
         let node = node?;
         let node = node.as_ref();
+        // An ephemeral node that has expired counts as deleted, except in a transaction, which its delete would fail.
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
         if has_expired || (is_in_doubt && is_result_of(edit, node)) {
             applied.push(index);
@@ -195,6 +199,7 @@ async fn compare_page(
         } else if !progress.may_apply(edit, node) {
             conflicts.push((index, edit, changed_since_plan(edit, node)));
         } else if let Edit::Delete(_) | Edit::Blind(MultiOp::Delete { .. }) = edit {
+            // The plan deletes children before their parent, so any further child belongs to another client.
             let deleted = earlier.deleted_children.remove(edit.path()).unwrap_or(0);
             if node.is_some_and(|node| node.stat.num_children > deleted) {
                 let err = Error::new(OPERATION, edit.path(), ErrorKind::NotEmpty);
@@ -208,6 +213,8 @@ async fn compare_page(
             }
         }
     }
+    // A transaction is applied as a whole. If all its conditional edits show, the others were applied, too. If only
+    // some do, another client has written these nodes.
     if plan.is_atomic && !applied.is_empty() {
         let conditional: Vec<_> = edits.iter().filter(|edit| edit.is_conditional()).collect();
         if let Some(edit) = conditional.first().filter(|_| applied.len() < conditional.len()) {
@@ -356,6 +363,7 @@ struct CellWriter<'a> {
 }
 
 impl CellWriter<'_> {
+    /// Writes the open edits of `page`, run by run. After a failure that may settle, compares the nodes and goes on.
     async fn write_page(&mut self, page: &Page, part: Part) -> Result<()> {
         let CellWriter { conn, plan, supervisor, .. } = *self;
         let open = open_edits(page, self.progress);
@@ -364,6 +372,7 @@ impl CellWriter<'_> {
             && !plan.edits.is_paged()
             && !self.progress.is_move
             && self.next_run(&open, 1) == [open.len()];
+        // A paged plan is compared here only for edits in doubt. `skip_changed` reads the nodes that each run replaces.
         let mut needs_comparison = in_doubt(page, self.progress).next().is_some()
             || !(is_just_read || plan.edits.is_paged());
         let mut fruitless_rounds = 0;
@@ -395,6 +404,7 @@ impl CellWriter<'_> {
             let lost: Vec<_> = in_doubt(page, self.progress).collect();
             // A refused edit that is in doubt may have been applied by its first copy.
             let may_be_applied = lost.iter().any(|edit| edit.is_conditional());
+            // An undo or a rollback goes on without a refused edit. Halving the run finds out which edit that is.
             if self.progress.left.is_some() && is_refused && !may_be_applied {
                 if run.len() == 1 {
                     self.progress.skip(first_index, first, err)?;
@@ -502,6 +512,7 @@ impl CellWriter<'_> {
         let progress = &mut *self.progress;
         let is_new = |index: &usize| progress.state(*index) == EditState::Pending;
         let new: Vec<usize> = indices.iter().copied().filter(is_new).collect();
+        // The journal must have the edits before they are sent, or a crash could leave writes that no undo finds.
         if let Err(err) = progress.advance(indices.clone(), EditState::InDoubt, supervisor) {
             progress.set_states(&new, EditState::Pending);
             return Err(err);
@@ -525,6 +536,7 @@ impl CellWriter<'_> {
                     receipts.extend(receipt);
                 }
                 Err(err) => {
+                    // An edit that was already in doubt stays so, because its first copy may have been applied.
                     if new.binary_search(&index).is_ok() && !err.may_have_applied() {
                         refused.push(index);
                     }

@@ -75,6 +75,8 @@ pub(super) async fn plan(
     copies: Copies,
 ) -> Result<CellReversal> {
     let mut reversal = CellReversal { left: Left::new(copies), ..CellReversal::default() };
+    // The originals of a move must be checked even if nothing was sent here, because their copies may be deleted only
+    // if they still exist.
     if !progress.has_sent() && copies != Copies::Redundant {
         return Ok(reversal);
     }
@@ -173,6 +175,7 @@ fn temporary_acl(node: &Entry) -> Option<Vec<Acl>> {
     for entry in acl.iter_mut().filter(|entry| entry.perms.has(Perms::ADMIN)) {
         entry.perms = entry.perms | Perms::CREATE | Perms::DELETE;
     }
+    // A node that has never had a child needs neither children nor a counter restored.
     (forbids_children && node.stat.next_sequence() > 0 && acl != node.acl).then_some(acl)
 }
 
@@ -187,6 +190,7 @@ fn temporary_acl_of(edit: &Edit) -> Option<Vec<Acl>> {
 }
 
 impl CellReversal {
+    /// Reads the nodes of `page`, and adds the inverses of its edits, the last edit first.
     async fn add_page(
         &mut self,
         conn: &dyn Conn,
@@ -265,6 +269,7 @@ impl CellReversal {
         let is_applied_acl = edit.is_later_acl() && state == EditState::Applied;
         let node = match node {
             Ok(Some(node)) if is_applied_acl => Some(node),
+            // The node shows no effect of the edit, so there is nothing to roll back.
             Ok(node) if is_as_planned(edit, node.as_ref()) => {
                 self.resume_temporary_acl(edit, node);
                 // In another tree, the `Stat` may match by chance, so the ACL has yet to be compared.
@@ -285,6 +290,7 @@ impl CellReversal {
             };
         };
         let by_content = progress.evidence == Evidence::Content;
+        // The steps that raise a version have no receipts of their own, so any version up to the target counts.
         let raised = self.raised_versions.get(&key_of(path));
         let has_own_version = progress.has_written_data(&node)
             || raised.is_some_and(|highest| node.stat.version.cast_unsigned() <= *highest);
@@ -306,6 +312,7 @@ impl CellReversal {
             }
             Edit::Set { before, data } => {
                 let is_own = is_unconfirmed_result || (has_own_version && node.data == *data);
+                // An earlier attempt or another client has already restored the old data.
                 if !is_own && node.data == before.data {
                     return;
                 }
@@ -316,8 +323,11 @@ impl CellReversal {
                 let has_old_acl = self.has_old_acl(before, &node, progress);
                 // A client that has written the same data again wants it to stay.
                 let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
+                // If another client has written the node since, only the fields that this edit has changed are
+                // reverted.
                 let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
                 match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
+                    // Nothing of this edit is left in the node.
                     Some(data) if data == node.data && !is_own => {}
                     Some(_) if !has_old_acl => self.leave(edit, state, CHANGED_ACL),
                     Some(data) => {
@@ -350,6 +360,7 @@ impl CellReversal {
             Edit::Delete(before) if node.stat.czxid == before.stat.czxid => {}
             Edit::Delete(before) if before.stat.is_ephemeral() => {}
             Edit::Delete(before) => {
+                // The node was created again. If an earlier attempt did that, its remaining writes are added here.
                 let has_temporary_acl =
                     node.stat.aversion == 0 && temporary_acl(before).as_ref() == Some(&node.acl);
                 let has_old_acl = has_temporary_acl
@@ -446,6 +457,7 @@ impl CellReversal {
             let why = "it has children that other clients have written";
             return self.leave(create, EditState::Applied, why);
         }
+        // The node will have its temporary ACL when the delete is sent, so the delete must expect that ACL.
         if let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(&path) {
             node.stat.aversion = temporary.stat.aversion;
             node.acl.clone_from(&temporary.acl);

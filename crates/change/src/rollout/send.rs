@@ -55,6 +55,7 @@ fn group_length(edits: &[&Edit]) -> usize {
     let acls = edits.iter().take(MAX_CONCURRENT_ACLS).take_while(is_other_acl).count();
     let trees = count(MAX_CONCURRENT_TREES, |edit| matches!(edit, Edit::DeleteAll { .. }));
     let counters = count(MAX_RAISED_NODES, Edit::is_raise);
+    // Each count starts at the first edit, so at most one of the four is not 0.
     batch.ops.len().max(acls).max(trees).max(counters).max(edits.len().min(1))
 }
 
@@ -156,6 +157,8 @@ async fn send_group(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Vec<Sent
     } else if matches!(group, [Edit::SetAcl { .. } | Edit::DeleteAll { .. }, ..])
         || matches!(group, [only] if only.name() != "check")
     {
+        // ACLs and subtrees cannot be part of a `multi`, and a single write may be too large for one. A check exists
+        // only inside a `multi`, so it never comes here.
         let writes: Vec<_> = group.iter().map(|edit| send_alone(conn, pin, edit)).collect();
         return join_all(writes).await;
     } else {
@@ -236,6 +239,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node:
         is_half_created(node, &existing)
             && (node.acl.is_empty() || is_stored_acl(&node.acl, &existing.acl))
     };
+    // An earlier attempt may have stopped after the first of the two writes.
     if !if_exists(read_with_acl(conn, &path).await)?.is_some_and(is_own) {
         let options = create_options(node);
         let create = MultiOp::Create { path: path.clone(), data: Bytes::new(), options };
@@ -245,6 +249,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node:
         Ok(Reply::Stat(stat)) => Ok(Receipt::of_result(edit, &stat)),
         Ok(_) => Err(Error::unexpected_reply(OPERATION, path).after_write()),
         Err(err) if err.kind() == ErrorKind::TooLarge => {
+            // The data does not fit into a `set` either, so the empty node must not stay.
             let delete = MultiOp::Delete { path, version: Version::Exact(0) };
             send_one(conn, pin, delete).await.map_err(Error::after_write).and(Err(err))
         }
@@ -273,9 +278,10 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Op
                 }
                 version
             }
-            // Another client has written it.
+            // Another client has written it. Starting at the maximum yields no steps, so its data stays.
             (Edit::RaiseVersion(_), Ok(_)) => u32::MAX,
             (_, Ok(node)) => node.stat.next_sequence(),
+            // A node may accept writes although it cannot be read, so the value in the plan is used.
             (_, Err(err)) if err.kind() == ErrorKind::NoAuth => planned_start(edit),
             (_, Err(err)) => return Err(err),
         };
@@ -314,6 +320,7 @@ fn steps(edit: &Edit, start: u32) -> Box<dyn Iterator<Item = Vec<MultiOp>> + Sen
             let end = stat.version.cast_unsigned();
             let size = |data| set(path, data, 0).wire_size() + MOUNT_MARGIN;
             let room = MAX_REQUEST.saturating_sub(size(data.clone())).min(MAX_VERSION_STEP_BYTES);
+            // A list has one write with the real data, and as many empty writes as fit beside it.
             let length = 1 + room / size(Bytes::new());
             // Other clients never see the empty data, because each list ends with the real data.
             Box::new((start..end).step_by(length).map(move |first| {
