@@ -1,4 +1,4 @@
-# Runs tests/run and the lints for each change, and a short test on macOS and Windows.
+# Runs .ci/run and the slow lints for each change, and a short test on macOS and Windows.
 # This workflow has not run on GitHub yet. Only actionlint has checked it.
 name: Tests
 
@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [tests/run, tests/long lints]
+        command: [.ci/run, tests/long lints]
     runs-on: ubuntu-24.04
     # The scripts install Debian's packages. --init reaps the servers that they detach.
     container:
