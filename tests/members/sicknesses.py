@@ -280,7 +280,11 @@ def local_sessions_are_not_taken_for_another_ensemble():
 @test
 def the_admin_server_replaces_four_letter_words():
     ensemble = Ensemble(settings={**RECONFIG, "admin.enableServer": "true", "skipACL": "yes", "forceSync": "no"}).start()
-    client(ensemble.address).create("/alive", ephemeral=True)
+    kazoo = client(ensemble.address)
+    kazoo.create("/alive", ephemeral=True)
+    # Servers list a digest after every 128th transaction.
+    for _ in range(128):
+        kazoo.set("/alive", b"")
     ports = ",".join(str(server.admin_port) for server in ensemble.servers)
     # The first request loads many classes.
     doctor(ensemble.address, "--admin-port", ports, "--probe-timeout", "20s")

@@ -93,10 +93,11 @@ pub async fn check_files(
 
 /// Whether `files` are a data directory with `myid`, on which no server has run.
 fn is_new_server(files: SavedFiles<'_>) -> bool {
+    let log_dir = files.log_dir.unwrap_or(files.name);
     files.name.join("myid").is_file()
         && !files.name.join("version-2/currentEpoch").exists()
         && startup::lacks(files.name, "snapshot")
-        && startup::lacks(files.log_dir.unwrap_or(files.name), "log")
+        && (!log_dir.exists() || startup::lacks(log_dir, "log"))
 }
 
 fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOptions) {

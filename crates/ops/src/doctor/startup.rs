@@ -130,7 +130,7 @@ pub(super) fn check(
     let mut obstacles = Obstacles { findings: Vec::new(), gap };
     obstacles.check_places(directory, without_version(log_dir));
     if lacks(directory, "snapshot")
-        && !lacks(log_dir, "log")
+        && NumberedFile::list(log_dir, "log").is_ok_and(|logs| !logs.is_empty())
         && !config.is_some_and(|it| it.trusts_logs_alone)
     {
         obstacles.add(

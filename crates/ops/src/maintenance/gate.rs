@@ -335,10 +335,14 @@ async fn try_to_readmit(
         surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
     seen.refusing.extend(refusing.filter_map(|it| it.address));
     let report = surveyed.survey.judge(&options.checks);
-    // One address may be the stopped member's own.
-    if report.result(Check::NoQuorum) == Some(CheckResult::Failed) && report.members.len() > 1 {
+    if report.result(Check::NoQuorum) == Some(CheckResult::Failed) {
+        // One address may be the stopped member's own.
+        let problem = match report.members.len() {
+            1 => "no server at this address commits, so the ensemble may have no quorum",
+            _ => "the ensemble has no quorum",
+        };
         let remedy = format!(
-            "the ensemble has no quorum; if member {name} is stopped, start it again now, with its data and its old \
+            "{problem}; if member {name} is stopped, start it again now, with its data and its old \
              settings, because the others may be unable to elect a leader without it"
         );
         if !std::mem::replace(&mut seen.has_lacked_quorum, true) {

@@ -129,6 +129,8 @@ pub(super) struct Proof {
     indexes: BTreeMap<u64, usize>,
     /// Whether the leader counts all voters as its followers.
     has_all_followers: bool,
+    /// Whether the leader says that some voters do not follow it.
+    has_lost_followers: bool,
     /// Why a server is not healthy, although its state does not show that.
     problems: BTreeMap<u64, String>,
     /// The checks on which the gate has relied so far.
@@ -218,6 +220,7 @@ impl Proof {
         let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
         Ok(Proof {
             has_all_followers: leader.is_some() && roster.lost_followers() == Some(0),
+            has_lost_followers: roster.lost_followers() > Some(0),
             report,
             membership,
             leader,
@@ -278,7 +281,7 @@ impl Proof {
         let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
         match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
             Some(it) => Err(self.uncompared(&format!(
-                "member {} is unreachable; list its address, or allow mntr if it is off",
+                "member {} is unreachable; list its address; if its machine is off, allow mntr so that the leader can confirm that",
                 it.id
             ))),
             None => Ok(()),
@@ -367,8 +370,13 @@ impl Proof {
 
     /// Whether `id` is a voter that may be healthy or down, because this machine could not ask it.
     pub(super) fn is_unchecked_voter(&self, id: u64) -> bool {
-        let status = self.report.member(id);
-        status.is_some_and(|it| it.state == MemberState::Unchecked && it.role == Some(Role::Voter))
+        let voter = self.report.member(id).filter(|it| it.role == Some(Role::Voter));
+        voter.is_some_and(|it| match it.state {
+            MemberState::Unchecked => true,
+            // A forwarded port can refuse connections while its member runs.
+            MemberState::Down => it.real_host.is_some() && !self.has_lost_followers,
+            _ => false,
+        })
     }
 
     /// Whether the member `id` refuses connections at its own address. A forwarded port may do that by itself.

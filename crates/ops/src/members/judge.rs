@@ -56,7 +56,7 @@ pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect
     which may be a server that has lost its data; find out which servers have the data, and leave only those in the connect string";
 
 pub(crate) const NO_MEMBERSHIP: &str = "no server lists the members; allow conf in 4lw.commands.whitelist, or give --auth \
-    that may read /zookeeper/config";
+    that may read /zookeeper/config, which needs ZooKeeper 3.5 or later";
 
 /// The advice that destroys a tree. It needs a majority of the voters with another one.
 const REPLACE_TREE: &str = "a majority has the other tree; back up this member's, stop it, move version-2 out of \
@@ -382,9 +382,9 @@ impl Judge<'_> {
                 Some((_, Some(PortState::Silent | PortState::Unreachable(_)))) => {
                     Some("its quorum port is filtered, unlike its election port")
                 }
-                Some((_, Some(PortState::Open))) if self.survey.has_refusing_quorum_port() => {
-                    Some("another process listens on its quorum port, so it cannot lead")
-                }
+                Some((_, Some(PortState::Open))) if self.survey.has_refusing_quorum_port() => Some(
+                    "a proxy or another process listens on its quorum port; unless it is a proxy, the member cannot lead",
+                ),
                 _ => None,
             };
             findings.extend(

@@ -67,7 +67,9 @@ pub async fn check_readiness(
                 listed(members)
             ))
         }
-        (_, None) => Err(format!("{status} cannot be identified: {NO_MEMBERSHIP}")),
+        (role, None) if role != Some(Role::Gateway) => {
+            Err(format!("{status} cannot be identified: {NO_MEMBERSHIP}"))
+        }
         _ => Err(format!("{status} serves clients, but is not a member of an ensemble")),
     }
 }

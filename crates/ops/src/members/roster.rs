@@ -279,7 +279,11 @@ impl<'a> Roster<'a> {
 
     /// Marks the only voter that can be the leader, if it serves no clients although its followers commit.
     fn find_silent_leader(&mut self) {
-        if self.leader().is_some() || self.committing().next().is_none() {
+        let says_it_leads = |row: &Row<'_>| row.status.role == Some(Role::Leader);
+        if self.leader().is_some()
+            || self.rows.iter().any(says_it_leads)
+            || self.committing().next().is_none()
+        {
             return;
         }
         // `Role::Voter` is a voter that has reported neither leading nor following.
@@ -451,7 +455,8 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             // A leader that has started from the data of a standalone server lists none either.
             let members = survey.membership().unwrap_or_default().members;
             let has_id = |session| members.iter().any(|it| has_opened(it.id, session));
-            let may_be_member = server.session().is_some_and(has_id);
+            // The sessions of every standalone server look like those of member 1.
+            let may_be_member = server.session().is_some_and(|it| has_id(it) && opener_of(it) != 1);
             let state = if may_be_member { MemberState::Unchecked } else { MemberState::Foreign };
             (state, "it is behind the load balancer, but lists no members".into())
         }

@@ -6,7 +6,8 @@
 //! 3. The leader says its zxid, and each other server must reach it.
 //! 4. The leader resumes the session of each other server. A leader of another ensemble does not know it.
 //!
-//! The addresses are tried concurrently, so any number of frozen servers costs one timeout.
+//! The addresses are tried concurrently, so any number of frozen servers costs one timeout. A single address
+//! that times out costs two, because it may be a load balancer.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -106,7 +107,12 @@ pub(crate) async fn survey(
         }
         all = surveyor.try_all(newcomer.clone()).await;
     }
-    if matches!(&all[..], [only] if has_timed_out(&only.observed)) {
+    if target.hosts().is_some_and(|it| it.hosts().len() == 1)
+        && all.iter().all(|it| it.session.is_none())
+        && all
+            .iter()
+            .any(|it| it.observed.source == Source::ConnectString && has_timed_out(&it.observed))
+    {
         all = surveyor.try_again_at_once(all, newcomer).await;
     }
     let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
