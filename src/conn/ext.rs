@@ -208,7 +208,8 @@ pub trait ConnExt: Conn {
 
     /// Replaces the data of a node by the result of `compute`, and starts again after a conflict.
     ///
-    /// [`change::retry_change`](crate::change::retry_change) is the same as a function, and describes the errors.
+    /// See [`change::retry_change`](crate::change::retry_change) for the errors. That function also accepts a closure
+    /// that is not `Send`.
     fn retry_change<D: Into<Bytes> + Send>(
         &self,
         path: impl IntoPath,

@@ -157,7 +157,7 @@ pub enum ErrorKind {
     Unexpected,
 }
 
-/// Any error of the caller's own function, such as that of [`retry_change`](crate::change::retry_change).
+/// Any error returned by a caller's closure, for example in [`retry_change`](crate::change::retry_change).
 pub type BoxError = Box<dyn StdError + Send + Sync>;
 
 /// The error type of this crate.

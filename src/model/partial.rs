@@ -22,7 +22,8 @@ pub struct Partial<T> {
     pub found: Vec<T>,
     /// The parts that could not be read. If this is empty, `found` is complete.
     pub failed: Vec<Failed>,
-    /// How many cells a pattern has searched without an error, even if they had no match.
+    /// How many cells a pattern has searched without an error, even if they had no match. A cell counts once for
+    /// each pattern.
     ///
     /// Only [`resolve`](crate::wildcard::resolve) and [`resolve_all`](crate::wildcard::resolve_all) count them.
     pub searched: usize,

@@ -614,7 +614,7 @@ async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option
             (Ok(Some(entry)), Some(Ok((acl, stat)))) => {
                 is_same_acl_version(&stat, &entry.stat).then(|| Ok(Some(Entry { acl, ..entry })))
             }
-            // No ACL was requested, or the node was missing or unreadable at the time of that request.
+            // The node was missing or unreadable when its ACL was requested.
             (Ok(Some(_)), Some(Err(_))) => None,
             (value, _) => Some(value),
         });

@@ -56,7 +56,7 @@ pub fn remove_all(
     remove_all_if(conn, path, Version::Any)
 }
 
-/// Like [`remove_all`], if the data of `path` has this `version`. The versions of its descendants do not matter.
+/// Like [`remove_all`], but only if `path` has this data `version`. The versions of its descendants do not matter.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -86,9 +86,9 @@ impl CellViews {
 }
 
 impl WildcardView {
-    /// Waits until each cell has been read, or has turned out to be unusable. Returns the latter.
+    /// Waits until each cell has been read, or has failed, and returns the failed cells.
     ///
-    /// So a cell that is down delays this call by the deadline of one request, and does not fail it.
+    /// A cell that is down delays this call by the deadline of one request, but does not fail it.
     ///
     /// # Errors
     ///
@@ -102,7 +102,7 @@ impl WildcardView {
             |why| Error::new("watch", self.pattern.as_str(), ErrorKind::Closed).with_detail(why);
         check_not_forked().map_err(error)?;
         let mut cells = self.cells.clone();
-        // The task stores one of the two before it drops its sender.
+        // The task sets `views` or `error` before it drops its sender.
         drop(cells.wait_for(|it| it.views.is_some() || it.error.is_some()).await);
         let cells = cells.borrow().clone();
         let states = join_all(cells.iter().map(|(_, view)| view.settled())).await;

@@ -462,8 +462,8 @@ impl ReplicatedCell {
         let route = primary.and_then(|primary| self.route_to(primary, &mut gate.last));
         if !route.as_ref().is_ok_and(|route| self.is_current(route)) {
             gate.trust = Trust::Waiting;
-            // No route is current during the reset. So the observers of the old route can store no position after it,
-            // and it erases none of the new route.
+            // No route is current during the reset, so observers of the old route cannot store a position afterwards,
+            // and the reset cannot erase a position of the new route.
             self.route.send_replace(None);
             self.confirmations.reset();
             self.route.send_replace(route.clone().ok());

@@ -270,11 +270,14 @@ impl Election {
         if self.has_leader_node()
             && let Ok(mut observer) = self.observer()
         {
-            loop {
+            while guard.is_valid() {
                 let is_own = |leader: Leader| leader.token == *guard.token();
                 if observer.next().await.is_ok_and(|leader| !leader.is_some_and(is_own)) {
-                    // If this fails, the leadership is lost, or the ACL of `leader` no longer allows a repair.
-                    let _ = self.announce(guard).await;
+                    // Other errors pass, or end the leadership.
+                    if self.announce(guard).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth)
+                    {
+                        break;
+                    }
                     observer.forget();
                     // A client that keeps overwriting the node must not cause a flood of writes.
                     sleep(LONG_PAUSE).await;
@@ -302,7 +305,7 @@ impl Election {
         let mut missing = false;
         loop {
             let ops = if missing { create() } else { set() };
-            let err = match guard.held().multi_on_primary(ops).await {
+            let err = match guard.multi_on_primary(ops).await {
                 Ok(_) => return Ok(()),
                 Err(err) => err.with_op(OP),
             };

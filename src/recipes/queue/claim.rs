@@ -76,7 +76,7 @@ pub(super) struct Site {
 pub(super) struct ClaimGuard {
     /// `None` once the item is removed.
     pub(super) guard: Option<Guard>,
-    /// The grant of `guard`, which `Claim::grant` still needs after the item is removed.
+    /// The grant of `guard`, to which `Claim` still dereferences after the item is removed.
     pub(super) grant: Arc<Grant>,
     pub(super) removal: Removal,
 }

@@ -183,7 +183,7 @@ async fn compare_page(
         }
         let node = node?;
         let node = node.as_ref();
-        // An ephemeral node that has expired counts as deleted, except in a transaction, which its delete would fail.
+        // An ephemeral node that has expired counts as deleted, except in a transaction, which would fail as a whole.
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
         if has_expired || (is_in_doubt && is_result_of(edit, node)) {
             applied.push(index);
