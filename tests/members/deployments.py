@@ -125,7 +125,11 @@ DEPLOYMENTS = [
 def check(set_up, settings, verdict, gaps):
     ensemble = Ensemble(settings=settings)
     address, *options = set_up(ensemble)
-    report = doctor(address, *options)
+    # Servers list a digest after every 128th transaction, and each check commits a few.
+    for _ in range(50):
+        report = doctor(address, *options)
+        if "no digest yet" not in str(report["unchecked"]):
+            break
     assert (report["verdict"], found(report), unchecked(report) & WATCHED) == (verdict, [], gaps), report
     restart, restarted = restarter(ensemble)
     output = zk(address, "--timeout", "90s", "member", "restart", "--yes", SYNC_LIMIT, *options, "--", *restart, "{host}")
