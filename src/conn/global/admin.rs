@@ -1,5 +1,6 @@
 //! `GlobalConn::init`: sets up a replicated cell, and applies changes of its configuration.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +34,10 @@ pub enum Existing {
 pub struct Setup {
     /// What happens to an ensemble that already has nodes.
     pub existing: Existing,
-    /// Confirms that the replicas that the configuration no longer lists were not promoted, and will not be.
+    /// Confirms that the replicas that were removed or replaced were not promoted, and will not be.
     ///
-    /// Without it, `init` removes only a former primary. A removed replica could otherwise be a second primary.
+    /// Without it, `init` removes only a former primary, because a removed replica could be a second primary. A
+    /// replica that has lost its data counts as replaced: it looks the same as a new ensemble at the old address.
     pub removed_are_off: bool,
     /// Allows changing the cell's `top` and `excluded`. From then on, clients with the old values are refused.
     pub redefine: bool,
@@ -63,7 +65,8 @@ impl GlobalConn {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, another call finishes the setup.
+    /// If the future is dropped, another call finishes the setup. If a replica was being overwritten, that call may
+    /// need [`Setup::removed_are_off`].
     pub async fn init(&self) -> Result<()> {
         self.init_with(Existing::Refuse).await
     }
@@ -187,8 +190,9 @@ impl ReplicatedCell {
     /// Gives all ensembles identities with the same members. Returns whether anything has changed.
     pub(super) async fn enroll(&self, setup: Setup) -> Result<bool> {
         use ErrorKind::{BadVersion, NodeExists, SessionExpired};
+        let mut heard = BTreeSet::new();
         for step in 0..20 {
-            match self.enroll_step(setup).await {
+            match self.enroll_step(setup, &mut heard).await {
                 Ok(false) => return Ok(step > 0),
                 // These three errors only mean that the survey is outdated, and the next step takes a new one.
                 Err(err) if !matches!(err.kind(), NodeExists | BadVersion | SessionExpired) => {
@@ -201,7 +205,9 @@ impl ReplicatedCell {
     }
 
     /// Surveys the ensembles and makes the next change that `enroll` needs. Returns `false` if none is left.
-    async fn enroll_step(&self, setup: Setup) -> Result<bool> {
+    ///
+    /// `heard` has the member ids of all steps so far, because a step that overwrites a member gives it a new id.
+    async fn enroll_step(&self, setup: Setup, heard: &mut BTreeSet<String>) -> Result<bool> {
         let existing = setup.existing;
         let survey = MemberSurvey::take(self, |_| false).await;
         let count = self.ensembles.len();
@@ -212,9 +218,6 @@ impl ReplicatedCell {
         }
         if let Some(primary) = primary.filter(|_| !setup.redefine) {
             self.check_definition(primary)?;
-        }
-        if let Some(primary) = primary.filter(|_| !setup.removed_are_off) {
-            self.check_removed(&survey, primary).await?;
         }
         let mut joining = Vec::new();
         for index in (0..count).filter(|index| *index != primary.map_or(0, |it| it.index)) {
@@ -230,6 +233,10 @@ impl ReplicatedCell {
                 Err(_) => self.check_empty(index, None).await?,
             }
             joining.push(index);
+        }
+        heard.extend(survey.members().iter().map(|it| it.identity.member.clone()));
+        if let Some(primary) = primary.filter(|_| !setup.removed_are_off) {
+            self.check_removed(primary, heard).await?;
         }
         let id = || format!("{:08x}{:08x}", random(), random());
         let require = self.options.required(count);
@@ -277,32 +284,20 @@ impl ReplicatedCell {
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
 
-    /// Fails if the configuration is shorter than the list of members, and lacks a replica of `primary`.
-    async fn check_removed(&self, survey: &MemberSurvey<'_>, primary: &MemberState) -> Result<()> {
+    /// Fails if a replica of `primary` is not among the members that were `heard`, so that it may have been promoted.
+    async fn check_removed(&self, primary: &MemberState, heard: &BTreeSet<String>) -> Result<()> {
         let members = &primary.identity.members;
-        if members.len() <= self.ensembles.len() {
-            return Ok(());
-        }
-        let listed = survey.members();
-        let mut replicas = 0;
-        for member in members.iter().filter(|id| listed.iter().all(|it| it.identity.member != **id))
-        {
+        for member in members.iter().filter(|id| !heard.contains(*id)) {
             // A former primary has had no heartbeat since the promotion, and cannot promote itself.
             let heartbeat = self.heartbeat(primary, member).await?;
-            let has_followed =
-                heartbeat.is_some_and(|(_, stat)| stat.mzxid > primary.applied_stat.mzxid);
-            replicas += usize::from(has_followed);
+            if heartbeat.is_some_and(|(_, stat)| stat.mzxid > primary.applied_stat.mzxid) {
+                let why = "a replica was removed or replaced, or has lost its data; if it still exists elsewhere, \
+                    it could be a second primary, so make sure that it was not promoted and stays off, \
+                    and add --removed-are-off";
+                return Err(self.error(ErrorKind::WrongEnsemble, why));
+            }
         }
-        if replicas == 0 {
-            return Ok(());
-        }
-        let why = format!(
-            "the cell has {} ensembles, but this configuration lists {}; to remove the others, \
-             make sure that they were not promoted and stay off, and add --removed-are-off",
-            members.len(),
-            self.ensembles.len()
-        );
-        Err(self.error(ErrorKind::WrongEnsemble, why))
+        Ok(())
     }
 
     /// Gives the members the definition of this connection, the primary last. Returns whether any has changed.

@@ -1,6 +1,7 @@
 //! An old primary that returns grants nothing and serves no new session, however slow the other ensembles are.
 
 use tokio::time::sleep;
+use zkcells::MemoryEnsemble;
 use zkcells::recipes::{Guard, Lock};
 
 use super::*;
@@ -129,6 +130,20 @@ async fn an_old_primary_does_not_shed_its_replicas_unasked() {
     let mut setup = Setup::default();
     setup.removed_are_off = true;
     alone.init_with(setup).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_primary_does_not_swap_its_replicas_unasked() {
+    let old = cut_off(Client::new(requiring(1)).await);
+    let _new = replace_primary(&old).await;
+    let fresh = MemoryEnsemble::new();
+    let swapped =
+        GlobalConn::new([old.direct(0), fresh.connect(), MemoryConn::new()], requiring(1));
+    for existing in [Existing::Refuse, Existing::Overwrite] {
+        let refused = swapped.init_with(existing).await;
+        assert_fails(refused, ErrorKind::WrongEnsemble, "--removed-are-off");
+    }
+    assert_eq!(fresh.connect().exists("/zkcells").await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]

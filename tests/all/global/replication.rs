@@ -177,8 +177,11 @@ async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
             advice,
         );
         assert_eq!(client.direct(1).exists("/a").await.unwrap(), before);
-        assert_eq!(client.conn.init().await.is_ok(), before.is_none());
-        client.conn.init_with(Existing::Overwrite).await.unwrap();
+        let mut setup = Setup::default();
+        setup.removed_are_off = true;
+        assert_eq!(client.conn.init_with(setup).await.is_ok(), before.is_none());
+        setup.existing = Existing::Overwrite;
+        client.conn.init_with(setup).await.unwrap();
         client.set("2").await.unwrap();
         client.assert_equal(0).await;
     }

@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 use self::history::{Granted, History, Holder, Violation};
 use self::network::{Line, Tamper};
 use crate::cells::Require;
-use crate::conn::global::{Existing, GlobalConn, GlobalOptions, Promotion, Replicate, RiskKind};
+use crate::conn::global::{
+    Existing, GlobalConn, GlobalOptions, Promotion, Replicate, RiskKind, Setup,
+};
 use crate::conn::{ConnExt as _, MemoryEnsemble, Pending};
 use crate::model::{
     Acl, ErrorKind, Mode, Multi, MultiOp, MultiReply, Op, Perms, Reply, Result, Version, ZkPath,
@@ -39,6 +41,9 @@ const NUMBERS: &str = "/app/numbers";
 /// A barrier that stays closed.
 const BARRIER: &str = "/app/barrier";
 const MAX_REQUEST: usize = 128_000;
+/// No ensemble is ever removed here, but an interrupted repair leaves one with a new id, which looks the same.
+const REPAIR: Setup =
+    Setup { existing: Existing::Overwrite, removed_are_off: true, redefine: false };
 
 /// A rule of the protocol that the lines of clients break in a control.
 #[derive(Clone, Copy, Debug)]
@@ -330,7 +335,7 @@ impl World {
     /// Brings old primaries back as replicas, if all ensembles are reachable.
     async fn repairer(self: Arc<Self>, mut random: Rng) {
         let conn = GlobalConn::new(self.open_lines(&mut random, 0.0), self.options.clone());
-        let _ = timeout(Duration::from_secs(15), conn.init_with(Existing::Overwrite)).await;
+        let _ = timeout(Duration::from_secs(15), conn.init_with(REPAIR)).await;
     }
 
     async fn lose_ensemble(self: Arc<Self>, index: usize, time: Duration) {
@@ -420,14 +425,14 @@ impl World {
         sleep(Duration::from_secs(10)).await;
         let conns = self.ensembles.iter().map(|it| it.connect());
         let conn = GlobalConn::new(conns, self.options(Replicate::Preferred));
-        let mut repaired = conn.init_with(Existing::Overwrite).await;
+        let mut repaired = conn.init_with(REPAIR).await;
         for number in 1..=self.ensembles.len() {
             if repaired.is_err() {
                 let ensemble = Some(number);
                 let promotion =
                     Promotion { ensemble, old_primary_is_off: true, accept_loss: false };
                 self.promote(&conn, promotion).await;
-                repaired = conn.init_with(Existing::Overwrite).await;
+                repaired = conn.init_with(REPAIR).await;
             }
         }
         match self.write(&conn, random).await {
