@@ -20,8 +20,8 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///
-/// It does not borrow its recipe, so `tokio::spawn(lock.acquire())` works. The waits of `Membership` and
-/// `Queue::requeue` do borrow.
+/// Except for the waits of `Membership` and `Queue::requeue`, it does not borrow its recipe, so
+/// `tokio::spawn(lock.acquire())` works.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -273,14 +273,12 @@ impl Election {
             while guard.is_valid() {
                 let is_own = |leader: Leader| leader.token == *guard.token();
                 if observer.next().await.is_ok_and(|leader| !leader.is_some_and(is_own)) {
-                    // Other errors pass, or end the leadership.
-                    if self.announce(guard).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth)
-                    {
-                        break;
-                    }
+                    // Errors other than `NoAuth` are transient, or end the leadership.
+                    let announced = self.announce(guard).await;
+                    let is_denied = announced.is_err_and(|err| err.kind() == ErrorKind::NoAuth);
                     observer.forget();
-                    // A client that keeps overwriting the node must not cause a flood of writes.
-                    sleep(LONG_PAUSE).await;
+                    // Neither an ACL nor a client that keeps overwriting the node may cause a flood of writes.
+                    sleep(if is_denied { 30 * LONG_PAUSE } else { LONG_PAUSE }).await;
                 }
             }
         }

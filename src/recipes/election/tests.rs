@@ -258,3 +258,30 @@ async fn a_run_repairs_its_overwritten_leader_node() {
     });
     ran.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_run_repairs_its_leader_node_once_the_acl_allows_it() {
+    use crate::model::{Acl, Perms};
+    let conn = Arc::new(MemoryConn::new());
+    let election = Election::new(conn.clone(), "/denied");
+    let ran = election.run(std::future::pending(), |leadership| {
+        let conn = conn.clone();
+        let election = election.clone();
+        async move {
+            let node = "/denied/leader";
+            let closed = [Acl::world(Perms::READ | Perms::ADMIN)];
+            // The repair cannot start in between, because calls are sent in order.
+            let junk = conn.set(node, "junk", Version::Any);
+            let closing = conn.set_acl(node, closed, Version::Any);
+            junk.await.unwrap();
+            closing.await.unwrap();
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            assert_eq!(election.leader().await.unwrap(), None);
+            conn.set_acl(node, [Acl::world(Perms::ALL)], Version::Any).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(120)).await;
+            assert_eq!(&election.leader().await.unwrap().unwrap().token, leadership.token());
+            std::ops::ControlFlow::Break(())
+        }
+    });
+    ran.await.unwrap();
+}
