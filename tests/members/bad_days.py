@@ -6,8 +6,8 @@ import socket
 import time
 
 from kazoo.security import make_digest_acl
-from servers import ALL_WORDS, RECONFIG, SUPERUSER, Ensemble, SlowLink, until
-from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, main, offline
+from servers import ALL_WORDS, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
+from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, hide_names, main, offline
 from support import restarter, superuser, test, tls_options, unchecked, zk
 
 
@@ -48,6 +48,40 @@ def a_voter_that_cannot_be_reached_is_not_taken_for_dead():
     change = lambda *words, code: zk(f"{second.address},{leader.address}", superuser(), "member", *words, "-n", code=code)
     assert "member 1 is unreachable" in change("remove", 1, "--allow-degraded", code=5)
     assert "cannot tolerate" in change("remove", 1, "--skip", "trees-differ", code=5)
+
+
+@test
+def a_dead_voter_does_not_excuse_a_broken_port_forward():
+    ensemble = Ensemble(ids=(1, 2, 3, 4, 5), settings={**RECONFIG, **ALL_WORDS})
+    hidden, dead, *others = ensemble.servers
+    hide_names(ensemble, [hidden]).start()
+    if hidden.mode() == "leader":
+        hidden.kill()
+        ensemble.leader()
+        hidden.start()
+    ensemble.until_all_serve()
+    dead.kill()
+    until("the leader drops it", lambda: "zk_synced_followers\t3" in ensemble.leader().ask("mntr"))
+    address = ",".join([f"127.0.0.1:{free_port()}", *(server.address for server in others)])
+    assert "member 1 is unreachable" in zk(address, superuser(), "member", "remove", 2, "--allow-degraded", "-n", code=5)
+
+
+@test
+def a_leader_that_was_standalone_is_not_foreign_behind_a_load_balancer():
+    alone = Ensemble(ids=(1,)).start()
+    zk(alone.address, "create", "/kept")
+    alone.servers[0].kill()
+    ensemble = Ensemble(settings=ALL_WORDS)
+    first, second, third = ensemble.servers
+    shutil.copytree(alone.servers[0].data / "version-2", first.data / "version-2")
+    hide_names(ensemble)
+    first.start()
+    second.start()
+    assert ensemble.leader() is first
+    third.start()
+    ensemble.until_all_serve()
+    report = doctor(f"127.0.0.1:{SlowLink(first.port, second.port, third.port).port}")
+    assert found(report) == [], report
 
 
 @test
@@ -197,6 +231,11 @@ def the_doctor_explains_why_a_server_does_not_start():
     for directory in server.data, server.directory / "logs":
         shutil.rmtree(directory / "version-2")
     assert found(offline(server.directory / "zoo.cfg")) == []
+    # Even root cannot examine a link to itself.
+    logs = server.directory / "logs"
+    logs.rmdir()
+    logs.symlink_to(logs)
+    assert "will-not-start" in unchecked(offline(server.directory / "zoo.cfg"))
 
 
 @test

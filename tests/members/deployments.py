@@ -4,21 +4,11 @@ To add one, write a function that changes a stopped ensemble and returns the opt
 """
 
 from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, Server, SlowLink, free_port, key_stores, until
-from support import SYNC_LIMIT, client, doctor, found, main, restarter, superuser, test, tls_options, unchecked, zk
-
-
-def hide_names(ensemble):
-    """Gives the members names that only they can resolve, as inside a Kubernetes cluster."""
-    hosts = WORK / "hosts"
-    hosts.write_text("127.0.0.1 localhost zk-1.invalid zk-2.invalid zk-3.invalid\n")
-    for server in ensemble.servers:
-        server.host = f"zk-{server.id}.invalid"
-        server.properties.append(f"-Djdk.net.hosts.file={hosts}")
-    ensemble.configure().start()
+from support import SYNC_LIMIT, client, doctor, found, hide_names, main, restarter, superuser, test, tls_options, unchecked, zk
 
 
 def load_balancer(ensemble):
-    hide_names(ensemble)
+    hide_names(ensemble).start()
     return [f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"]
 
 
@@ -26,15 +16,30 @@ def load_balancer_with_a_dead_member(ensemble):
     (address,) = load_balancer(ensemble)
     stopped = ensemble.followers()[0]
     stopped.kill()
-    assert found(doctor(address)) == [["member-down", stopped.id]]
+    # The load balancer chooses at random, so one run proves little.
+    for _ in range(5):
+        assert found(doctor(address)) == [["member-down", stopped.id]]
     zk(address, "member", "can-stop", stopped.id, SYNC_LIMIT)
     stopped.start()
     zk(address, "member", "wait", stopped.id, SYNC_LIMIT)
     return [address]
 
 
+def load_balancer_with_a_frozen_member(ensemble):
+    (address,) = load_balancer(ensemble)
+    frozen = ensemble.followers()[0]
+    frozen.freeze()
+    until("the leader drops it", lambda: "zk_synced_followers\t1" in ensemble.leader().ask("mntr"))
+    for _ in range(3):
+        assert found(doctor(address)) == [["member-down", frozen.id]]
+    zk(address, "member", "can-stop", ensemble.leader().id, SYNC_LIMIT, code=5)
+    frozen.thaw()
+    zk(address, "member", "wait", frozen.id, SYNC_LIMIT)
+    return [address]
+
+
 def port_forward_to_the_leader(ensemble):
-    hide_names(ensemble)
+    hide_names(ensemble).start()
     follower = ensemble.followers()[0]
     assert "or else the leader's" in zk(follower.address, "member", "can-stop", follower.id, code=5)
     leader = ensemble.leader()
@@ -43,7 +48,7 @@ def port_forward_to_the_leader(ensemble):
 
 
 def three_port_forwards(ensemble):
-    hide_names(ensemble)
+    hide_names(ensemble).start()
     return [ensemble.address]
 
 
@@ -112,6 +117,7 @@ WATCHED = {"member-down", "disk-stalled", "trees-differ"}
 DEPLOYMENTS = [
     (load_balancer, {}, "healthy", {"disk-stalled", "trees-differ"}),
     (load_balancer_with_a_dead_member, ALL_WORDS, "healthy", {"disk-stalled", "trees-differ"}),
+    (load_balancer_with_a_frozen_member, ALL_WORDS, "healthy", {"disk-stalled", "trees-differ"}),
     (port_forward_to_the_leader, ALL_WORDS, "unknown", {"member-down", "disk-stalled"}),
     (three_port_forwards, ALL_WORDS, "healthy", set()),
     (prometheus_provider, ALL_WORDS, "healthy", set()),

@@ -39,6 +39,17 @@ def zk(address, *arguments, code=0):
     return done.stdout + done.stderr
 
 
+def hide_names(ensemble, only=None):
+    """Gives the members, or `only` those listed, names that only members can resolve, as inside a Kubernetes cluster."""
+    hosts = servers.WORK / "hosts"
+    hosts.write_text(f"127.0.0.1 localhost {' '.join(f'zk-{server.id}.invalid' for server in ensemble.servers)}\n")
+    for server in ensemble.servers:
+        server.properties.append(f"-Djdk.net.hosts.file={hosts}")
+    for server in only or ensemble.servers:
+        server.host = f"zk-{server.id}.invalid"
+    return ensemble.configure()
+
+
 def doctor(address, *arguments):
     (report,) = json.loads(zk(address, "--json", "doctor", *arguments, code=None))
     return report

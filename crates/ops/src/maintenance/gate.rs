@@ -338,7 +338,9 @@ async fn try_to_readmit(
     if report.result(Check::NoQuorum) == Some(CheckResult::Failed) {
         // One address may be the stopped member's own.
         let problem = match report.members.len() {
-            1 => "no server at this address commits, so the ensemble may have no quorum",
+            1 => {
+                "no server at this address commits (list all members to learn whether the others have a quorum)"
+            }
             _ => "the ensemble has no quorum",
         };
         let remedy = format!(

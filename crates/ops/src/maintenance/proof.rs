@@ -129,8 +129,8 @@ pub(super) struct Proof {
     indexes: BTreeMap<u64, usize>,
     /// Whether the leader counts all voters as its followers.
     has_all_followers: bool,
-    /// Whether the leader says that some voters do not follow it.
-    has_lost_followers: bool,
+    /// Whether the leader has lost at least as many followers as there are voters that seem to be down.
+    confirms_down: bool,
     /// Why a server is not healthy, although its state does not show that.
     problems: BTreeMap<u64, String>,
     /// The checks on which the gate has relied so far.
@@ -218,9 +218,10 @@ impl Proof {
         let leader = roster.leader().and_then(|row| row.status.id);
         let committing = roster.rows.iter().filter(|row| row.commits());
         let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
+        let down = roster.voters().filter(|row| row.status.state == MemberState::Down);
         Ok(Proof {
             has_all_followers: leader.is_some() && roster.lost_followers() == Some(0),
-            has_lost_followers: roster.lost_followers() > Some(0),
+            confirms_down: roster.lost_followers() >= Some(down.count()),
             report,
             membership,
             leader,
@@ -281,7 +282,7 @@ impl Proof {
         let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
         match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
             Some(it) => Err(self.uncompared(&format!(
-                "member {} is unreachable; list its address; if its machine is off, allow mntr so that the leader can confirm that",
+                "member {} is unreachable; list its address, or repair its port forward; if its machine is off, allow mntr so that the leader can confirm that",
                 it.id
             ))),
             None => Ok(()),
@@ -374,7 +375,7 @@ impl Proof {
         voter.is_some_and(|it| match it.state {
             MemberState::Unchecked => true,
             // A forwarded port can refuse connections while its member runs.
-            MemberState::Down => it.real_host.is_some() && !self.has_lost_followers,
+            MemberState::Down => !self.confirms_down && !self.has_refused(id),
             _ => false,
         })
     }

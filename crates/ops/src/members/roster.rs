@@ -455,10 +455,14 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             // A leader that has started from the data of a standalone server lists none either.
             let members = survey.membership().unwrap_or_default().members;
             let has_id = |session| members.iter().any(|it| has_opened(it.id, session));
-            // The sessions of every standalone server look like those of member 1.
-            let may_be_member = server.session().is_some_and(|it| has_id(it) && opener_of(it) != 1);
+            // The sessions of every standalone server look like those of member 1, so that id proves nothing either way.
+            let may_be_member = server.session().is_some_and(has_id);
             let state = if may_be_member { MemberState::Unchecked } else { MemberState::Foreign };
-            (state, "it is behind the load balancer, but lists no members".into())
+            (
+                state,
+                "it is behind the load balancer and lists no members, so it may be standalone"
+                    .into(),
+            )
         }
         (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
         _ if server.first().mode == Some("read-only") => {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::unstable::servers::{ProbedServer, ServerSession, Servers};
 use zkcells::unstable::split::SPLITS;
@@ -370,10 +370,16 @@ impl<'a> Surveyor<'a> {
         }
         let missing = members.len().saturating_sub(found.len());
         all.extend(found);
-        for _ in 0..missing.min(1) * SAMPLES_PER_MEMBER * members.len() {
-            let metrics = prober.metrics().await?;
-            if metrics.contains_key("synced_followers") {
-                return Some(metrics);
+        if missing == 0 {
+            return None;
+        }
+        // The missing member may refuse a request, or be frozen. Concurrent requests keep it from hiding the leader.
+        let requests = (0..SAMPLES_PER_MEMBER * members.len()).map(|_| prober.metrics());
+        let mut replies =
+            stream::iter(requests.collect::<Vec<_>>()).buffer_unordered(SAMPLES_PER_MEMBER);
+        while let Some(reply) = replies.next().await {
+            if reply.as_ref().is_some_and(|metrics| metrics.contains_key("synced_followers")) {
+                return reply;
             }
         }
         None
