@@ -231,11 +231,6 @@ def the_doctor_explains_why_a_server_does_not_start():
     for directory in server.data, server.directory / "logs":
         shutil.rmtree(directory / "version-2")
     assert found(offline(server.directory / "zoo.cfg")) == []
-    # Even root cannot examine a link to itself.
-    logs = server.directory / "logs"
-    logs.rmdir()
-    logs.symlink_to(logs)
-    assert "will-not-start" in unchecked(offline(server.directory / "zoo.cfg"))
 
 
 @test

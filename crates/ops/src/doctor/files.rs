@@ -97,7 +97,7 @@ fn is_new_server(files: SavedFiles<'_>) -> bool {
     files.name.join("myid").is_file()
         && !files.name.join("version-2/currentEpoch").exists()
         && startup::lacks(files.name, "snapshot")
-        && (startup::is_missing(log_dir) || startup::lacks(log_dir, "log"))
+        && (!log_dir.exists() || startup::lacks(log_dir, "log"))
 }
 
 fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOptions) {

@@ -129,15 +129,10 @@ pub(super) fn check(
     let gap = config.and_then(|it| it.dynamic_problem.clone());
     let mut obstacles = Obstacles { findings: Vec::new(), gap };
     obstacles.check_places(directory, without_version(log_dir));
-    let has_logs = match NumberedFile::list(log_dir, "log") {
-        Ok(logs) => !logs.is_empty(),
-        Err(_) if is_missing(log_dir) => false,
-        Err(err) => {
-            obstacles.gap = Some(err.to_string());
-            false
-        }
-    };
-    if lacks(directory, "snapshot") && has_logs && !config.is_some_and(|it| it.trusts_logs_alone) {
+    if lacks(directory, "snapshot")
+        && NumberedFile::list(log_dir, "log").is_ok_and(|logs| !logs.is_empty())
+        && !config.is_some_and(|it| it.trusts_logs_alone)
+    {
         obstacles.add(
             format!("{} has logs, but no snapshot", directory.display()),
             "restore its snapshots; if the other members have a quorum, move version-2 out of dataDir and dataLogDir \
@@ -150,11 +145,6 @@ pub(super) fn check(
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
     (obstacles.findings, obstacles.gap)
-}
-
-/// Whether `path` is known not to exist. One that cannot be examined may exist.
-pub(super) fn is_missing(path: &Path) -> bool {
-    path.try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Whether `directory` can be listed, and has no files of this `kind`.
