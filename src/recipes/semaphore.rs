@@ -354,7 +354,7 @@ struct Turn {
 }
 
 /// The result of one look at the directory.
-enum Step {
+enum QueueStanding {
     Admitted,
     WouldWait,
     ReadAgain,
@@ -375,19 +375,23 @@ impl Turn {
             };
             let step = match step {
                 Ok(step) => step,
-                Err(err) => self.waiter.pause_after(err).await.map(|()| Step::ReadAgain)?,
+                Err(err) => {
+                    self.waiter.pause_after(err).await.map(|()| QueueStanding::ReadAgain)?
+                }
             };
             read = match step {
-                Step::Admitted => return Ok(true),
-                Step::WouldWait => return Ok(false),
-                Step::ReadAgain => Directory::read(&conn, &dir).await.map(|it| (it, Vec::new())),
-                Step::WatchDirectory => Directory::watch(&conn, &dir).await,
+                QueueStanding::Admitted => return Ok(true),
+                QueueStanding::WouldWait => return Ok(false),
+                QueueStanding::ReadAgain => {
+                    Directory::read(&conn, &dir).await.map(|it| (it, Vec::new()))
+                }
+                QueueStanding::WatchDirectory => Directory::watch(&conn, &dir).await,
             };
         }
     }
 
     /// Acts on `found`. `hints` are the watches that were set by that read.
-    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<Step> {
+    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<QueueStanding> {
         let wait = self.waiter.limit.clone();
         let queue = PermitName::queue(&found.names);
         let position = queue.iter().position(|(one, _)| one.name == self.waiter.path.name());
@@ -402,8 +406,8 @@ impl Turn {
                 unknown::contenders_beside(&self.waiter, &wait.path, &found.names).await?;
             return match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                 Older::Absent => self.unmark(found).await,
-                Older::Awaited => Ok(Step::ReadAgain),
-                Older::InTheWay => Ok(Step::WouldWait),
+                Older::Awaited => Ok(QueueStanding::ReadAgain),
+                Older::InTheWay => Ok(QueueStanding::WouldWait),
             };
         }
         if (1..self.count).contains(&limit) {
@@ -413,7 +417,7 @@ impl Turn {
             )));
         }
         if !wait.may_wait {
-            return Ok(Step::WouldWait);
+            return Ok(QueueStanding::WouldWait);
         }
         wait.set_wait_reason(match stored {
             Some(limit) => format!("{} ahead, with a limit of {limit}", ahead.len()),
@@ -425,7 +429,7 @@ impl Turn {
             return self.until_due(hints).await;
         }
         let Some((previous, _)) = ahead.last().filter(|(_, sum)| *sum > u64::from(limit)) else {
-            return Ok(Step::WatchDirectory);
+            return Ok(QueueStanding::WatchDirectory);
         };
         match watched_read::get(&self.waiter.conn, wait.path.child(previous.name)).await {
             Ok((node, hint)) if PermitRecord::is_marked(&node.data) => {
@@ -437,12 +441,12 @@ impl Turn {
                         polled = self.poll_directory(found, departures) => polled,
                     }
                 };
-                self.waiter.until(due).await.map(|_| Step::ReadAgain)
+                self.waiter.until(due).await.map(|_| QueueStanding::ReadAgain)
             }
             // It acquired under a higher limit, or has only just arrived.
-            Ok(_) => Ok(Step::WatchDirectory),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Step::WatchDirectory),
-            Err(err) if err.kind() == ErrorKind::NoNode => Ok(Step::ReadAgain),
+            Ok(_) => Ok(QueueStanding::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(QueueStanding::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoNode => Ok(QueueStanding::ReadAgain),
             Err(err) => Err(err),
         }
     }
@@ -468,12 +472,12 @@ impl Turn {
         }
     }
 
-    async fn until_due(&self, hints: Vec<Hint>) -> Result<Step> {
+    async fn until_due(&self, hints: Vec<Hint>) -> Result<QueueStanding> {
         let due = async {
             any_due(hints).await;
             Ok(())
         };
-        self.waiter.until(due).await.map(|_| Step::ReadAgain)
+        self.waiter.until(due).await.map(|_| QueueStanding::ReadAgain)
     }
 
     /// Marks this client's node as waiting.
@@ -494,17 +498,17 @@ impl Turn {
     }
 
     /// Removes the mark, unless the limit has changed since `found` was read.
-    async fn unmark(&mut self, found: &Directory) -> Result<Step> {
-        let Some(owner) = &self.owner else { return Ok(Step::Admitted) };
+    async fn unmark(&mut self, found: &Directory) -> Result<QueueStanding> {
+        let Some(owner) = &self.owner else { return Ok(QueueStanding::Admitted) };
         let grant = Multi::new()
             .check(&self.waiter.limit.path, Version::Exact(found.node.stat.version))
             .set(&self.waiter.path, owner.to_json(), Version::Any);
         self.is_marked = false;
         match self.waiter.conn.multi(grant).await {
-            Ok(_) => Ok(Step::Admitted),
+            Ok(_) => Ok(QueueStanding::Admitted),
             // The node could not be marked either.
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Step::Admitted),
-            Err(err) if err.kind() == ErrorKind::BadVersion => Ok(Step::ReadAgain),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(QueueStanding::Admitted),
+            Err(err) if err.kind() == ErrorKind::BadVersion => Ok(QueueStanding::ReadAgain),
             Err(err) => Err(err),
         }
     }

@@ -930,14 +930,19 @@ mod tests {
         LateRead { path: path(at), value: Some(value), counts, was_deleted_before_read: false }
     }
 
-    struct Outcome {
+    struct CutResult {
         known: KnownNodes,
         hot: HotPaths,
         unknown: Vec<ZkPath>,
     }
 
     /// Runs a round in which only `/d` is dirty. It has `value`, and the events `counts` during the multi-read.
-    fn round(value: Value, counts: Counts, list: Option<&[&str]>, late: Vec<LateRead>) -> Outcome {
+    fn round(
+        value: Value,
+        counts: Counts,
+        list: Option<&[&str]>,
+        late: Vec<LateRead>,
+    ) -> CutResult {
         let scope = Scope { roots: vec![ZkPath::root()], excluded: Vec::new() };
         let mut atomic = AtomicRead { values: vec![value.clone()], ..AtomicRead::default() };
         if let Some(names) = list {
@@ -951,7 +956,7 @@ mod tests {
         round.find_hidden_zxids(&[path("/d")], &events);
         round.accept_dirty(path("/d"), Some(value));
         let unknown = round.decide_late(late);
-        Outcome { known, hot, unknown }
+        CutResult { known, hot, unknown }
     }
 
     #[test]

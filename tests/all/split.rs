@@ -14,7 +14,9 @@ use zkcells::{
     EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, Secret, SessionOptions, Version,
     WithTimeout, ZkConn, null, tree,
 };
-use zkcells_ops::split::{Claim, CommittedMove, Gateways, RevertBasis, Split, SplitError, Steps};
+use zkcells_ops::split::{
+    CommittedMove, Gateways, RevertBasis, Split, SplitClaim, SplitError, Steps,
+};
 use zkcells_server::{Gateway, Server, ServerBuilder};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
@@ -48,11 +50,11 @@ fn workdir_for(nyc: serde_json::Value) -> Workdir {
 }
 
 /// Claims the cell `config` on `server`, for a move to `to`. Also returns the connection that ends the claim.
-async fn claim(server: &Server, mut config: CellConfig, to: &str) -> (Claim, Arc<MemoryConn>) {
+async fn claim(server: &Server, mut config: CellConfig, to: &str) -> (SplitClaim, Arc<MemoryConn>) {
     config.auth.push(credentials());
     let options = SessionOptions::default().with_auth(credentials());
     let conn = Arc::new(server.ensemble().connect_with(options));
-    (Claim::take(conn.clone(), &config, to).await.unwrap(), conn)
+    (SplitClaim::take(conn.clone(), &config, to).await.unwrap(), conn)
 }
 
 /// Two test servers: one with the cell `/app`, and one with a copy of it.
@@ -367,7 +369,7 @@ async fn a_move_needs_an_identity() {
 struct Stranger(MemoryConn);
 
 impl Steps for Stranger {
-    async fn prepare(&mut self, _: &Claim, _: &str) -> Result<(), SplitError> {
+    async fn prepare(&mut self, _: &SplitClaim, _: &str) -> Result<(), SplitError> {
         self.0.delete(STATE, Version::Any).await.unwrap();
         Err(SplitError::Refused("an innocent client has written".into()))
     }
@@ -585,7 +587,7 @@ struct Copier {
 }
 
 impl Steps for Copier {
-    async fn prepare(&mut self, claim: &Claim, copy: &str) -> Result<(), SplitError> {
+    async fn prepare(&mut self, claim: &SplitClaim, copy: &str) -> Result<(), SplitError> {
         let new = self.old.copy_with_sessions();
         let conn = new.connect_as_superuser();
         conn.delete(&claim.paths().plan, Version::Any).await?;

@@ -49,7 +49,7 @@ pub(crate) fn directory_acl(config: &CellConfig) -> Vec<Acl> {
 /// The data of a reservation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Claim {
+pub(crate) struct ReservationData {
     pub(crate) member: u64,
     /// The name with which the same operator can ask again.
     pub(crate) holder: Option<String>,
@@ -76,10 +76,15 @@ pub(crate) struct Run {
     pub(crate) leader_syncs: Option<u64>,
 }
 
-impl Claim {
+impl ReservationData {
     pub(crate) fn new(member: u64, holder: Option<String>) -> Self {
         let Owner { hostname, pid, .. } = Owner::here("");
-        Claim { member, holder, process: format!("{hostname} (pid {pid})"), run: Run::default() }
+        ReservationData {
+            member,
+            holder,
+            process: format!("{hostname} (pid {pid})"),
+            run: Run::default(),
+        }
     }
 
     /// Whether it is for `member`, and has the name `holder`. Claims without a name belong to nobody.
@@ -97,7 +102,7 @@ impl Claim {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Reservation {
     pub(crate) path: String,
-    pub(crate) claim: Claim,
+    pub(crate) claim: ReservationData,
     /// Whether its operator has got approval.
     pub(crate) is_granted: bool,
     /// Its age when it was read, by this machine's clock.
@@ -106,7 +111,7 @@ pub(crate) struct Reservation {
 
 impl fmt::Display for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Claim { member, holder, process, .. } = &self.claim;
+        let ReservationData { member, holder, process, .. } = &self.claim;
         let holder =
             holder.as_deref().map(|name| format!("{} on ", printable(name))).unwrap_or_default();
         let process = printable(process);
@@ -149,8 +154,8 @@ pub(crate) async fn list(conn: &dyn Conn) -> Result<Vec<Reservation>, Error> {
 pub(crate) async fn begin(
     conn: &dyn Conn,
     top_acl: &[Acl],
-    claim: &Claim,
-    may_join: &(dyn Fn(&Claim) -> bool + Sync),
+    claim: &ReservationData,
+    may_join: &(dyn Fn(&ReservationData) -> bool + Sync),
 ) -> Result<Result<ZkPath, Box<Reservation>>, Error> {
     const ATTEMPTS: usize = 10;
     let directory = ZkPath::new(DIRECTORY)?;
@@ -182,7 +187,11 @@ pub(crate) async fn begin(
 /// Turns the node `check` into a reservation that outlives the session. Fails if `check` is gone.
 ///
 /// It replaces the earlier reservations that `begin` has joined.
-pub(crate) async fn grant(conn: &dyn Conn, check: &ZkPath, claim: &Claim) -> Result<(), Error> {
+pub(crate) async fn grant(
+    conn: &dyn Conn,
+    check: &ZkPath,
+    claim: &ReservationData,
+) -> Result<(), Error> {
     let directory = ZkPath::new(DIRECTORY)?;
     // An operator who lists the directory meanwhile may see neither node. The new version then stops it.
     let mut steps = Multi::new().delete(check, Version::Any).set(&directory, "", Version::Any);
@@ -209,7 +218,10 @@ mod tests {
     use super::*;
 
     async fn try_begin(conn: &dyn Conn, member: u64) -> Option<ZkPath> {
-        begin(conn, &Acl::open(), &Claim::new(member, None), &|_| false).await.unwrap().ok()
+        begin(conn, &Acl::open(), &ReservationData::new(member, None), &|_| false)
+            .await
+            .unwrap()
+            .ok()
     }
 
     #[tokio::test]
@@ -227,7 +239,7 @@ mod tests {
         try_begin(&killed, 1).await.unwrap();
         killed.close().await.unwrap();
         let check = try_begin(&granted, 2).await.unwrap();
-        grant(&granted, &check, &Claim::new(2, None)).await.unwrap();
+        grant(&granted, &check, &ReservationData::new(2, None)).await.unwrap();
         granted.close().await.unwrap();
         assert_eq!(try_begin(&later, 2).await, None);
     }
@@ -240,7 +252,10 @@ mod tests {
         let mut is_granted = false;
         let second = Spy::meddling(ensemble.connect(), move |request, _| {
             if matches!(request.op, Op::Get(_)) && !std::mem::replace(&mut is_granted, true) {
-                grant(&first, &check, &Claim::new(1, None)).now_or_never().unwrap().unwrap();
+                grant(&first, &check, &ReservationData::new(1, None))
+                    .now_or_never()
+                    .unwrap()
+                    .unwrap();
             }
             None
         });

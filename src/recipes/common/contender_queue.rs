@@ -132,19 +132,19 @@ impl ContenderQueue {
     }
 
     /// Decides what the contender with the node `own` does after it has listed `children`. May adopt other names.
-    fn next_step(&self, limit: &WaitLimit, own: &str, children: &[String]) -> Step {
+    fn next_step(&self, limit: &WaitLimit, own: &str, children: &[String]) -> NextAction {
         let position = queue_position(children, own, self.role);
         let verdict = self.names.check(&limit.path, children, own, self.role);
         match (position, verdict) {
             // A contender that an operator has removed must not come back under another name.
-            (QueuePosition::Missing, _) => Step::Missing,
+            (QueuePosition::Missing, _) => NextAction::Missing,
             // Being first is worth nothing while others cannot see the node.
-            (_, Verdict::QueueAgain) => Step::QueueAgain,
-            (_, Verdict::Refuse(why)) => Step::Refuse(why),
-            (QueuePosition::First, Verdict::Stay) => Step::TakeTurn,
-            (QueuePosition::Behind(..), Verdict::Stay) if !limit.may_wait => Step::GiveUp,
+            (_, Verdict::QueueAgain) => NextAction::QueueAgain,
+            (_, Verdict::Refuse(why)) => NextAction::Refuse(why),
+            (QueuePosition::First, Verdict::Stay) => NextAction::TakeTurn,
+            (QueuePosition::Behind(..), Verdict::Stay) if !limit.may_wait => NextAction::GiveUp,
             (QueuePosition::Behind(nearest, ahead), Verdict::Stay) => {
-                Step::WaitFor { nearest, ahead }
+                NextAction::WaitFor { nearest, ahead }
             }
         }
     }
@@ -303,7 +303,7 @@ impl Drop for DirectoryRemoval {
 
 /// What a contender does after a listing.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum NextAction {
     /// It has no contender to wait for.
     TakeTurn,
     /// It waits for `nearest`, the last of the `ahead` contenders before it.
@@ -349,10 +349,10 @@ impl Place<'_> {
             let own = self.waiter.path.name();
             remove_non_contenders(&mut children.names, &unknown, own);
             match self.queue.next_step(&self.waiter.limit, own, &children.names) {
-                Step::WaitFor { nearest, ahead } => {
+                NextAction::WaitFor { nearest, ahead } => {
                     children = self.wait_for(&nearest, ahead).await?
                 }
-                Step::TakeTurn => {
+                NextAction::TakeTurn => {
                     match self.queue.rivals(&self.waiter).await? {
                         Rivals::Known(why) => return Err(refuse(self.waiter, why).await),
                         Rivals::Unknown(rivals) => unknown.extend(rivals),
@@ -366,13 +366,13 @@ impl Place<'_> {
                     let listing = self.waiter.conn.children(&self.waiter.limit.path).await;
                     children = self.until_listed(listing).await?;
                 }
-                Step::QueueAgain => {
+                NextAction::QueueAgain => {
                     self.waiter.delete_node().await;
                     return Ok(Turn::QueueAgain);
                 }
-                Step::GiveUp => return Err(self.queue.leave(self.waiter).await),
-                Step::Refuse(why) => return Err(refuse(self.waiter, why).await),
-                Step::Missing => return Err(self.missing().await),
+                NextAction::GiveUp => return Err(self.queue.leave(self.waiter).await),
+                NextAction::Refuse(why) => return Err(refuse(self.waiter, why).await),
+                NextAction::Missing => return Err(self.missing().await),
             }
         }
     }
@@ -505,7 +505,7 @@ mod tests {
     }
 
     /// Returns the step of the contender with the number 5.
-    fn step(limit: &WaitLimit, children: &[String]) -> Step {
+    fn step(limit: &WaitLimit, children: &[String]) -> NextAction {
         let conn = PrimaryAckConn::new(MemoryConn::new());
         let queue =
             ContenderQueue::new(conn, Ok(ZkPath::root()), LockNames::Vitess, LockRole::Lock, "");
@@ -516,23 +516,23 @@ mod tests {
     fn a_contender_waits_for_its_neighbour_if_it_may_wait() {
         let mut limit = no_limit();
         let children = [3, 5, 1, 7].map(vitess);
-        assert_eq!(step(&limit, &children), Step::WaitFor { nearest: vitess(3), ahead: 2 });
+        assert_eq!(step(&limit, &children), NextAction::WaitFor { nearest: vitess(3), ahead: 2 });
         limit.may_wait = false;
-        assert_eq!(step(&limit, &children), Step::GiveUp);
-        assert_eq!(step(&limit, &[5, 7].map(vitess)), Step::TakeTurn);
+        assert_eq!(step(&limit, &children), NextAction::GiveUp);
+        assert_eq!(step(&limit, &[5, 7].map(vitess)), NextAction::TakeTurn);
     }
 
     #[test]
     fn a_first_node_that_others_cannot_see_gets_no_turn() {
         let mut children = vec![vitess(5), name(LockNames::Kazoo, 6)];
-        assert_eq!(step(&no_limit(), &children), Step::QueueAgain);
+        assert_eq!(step(&no_limit(), &children), NextAction::QueueAgain);
         children.push(name(LockNames::Curator, 7));
-        assert!(matches!(step(&no_limit(), &children), Step::Refuse(_)));
+        assert!(matches!(step(&no_limit(), &children), NextAction::Refuse(_)));
     }
 
     #[test]
     fn a_removed_contender_does_not_queue_again() {
-        assert_eq!(step(&no_limit(), &[name(LockNames::Kazoo, 6)]), Step::Missing);
+        assert_eq!(step(&no_limit(), &[name(LockNames::Kazoo, 6)]), NextAction::Missing);
     }
 
     #[test]

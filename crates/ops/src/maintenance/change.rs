@@ -19,7 +19,7 @@ use super::gate::{exclude_others, granted_for, in_the_way};
 use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
 use crate::model::text::counted;
 use crate::model::{MemberState, MemberStatus, Target, Unchecked};
-use crate::reservation::{self, Claim};
+use crate::reservation::{self, ReservationData};
 
 /// How long the ensemble may take to show the outcome of a change. Removing the leader causes an election.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -318,8 +318,8 @@ impl<'a> ChangePlan<'a> {
         // The connect string may have nothing but the member that leaves.
         self.target = self.target.clone().with_servers(&first.addresses());
         let leaving = self.leaving();
-        let claim = Claim::new(step.member().id, self.options.holder.clone());
-        let is_leaving = |other: &Claim| Some(other.member) == leaving;
+        let claim = ReservationData::new(step.member().id, self.options.holder.clone());
+        let is_leaving = |other: &ReservationData| Some(other.member) == leaving;
         let (session, check) = exclude_others(&first, &self.target, &claim, &is_leaving).await?;
         let applied = self.apply(&step, &session, &check).await;
         // If the session cannot be closed, it expires, and its check with it.

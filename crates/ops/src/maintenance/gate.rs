@@ -14,7 +14,7 @@ use crate::members::survey::survey;
 use crate::members::words::WordReply;
 use crate::model::text::exact;
 use crate::model::{Check, CheckResult, MemberState, MemberStatus, Target, Unchecked};
-use crate::reservation::{self, Claim, Reservation, Run};
+use crate::reservation::{self, Reservation, ReservationData, Run};
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -108,8 +108,8 @@ async fn try_to_reserve(
     let first = Proof::start(target, None, options).await?;
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
-    let mut claim = Claim::new(id, options.holder.clone());
-    let is_own = |other: &Claim| other.is_held_by(id, options.holder.as_deref());
+    let mut claim = ReservationData::new(id, options.holder.clone());
+    let is_own = |other: &ReservationData| other.is_held_by(id, options.holder.as_deref());
     let (session, check) = exclude_others(&first, target, &claim, &is_own).await?;
     let granted = async {
         // Only a proof from within the reservation counts: another operator may have finished just before.
@@ -143,8 +143,8 @@ pub(super) fn other_voters(proof: &Proof, id: u64) -> Vec<u64> {
 pub(super) async fn exclude_others(
     proof: &Proof,
     target: &Target,
-    claim: &Claim,
-    may_join: &(dyn Fn(&Claim) -> bool + Sync),
+    claim: &ReservationData,
+    may_join: &(dyn Fn(&ReservationData) -> bool + Sync),
 ) -> Result<(ServerSession, ZkPath), MemberError> {
     let session = proof.open(target).await.map_err(|err| MemberError::Unsafe(err.to_string()))?;
     let top_acl = reservation::directory_acl(&target.config);

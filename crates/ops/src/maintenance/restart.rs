@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::gate::{Permit, can_stop, check_spare, in_the_way, other_voters, release, wait_for};
 use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
 use crate::model::{Check, MemberStatus, Role, Target};
-use crate::reservation::Claim;
+use crate::reservation::ReservationData;
 
 /// A restart of members, one at a time: unhealthy members first, then observers and followers, and the leader last.
 ///
@@ -61,7 +61,8 @@ impl<'a> RollingRestart<'a> {
         remaining.dedup();
         if let Some(first) = remaining.first().and_then(|it| it.id) {
             check_spare(&proof, first, options)?;
-            let is_own = |claim: &Claim| claim.is_held_by(first, options.holder.as_deref());
+            let is_own =
+                |claim: &ReservationData| claim.is_held_by(first, options.holder.as_deref());
             if let Some(other) = proof.reservations().iter().find(|it| !is_own(&it.claim)) {
                 return Err(in_the_way(other));
             }

@@ -69,7 +69,7 @@ struct Tried {
     session: Option<ServerSession>,
 }
 
-enum Step {
+enum Discovery {
     Resolved(Lead, Vec<(String, Result<ProbedServer, String>)>),
     /// With the position of the address in the order of discovery.
     Tried(usize, Box<Tried>),
@@ -184,7 +184,7 @@ impl<'a> Surveyor<'a> {
 
     async fn try_all(&self, newcomer: Option<(u64, Hosts)>) -> Vec<Tried> {
         let Some(hosts) = self.target.hosts() else { return Vec::new() };
-        let mut steps: FuturesUnordered<BoxFuture<'_, Step>> = FuturesUnordered::new();
+        let mut steps: FuturesUnordered<BoxFuture<'_, Discovery>> = FuturesUnordered::new();
         // One lookup for each host, so that a slow name does not hide the others.
         let each = hosts.hosts().iter().filter_map(|host| host.parse().ok());
         let listed =
@@ -201,7 +201,7 @@ impl<'a> Surveyor<'a> {
         let mut all = Vec::new();
         while let Some(step) = steps.next().await {
             match step {
-                Step::Resolved(lead, found) => {
+                Discovery::Resolved(lead, found) => {
                     for (host, server) in found {
                         let address = server.as_ref().ok().map(ProbedServer::address);
                         let is_same = |it: &&mut (Lead, String, _)| {
@@ -217,12 +217,14 @@ impl<'a> Surveyor<'a> {
                             known.push((lead.clone(), host.clone(), address));
                             let trying = self.try_one(host, server, lead.source);
                             steps.push(
-                                trying.map(move |it| Step::Tried(position, Box::new(it))).boxed(),
+                                trying
+                                    .map(move |it| Discovery::Tried(position, Box::new(it)))
+                                    .boxed(),
                             );
                         }
                     }
                 }
-                Step::Tried(position, tried) => {
+                Discovery::Tried(position, tried) => {
                     let listed = known.iter().filter(|it| it.0.source == Source::ConnectString);
                     let listed: Vec<_> = listed.map(|it| it.1.clone()).collect();
                     for lead in self.leads_of(&tried.observed, &listed) {
@@ -266,11 +268,11 @@ impl<'a> Surveyor<'a> {
         membership.members.iter().filter_map(lead).collect()
     }
 
-    async fn resolve(&self, lead: Lead) -> Step {
+    async fn resolve(&self, lead: Lead) -> Discovery {
         let servers = Servers::new(&lead.hosts, self.target.config.tls.clone());
         let found = servers.list(self.options.probe_timeout).await;
         let found = found.unwrap_or_else(|why| vec![(lead.hosts.to_string(), Err(why))]);
-        Step::Resolved(lead, found)
+        Discovery::Resolved(lead, found)
     }
 
     async fn try_one(

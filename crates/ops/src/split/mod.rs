@@ -38,7 +38,7 @@ use self::new_servers::{NewServers, Started, probers_of};
 pub use self::new_servers::{ServerCommands, Shell, ShellCommand};
 pub use self::old_copy::{CommittedMove, OldCopy, SplitStatus, connect_for_status};
 use self::protocol::SessionTimeouts;
-pub use self::protocol::{Claim, GatewayReport, Gateways, Outcome, RunInfo, Steps};
+pub use self::protocol::{GatewayReport, Gateways, PauseEnd, RunInfo, SplitClaim, Steps};
 pub use self::revert::RevertBasis;
 use crate::members::words::Prober;
 use crate::model::text::{counted, exact, listed, printable};
@@ -121,7 +121,7 @@ pub struct Bypasser {
 /// What a split would move.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Plan {
+pub struct SplitPlan {
     /// The root of the cell on the servers.
     pub subtree: ZkPath,
     /// The number of its nodes.
@@ -184,9 +184,9 @@ pub struct Moved {
 pub struct Split {
     config: CellConfig,
     options: SplitOptions,
-    claim: Arc<Claim>,
+    claim: Arc<SplitClaim>,
     copier: Copier,
-    plan: Plan,
+    plan: SplitPlan,
     /// The longest session timeout that the new servers have granted in the rehearsal.
     max_timeout: Duration,
 }
@@ -339,7 +339,7 @@ impl Copier {
     }
 
     /// Brings the tree up to date. Returns the writes to the subtree since the last call.
-    async fn catch_up(&self, claim: &Claim) -> Result<Vec<SubtreeWrite>, Error> {
+    async fn catch_up(&self, claim: &SplitClaim) -> Result<Vec<SubtreeWrite>, Error> {
         let marker = claim.mark().await?;
         self.with_tree(move |tree| tree.advance(marker, DEFAULT_TIMEOUT)).await
     }
@@ -351,7 +351,10 @@ impl Copier {
     }
 
     /// Returns the users of the subtree that no gateway has named so far.
-    async fn unknown_users(&mut self, claim: &Claim) -> Result<BTreeMap<i64, SessionUse>, Error> {
+    async fn unknown_users(
+        &mut self,
+        claim: &SplitClaim,
+    ) -> Result<BTreeMap<i64, SessionUse>, Error> {
         claim.collect_reports(&mut self.gateways).await?;
         let mut users = self.with_tree(|tree| Ok(tree.users())).await?;
         users.retain(|session, _| !self.gateways.sessions.contains(session));
@@ -361,7 +364,7 @@ impl Copier {
     /// Asks the gateways, of which `gateways` are expected, and returns the users of the subtree that none of them names.
     async fn find_bypassers(
         &mut self,
-        claim: &Claim,
+        claim: &SplitClaim,
         gateways: usize,
     ) -> Result<BTreeMap<i64, SessionUse>, Error> {
         // Only new responses count, because a gateway that has restarted has another name. Its sessions stay known.
@@ -391,7 +394,7 @@ impl Copier {
     /// Like [`find_bypassers`](Self::find_bypassers), but waits for sessions without a known connection to expire.
     async fn identify_bypassers(
         &mut self,
-        claim: &Claim,
+        claim: &SplitClaim,
         gateways: usize,
         on_wait: &(dyn Fn(String) + Sync),
     ) -> Result<Vec<Bypasser>, Error> {
@@ -458,7 +461,7 @@ impl Copier {
     }
 
     /// Lets the gateways connect to the new servers. Returns how many connections they have held at once.
-    async fn probe(&mut self, claim: &Claim) -> Result<usize, SplitError> {
+    async fn probe(&mut self, claim: &SplitClaim) -> Result<usize, SplitError> {
         claim.request_probes().await?;
         let deadline = Moment::after(PROBE_WAIT);
         while self.unprobed().is_some() && !deadline.is_past() {
@@ -494,7 +497,7 @@ impl Copier {
     }
 
     /// Fails if a session that no gateway has named uses the subtree, or if anyone has written it since the copy.
-    async fn check_writers(&mut self, claim: &Claim) -> Result<(), SplitError> {
+    async fn check_writers(&mut self, claim: &SplitClaim) -> Result<(), SplitError> {
         let unknown = self.unknown_users(claim).await?;
         if !unknown.is_empty() {
             return Err(SplitError::Refused(describe_bypassers(&unknown)));
@@ -539,7 +542,7 @@ impl Copier {
 }
 
 impl Steps for Copier {
-    async fn prepare(&mut self, claim: &Claim, copy: &str) -> Result<(), SplitError> {
+    async fn prepare(&mut self, claim: &SplitClaim, copy: &str) -> Result<(), SplitError> {
         // Only clients that bypass the fence keep writing. The check after the start finds them.
         let give_up = Moment::after(QUIET * 25);
         self.catch_up(claim).await?;
@@ -604,7 +607,7 @@ impl Split {
         let mut notes = check_neighbours(cells, &config, &subtree)?;
         let to = options.to.to_string();
         let moved = at_servers(&config, &to)?;
-        let claim = Claim::take(conn, &config, &to).await?;
+        let claim = SplitClaim::take(conn, &config, &to).await?;
         let servers =
             NewServers::new(&options.to, moved, &options.commands, shell, &claim.run_id()).await?;
         let Address::Zk(hosts) = &config.address else {
@@ -639,7 +642,7 @@ impl Split {
         let bypassers = copier.identify_bypassers(&claim, options.gateways, on_wait).await?;
         let clients = clients_of(&copier.members).await;
         notes.push(describe_readers(clients.as_ref(), &copier.gateways));
-        let mut plan = Plan {
+        let mut plan = SplitPlan {
             subtree,
             nodes,
             bytes: bytes.len(),
@@ -663,7 +666,7 @@ impl Split {
     }
 
     /// Returns what would move.
-    pub fn summary(&self) -> &Plan {
+    pub fn summary(&self) -> &SplitPlan {
         &self.plan
     }
 
@@ -801,11 +804,11 @@ impl Split {
         let began = Instant::now();
         let outcome = match checked {
             Ok(_) => claim.switch(self.plan.limit, &mut self.copier).await,
-            Err(why) => Outcome::Reopened(why),
+            Err(why) => PauseEnd::Reopened(why),
         };
         match outcome {
-            Outcome::Moved => Ok(self.finish(began.elapsed()).await),
-            Outcome::Reopened(why) => {
+            PauseEnd::Moved => Ok(self.finish(began.elapsed()).await),
+            PauseEnd::Reopened(why) => {
                 let awaited = self.copier.take_awaited();
                 let rest = if self.empty().await.is_ok() {
                     ""
@@ -816,7 +819,7 @@ impl Split {
                     "{why}{awaited}; the cell stays on its old servers{rest}"
                 )))
             }
-            Outcome::Unknown(err) => Err(SplitError::Refused(format!(
+            PauseEnd::Unknown(err) => Err(SplitError::Refused(format!(
                 "it is unknown whether the cell has moved ({err}); leave the new servers running, and ask with --status"
             ))),
         }
@@ -863,7 +866,7 @@ impl Split {
     }
 }
 
-impl Plan {
+impl SplitPlan {
     /// Counts the sessions that the gateways have named, and sets the limit of the pause by them.
     async fn count_sessions(
         &mut self,
@@ -884,7 +887,7 @@ impl Plan {
 
 /// Reads the files of a member. Fails if one of `members` opens local sessions, which no snapshot has.
 async fn read_tree(
-    claim: &Claim,
+    claim: &SplitClaim,
     config: &CellConfig,
     members: &[Prober],
     options: &SplitOptions,

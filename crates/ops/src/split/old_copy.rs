@@ -13,7 +13,7 @@ use zkcells::{
 
 use super::acls::{self, Saving};
 use super::new_servers::running_server;
-use super::protocol::{Claim, RETIRED, RunInfo, create_if_missing};
+use super::protocol::{RETIRED, RunInfo, SplitClaim, create_if_missing};
 use super::{SplitError, at_servers, paths_of};
 use crate::model::text::printable;
 
@@ -50,7 +50,7 @@ pub struct OldCopy {
 pub struct CommittedMove {
     /// The cell at the old ensemble.
     pub(super) config: CellConfig,
-    pub(super) claim: Arc<Claim>,
+    pub(super) claim: Arc<SplitClaim>,
     pub(super) to: String,
     /// The name of the copy at `to`.
     pub(super) copy: String,
@@ -112,17 +112,20 @@ impl CommittedMove {
     ///
     /// # Errors
     ///
-    /// `Refused` unless the cell has moved away from the servers in `config`, and the errors of [`Claim::take`].
+    /// `Refused` unless the cell has moved away from the servers in `config`, and the errors of [`SplitClaim::take`].
     pub async fn claim(conn: Arc<dyn Conn>, config: CellConfig) -> Result<Self, SplitError> {
         // A claim creates nodes, which must not happen on the wrong servers.
         let Some(State::Moved { to, .. }) = read_state(&*conn, &paths_of(&config)?).await? else {
             return Err(has_not_moved(&config));
         };
-        let claim = Claim::take_in_any_state(conn, &config, &to).await?;
+        let claim = SplitClaim::take_in_any_state(conn, &config, &to).await?;
         CommittedMove::read(Arc::new(claim), config).await
     }
 
-    pub(super) async fn read(claim: Arc<Claim>, config: CellConfig) -> Result<Self, SplitError> {
+    pub(super) async fn read(
+        claim: Arc<SplitClaim>,
+        config: CellConfig,
+    ) -> Result<Self, SplitError> {
         let node = if_exists(claim.conn().get(&claim.paths().state).await)?;
         match node.map(|node| (State::parse(&node.data), node.stat.czxid)) {
             Some((Ok(State::Moved { to, copy }), commit)) => {

@@ -119,7 +119,7 @@ impl RunId {
 
 /// The exclusive right to move one cell. It ends with the session in which it was taken.
 #[derive(Debug)]
-pub struct Claim {
+pub struct SplitClaim {
     conn: Arc<dyn Conn>,
     bound: BoundConn<Arc<dyn Conn>>,
     session: i64,
@@ -150,14 +150,14 @@ pub trait Steps: Send {
     /// that was confirmed.
     fn prepare(
         &mut self,
-        claim: &Claim,
+        claim: &SplitClaim,
         copy: &str,
     ) -> impl Future<Output = Result<(), SplitError>> + Send;
 }
 
 /// How a pause has ended.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum PauseEnd {
     /// The cell is on the new servers.
     Moved,
     /// The old servers serve the cell again, for this reason. Only now may the new servers be emptied.
@@ -215,7 +215,7 @@ fn pause_has_ended() -> SplitError {
     SplitError::Refused(why.into())
 }
 
-impl Claim {
+impl SplitClaim {
     /// Claims the cell `config` for a move to the servers `to`. `conn` leads to its ensemble, without a chroot.
     ///
     /// # Errors
@@ -226,8 +226,8 @@ impl Claim {
         conn: Arc<dyn Conn>,
         config: &CellConfig,
         to: &str,
-    ) -> Result<Claim, SplitError> {
-        let claim = Claim::take_in_any_state(conn, config, to).await?;
+    ) -> Result<SplitClaim, SplitError> {
+        let claim = SplitClaim::take_in_any_state(conn, config, to).await?;
         match read_state(&claim.bound, &claim.paths).await? {
             None => Ok(claim),
             Some(state) => Err(SplitError::Refused(state.explain())),
@@ -239,8 +239,8 @@ impl Claim {
         conn: Arc<dyn Conn>,
         config: &CellConfig,
         to: &str,
-    ) -> Result<Claim, SplitError> {
-        match Claim::create_nodes(conn, config, to).await {
+    ) -> Result<SplitClaim, SplitError> {
+        match SplitClaim::create_nodes(conn, config, to).await {
             Err(SplitError::Failed(err)) if err.kind() == ErrorKind::NoAuth => {
                 Err(SplitError::Refused(format!(
                     "this identity may not write {}; use the credentials of the cell's first zk split, or let an \
@@ -256,7 +256,7 @@ impl Claim {
         conn: Arc<dyn Conn>,
         config: &CellConfig,
         to: &str,
-    ) -> Result<Claim, SplitError> {
+    ) -> Result<SplitClaim, SplitError> {
         let paths = super::paths_of(config)?;
         let credentials = own_credentials(config)?;
         let session = conn.session("/").await?;
@@ -284,7 +284,8 @@ impl Claim {
         let origin = (retired.map_or(origin.czxid, |it| it.mzxid), origin.ctime);
         let markers = AtomicI32::new(0);
         let session = session.id();
-        let claim = Claim { conn, bound, session, paths, run_info, plan, origin, owner, markers };
+        let claim =
+            SplitClaim { conn, bound, session, paths, run_info, plan, origin, owner, markers };
         // Only now, because another run's pause needs the ACL of the directory as it is.
         claim.restrict(&claim.paths.directory, Perms::READ).await?;
         claim.restrict(&claim.paths.gateways, open_to_gateways).await?;
@@ -423,7 +424,7 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped before the commit, the pause ends with the session or at `limit`.
-    pub async fn switch(&self, limit: Duration, steps: &mut impl Steps) -> Outcome {
+    pub async fn switch(&self, limit: Duration, steps: &mut impl Steps) -> PauseEnd {
         let copy = format!("{:032x}", fastrand::u128(..));
         let moved = State::Moved { to: self.run_info.to.clone(), copy: copy.clone() };
         self.switch_to(&moved, &copy, limit, steps).await
@@ -436,10 +437,10 @@ impl Claim {
         copy: &str,
         limit: Duration,
         steps: &mut impl Steps,
-    ) -> Outcome {
+    ) -> PauseEnd {
         // With this, gateways end a pause at its limit, and open a copy that is committed.
         if let Err(err) = self.restrict(&self.paths.directory, Perms::READ | Perms::DELETE).await {
-            return Outcome::Reopened(err.into());
+            return PauseEnd::Reopened(err.into());
         }
         let outcome = self.decide(last, copy, limit, steps).await;
         // Otherwise the next claim does it.
@@ -453,7 +454,7 @@ impl Claim {
         copy: &str,
         limit: Duration,
         steps: &mut impl Steps,
-    ) -> Outcome {
+    ) -> PauseEnd {
         let preparing = async {
             let paused = self.pause(limit).await?;
             let prepared = steps.prepare(self, copy).await;
@@ -465,7 +466,7 @@ impl Claim {
         };
         let failure = match timeout(limit, preparing).await {
             Ok(Ok(paused)) => match self.commit(last, paused).await {
-                Ok(()) => return Outcome::Moved,
+                Ok(()) => return PauseEnd::Moved,
                 Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
                     pause_has_ended()
                 }
@@ -481,15 +482,15 @@ impl Claim {
         let deadline = Moment::after(DECISION_WAIT);
         loop {
             match self.end_pause().await {
-                Ok(Some(state)) if state == *last => return Outcome::Moved,
-                Ok(None) => return Outcome::Reopened(failure),
+                Ok(Some(state)) if state == *last => return PauseEnd::Moved,
+                Ok(None) => return PauseEnd::Reopened(failure),
                 // Another run has taken over, perhaps with the same servers.
                 Ok(Some(state)) => {
-                    return Outcome::Unknown(
+                    return PauseEnd::Unknown(
                         Error::from(ErrorKind::Contended).with_detail(state.explain()),
                     );
                 }
-                Err(err) if deadline.is_past() => return Outcome::Unknown(err),
+                Err(err) if deadline.is_past() => return PauseEnd::Unknown(err),
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
         }

@@ -26,7 +26,7 @@ use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms
 use super::acls::{self, SavedAcls, Saving};
 use super::new_servers::running_server;
 use super::old_copy::{CommittedMove, has_subtree};
-use super::protocol::{COMMITTED, Claim, Outcome, Steps, create_if_missing};
+use super::protocol::{COMMITTED, PauseEnd, SplitClaim, Steps, create_if_missing};
 use super::{Split, SplitError};
 use crate::model::text::{exact, printable};
 
@@ -126,7 +126,7 @@ fn check_readable(copies: [&Stats; 2]) -> Result<(), SplitError> {
 struct Comparison<'a>(&'a CommittedMove);
 
 impl Steps for Comparison<'_> {
-    async fn prepare(&mut self, claim: &Claim, _: &str) -> Result<(), SplitError> {
+    async fn prepare(&mut self, claim: &SplitClaim, _: &str) -> Result<(), SplitError> {
         self.0.check_unchanged(claim.conn()).await?;
         Ok(claim.mark().await.map(drop)?)
     }
@@ -335,11 +335,11 @@ impl CommittedMove {
     /// Pauses the cell at `new`, and commits the state `reverted` if the copy is unchanged.
     async fn commit_revert(&self, new: Arc<dyn Conn>, reverted: &State) -> Result<(), SplitError> {
         let claim =
-            Claim::take(new, &self.destination()?, &self.config.address.to_string()).await?;
+            SplitClaim::take(new, &self.destination()?, &self.config.address.to_string()).await?;
         match claim.switch_to(reverted, &self.copy, MAX_PAUSE, &mut Comparison(self)).await {
-            Outcome::Moved => Ok(()),
-            Outcome::Reopened(why) => Err(why),
-            Outcome::Unknown(err) => Err(SplitError::Refused(format!(
+            PauseEnd::Moved => Ok(()),
+            PauseEnd::Reopened(why) => Err(why),
+            PauseEnd::Unknown(err) => Err(SplitError::Refused(format!(
                 "it is unknown whether the new copy is closed ({err}); repeat this command"
             ))),
         }

@@ -208,13 +208,13 @@ pub(super) async fn run(context: &mut Context, subcommand: GlobalCommand) -> Res
             if dry_run {
                 let plan = conn.plan_promotion(promotion).await?;
                 let outcome = if plan.needs_accept_loss() && !accept_loss {
-                    Outcome::WouldBeRefused
+                    PlanVerdict::WouldBeRefused
                 } else {
-                    Outcome::WouldSucceed
+                    PlanVerdict::WouldSucceed
                 };
                 print_plan(context, &plan, outcome)
             } else {
-                print_plan(context, &conn.promote(promotion).await?, Outcome::Done)?;
+                print_plan(context, &conn.promote(promotion).await?, PlanVerdict::Done)?;
                 context.out.flush()?;
                 wait_for_grants(&conn).await;
                 Ok(())
@@ -311,7 +311,7 @@ async fn wait_for_grants(conn: &GlobalConn) {
 
 /// What has become of a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum PlanVerdict {
     Done,
     WouldSucceed,
     WouldBeRefused,
@@ -326,33 +326,37 @@ fn risk_items<'a>(risks: impl IntoIterator<Item = &'a Risk>) -> Vec<serde_json::
 }
 
 /// Prints a line for `risk`.
-fn print_risk(context: &mut Context, risk: &Risk, outcome: Outcome) -> Result<(), Stop> {
+fn print_risk(context: &mut Context, risk: &Risk, outcome: PlanVerdict) -> Result<(), Stop> {
     let label = match outcome {
         _ if !risk.kind.needs_accept_loss() => "warning",
-        Outcome::WouldBeRefused => "loss",
-        Outcome::Done | Outcome::WouldSucceed => "accepted",
+        PlanVerdict::WouldBeRefused => "loss",
+        PlanVerdict::Done | PlanVerdict::WouldSucceed => "accepted",
     };
     context.out.line(format!("{label}: {}", printable(&risk.to_string())))
 }
 
-fn print_plan(context: &mut Context, plan: &PromotionPlan, outcome: Outcome) -> Result<(), Stop> {
+fn print_plan(
+    context: &mut Context,
+    plan: &PromotionPlan,
+    outcome: PlanVerdict,
+) -> Result<(), Stop> {
     let number = plan.ensemble;
     context.out.item(|| {
         Item::default()
             .with("primary", number)
             .with("epoch", plan.epoch)
-            .with("promoted", outcome == Outcome::Done)
+            .with("promoted", outcome == PlanVerdict::Done)
             .with("risks", risk_items(&plan.risks))
             .with("next_steps", &plan.next_steps)
     })?;
     context.out.line(match outcome {
-        Outcome::Done => format!("ensemble {number} is the primary"),
-        Outcome::WouldSucceed => format!("ensemble {number} would become the primary"),
-        Outcome::WouldBeRefused => {
+        PlanVerdict::Done => format!("ensemble {number} is the primary"),
+        PlanVerdict::WouldSucceed => format!("ensemble {number} would become the primary"),
+        PlanVerdict::WouldBeRefused => {
             format!("ensemble {number} would become the primary only with --accept-loss")
         }
     })?;
-    if outcome == Outcome::WouldBeRefused {
+    if outcome == PlanVerdict::WouldBeRefused {
         context.count_difference();
     }
     for risk in &plan.risks {
@@ -434,12 +438,12 @@ fn print_failover(
     let (outcome, verdict, line) = if plan.needs_accept_loss() {
         context.count_difference();
         (
-            Outcome::WouldBeRefused,
+            PlanVerdict::WouldBeRefused,
             "refused",
             format!("would be refused; ensemble {number} needs --accept-loss"),
         )
     } else {
-        (Outcome::WouldSucceed, "ready", format!("would succeed, to ensemble {number}"))
+        (PlanVerdict::WouldSucceed, "ready", format!("would succeed, to ensemble {number}"))
     };
     // The promotion itself warns about locks.
     let risks: Vec<_> = plan.risks.iter().filter(|it| !it.kind.is_about_locks()).collect();

@@ -13,8 +13,8 @@ use zkcells::unstable::split::State;
 use zkcells::{Address, Bytes, CellConfig, Conn, Error, ErrorKind, Hosts, ZkPath};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{
-    CommittedMove, Plan, RevertBasis, ServerCommands, Shell, ShellCommand, Split, SplitError,
-    SplitOptions, SplitStatus, at_servers, check_destination, connect_for_status,
+    CommittedMove, RevertBasis, ServerCommands, Shell, ShellCommand, Split, SplitError,
+    SplitOptions, SplitPlan, SplitStatus, at_servers, check_destination, connect_for_status,
 };
 
 use crate::context::Context;
@@ -494,7 +494,7 @@ fn timed(item: Item, pause: Duration, start: Duration) -> Item {
 
 fn print_plan(
     context: &mut Context,
-    plan: &Plan,
+    plan: &SplitPlan,
     (from, to): (&Address, &Hosts),
 ) -> Result<(), Stop> {
     let mut lines = vec![format!(

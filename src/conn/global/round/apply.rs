@@ -12,7 +12,7 @@ use super::super::pairs::{Nodes, Pairs, pair, read};
 use super::collect::Inbox;
 use super::compare::ReplicaNodes;
 use super::counters::{Counters, MAX_STEPS_IN_ROUND};
-use super::plan::{Plan, delete};
+use super::plan::{RoundPlan, delete};
 use super::undo::Records;
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
@@ -208,7 +208,7 @@ impl<'a> Copier<'a> {
     pub(super) async fn write(&mut self, pairs: &Pairs, part: Part<'_>) -> Result<()> {
         let end = if let Part::Last(end) = part { Some(end) } else { None };
         let applied = &mut self.replica.applied;
-        let plan = Plan::of(pairs, &self.options.top, end.map(|_| applied.beat.zxid));
+        let plan = RoundPlan::of(pairs, &self.options.top, end.map(|_| applied.beat.zxid));
         applied.newest = applied.newest.max(plan.newest);
         plan.skipped.iter().for_each(|path| self.skip(path));
         let mut ops = self.delete_trees(&plan.deleted_trees).await?;

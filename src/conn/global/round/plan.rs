@@ -9,7 +9,7 @@ use crate::tree::{Entry, Pair, hidden_acl};
 
 /// The writes that make a set of nodes on the replica equal to the primary's.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct RoundPlan {
     /// Nodes to delete with their descendants.
     pub(super) deleted_trees: Vec<ZkPath>,
     /// The other creates, sets and deletes, parents first.
@@ -34,15 +34,15 @@ fn needs_hashes(pair: &Pair) -> bool {
         && (pair.target.is_none() || pair.acl_differs())
 }
 
-impl Plan {
+impl RoundPlan {
     /// Plans the writes for `pairs`, which has all ancestors of its nodes up to `top`.
     ///
     /// A catch-up reads nodes at different moments, so all nodes below an absent node count as absent.
     ///
     /// Data that was set after the zxid `rewrite_after` is written even if it seems equal. The replica's side may be
     /// only remembered, and another client may have overwritten it.
-    pub(super) fn of(pairs: &Pairs, top: &ZkPath, rewrite_after: Option<i64>) -> Plan {
-        let mut plan = Plan::default();
+    pub(super) fn of(pairs: &Pairs, top: &ZkPath, rewrite_after: Option<i64>) -> RoundPlan {
+        let mut plan = RoundPlan::default();
         // The counters of all nodes that the replica has after the plan.
         let mut counters = BTreeMap::<ZkPath, LowCounter>::new();
         for (path, pair) in pairs {
@@ -126,16 +126,16 @@ mod tests {
     use crate::model::{Perms, Stat};
 
     /// Plans the pairs of a source and a target, below `/a`, which is equal on both sides.
-    fn plan(pairs: impl IntoIterator<Item = (Option<Entry>, Option<Entry>)>) -> Plan {
+    fn plan(pairs: impl IntoIterator<Item = (Option<Entry>, Option<Entry>)>) -> RoundPlan {
         let top = (Some(node("/a", "", 0)), Some(node("/a", "", 0)));
         let pairs = [top].into_iter().chain(pairs).map(|(source, target)| {
             let path = source.as_ref().or(target.as_ref()).unwrap().path.clone();
             (path.clone(), Some(Pair { path, source, target }))
         });
-        Plan::of(&pairs.collect(), &path("/a"), Some(10))
+        RoundPlan::of(&pairs.collect(), &path("/a"), Some(10))
     }
 
-    fn ops(plan: &Plan) -> Vec<String> {
+    fn ops(plan: &RoundPlan) -> Vec<String> {
         let name = |op: &MultiOp| match op {
             MultiOp::Create { .. } => "create",
             MultiOp::Set { .. } => "set",

@@ -42,7 +42,7 @@ const LENGTH: Duration = Duration::from_secs(60);
 
 /// Everything that a seed decides before a run starts.
 #[derive(Debug)]
-struct Plan {
+struct RunPlan {
     gateways: Vec<Configuration>,
     timeout: Duration,
     roles: Vec<Role>,
@@ -84,8 +84,8 @@ fn any_name() -> &'static str {
     fastrand::choice(["nyc", "nyc", "sjc", "lax", "local"]).unwrap()
 }
 
-impl Plan {
-    fn random() -> Plan {
+impl RunPlan {
+    fn random() -> RunPlan {
         let mut gateways = vec![Configuration::default(); fastrand::usize(1..=GATEWAYS)];
         let scope = match fastrand::u8(..8) {
             0 => Scope::Hiccups,
@@ -97,7 +97,7 @@ impl Plan {
         }
         let timeout = Duration::from_secs(fastrand::choice([6, 6, 8, 10]).unwrap());
         let roles = (0..CLIENTS).map(|_| random_role(timeout)).collect();
-        let mut plan = Plan { gateways, timeout, roles, faults: Vec::new(), scope };
+        let mut plan = RunPlan { gateways, timeout, roles, faults: Vec::new(), scope };
         if scope == Scope::Hiccups {
             (1..=6).for_each(|number| plan.add_hiccup(Duration::from_secs(5 * number)));
         } else {
@@ -200,18 +200,18 @@ fn simulate<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
 }
 
 /// The violations of a run, and its history.
-type Outcome = (Vec<Violation>, Vec<String>);
+type RunResult = (Vec<Violation>, Vec<String>);
 
 /// Runs the plan of `seed`, after `adjust` has changed it.
-fn run(seed: u64, adjust: impl FnOnce(&mut Plan)) -> Outcome {
+fn run(seed: u64, adjust: impl FnOnce(&mut RunPlan)) -> RunResult {
     simulate(seed, async {
-        let mut plan = Plan::random();
+        let mut plan = RunPlan::random();
         adjust(&mut plan);
         execute(plan).await
     })
 }
 
-async fn execute(plan: Plan) -> Outcome {
+async fn execute(plan: RunPlan) -> RunResult {
     let nodes: Vec<_> = (0..CLIENTS).map(own_node).chain([CONFIG.into()]).collect();
     let fleet = Fleet::start(&nodes, &plan.gateways).await;
     let start = Instant::now();
@@ -326,7 +326,7 @@ fn a_seed_repeats_its_run_exactly() {
 /// The control for the checks of locks. `tests/long.d/simulation` has controls that break the gateway's rules.
 #[test]
 fn holders_that_ignore_disconnects_are_caught() {
-    let cut_off_in_turn = |plan: &mut Plan| {
+    let cut_off_in_turn = |plan: &mut RunPlan| {
         plan.scope = Scope::Any;
         plan.faults.clear();
         for (client, role) in plan.roles.iter_mut().enumerate() {

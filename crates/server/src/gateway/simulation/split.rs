@@ -16,7 +16,7 @@ use zkcells::{
     Acl, Auth, CellConfig, CellName, ConnExt as _, MemoryConn, MemoryEnsemble, Mode,
     SessionOptions, Version, tree,
 };
-use zkcells_ops::split::{Claim, Gateways, Outcome, SplitError, Steps};
+use zkcells_ops::split::{Gateways, PauseEnd, SplitClaim, SplitError, Steps};
 use zkcells_wire::raw::{self, RawReply};
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{
@@ -45,7 +45,7 @@ const LENGTH: Duration = Duration::from_secs(20);
 
 /// When a fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum FaultStart {
     BeforePlan,
     BeforePause,
     Paused,
@@ -73,7 +73,7 @@ enum Trouble {
 #[derive(Clone, Copy, Debug)]
 struct Case {
     trouble: Trouble,
-    step: Step,
+    step: FaultStart,
     duration: Duration,
     has_fence: bool,
 }
@@ -108,7 +108,7 @@ struct Run {
     case: Case,
     fleet: Arc<Fleet>,
     seen: Mutex<Seen>,
-    step: watch::Sender<Option<Step>>,
+    step: watch::Sender<Option<FaultStart>>,
     new: Mutex<Option<MemoryEnsemble>>,
 }
 
@@ -118,7 +118,7 @@ impl Run {
     }
 
     /// Lets the fault of `step` begin.
-    async fn reach(&self, step: Step) {
+    async fn reach(&self, step: FaultStart) {
         self.step.send_replace(Some(step));
         sleep(millis(1..30)).await;
     }
@@ -264,10 +264,10 @@ impl Client {
 struct Copier(Arc<Run>);
 
 impl Steps for Copier {
-    async fn prepare(&mut self, claim: &Claim, copy: &str) -> Result<(), SplitError> {
+    async fn prepare(&mut self, claim: &SplitClaim, copy: &str) -> Result<(), SplitError> {
         let run = &self.0;
         let old = &run.fleet.cells[OLD];
-        run.reach(Step::Paused).await;
+        run.reach(FaultStart::Paused).await;
         sleep(Duration::from_millis(100)).await;
         claim.mark().await?;
         let new = old.ensemble.copy_with_sessions();
@@ -287,7 +287,7 @@ impl Steps for Copier {
         if written(&old.direct).await? != copied {
             return Err(SplitError::Refused("a write during the pause".into()));
         }
-        run.reach(Step::BeforeCommit).await;
+        run.reach(FaultStart::BeforeCommit).await;
         Ok(())
     }
 }
@@ -299,25 +299,25 @@ fn credentials() -> Auth {
 /// Returns whether `zk split` has reported a move; `None` if it could not tell.
 async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     sleep(millis(3000..4000)).await;
-    run.reach(Step::BeforePlan).await;
+    run.reach(FaultStart::BeforePlan).await;
     let to = format!("127.0.0.1:{}", NEW + 1);
     let mut config = run.config();
     config.auth.push(credentials());
-    let Ok(claim) = Claim::take(conn, &config, &to).await else { return Some(false) };
+    let Ok(claim) = SplitClaim::take(conn, &config, &to).await else { return Some(false) };
     sleep(Duration::from_millis(500)).await;
     let mut gateways = Gateways::default();
     claim.collect_reports(&mut gateways).await.ok()?;
     if run.case.trouble == Trouble::None {
         assert!(gateways.sessions.len() >= WRITERS + 2, "{gateways:?}");
     }
-    run.reach(Step::BeforePause).await;
+    run.reach(FaultStart::BeforePause).await;
     match claim.switch(SESSION_TIMEOUT / 4, &mut Copier(run.clone())).await {
-        Outcome::Moved => {
-            run.reach(Step::Committed).await;
+        PauseEnd::Moved => {
+            run.reach(FaultStart::Committed).await;
             Some(true)
         }
-        Outcome::Reopened(_) => Some(false),
-        Outcome::Unknown(_) => None,
+        PauseEnd::Reopened(_) => Some(false),
+        PauseEnd::Unknown(_) => None,
     }
 }
 
@@ -433,8 +433,13 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
     (has_moved, std::mem::take(&mut seen.violations))
 }
 
-const STEPS: [Step; 5] =
-    [Step::BeforePlan, Step::BeforePause, Step::Paused, Step::BeforeCommit, Step::Committed];
+const STEPS: [FaultStart; 5] = [
+    FaultStart::BeforePlan,
+    FaultStart::BeforePause,
+    FaultStart::Paused,
+    FaultStart::BeforeCommit,
+    FaultStart::Committed,
+];
 
 fn seeds() -> std::ops::Range<u64> {
     let first = super::variable("ZKCELLS_SEED").unwrap_or_default();
@@ -501,7 +506,7 @@ fn without_the_fence_a_frozen_gateway_loses_a_write() {
     let duration = Duration::from_secs(4);
     let case = Case {
         trouble: Trouble::FreezeGateway,
-        step: Step::BeforePause,
+        step: FaultStart::BeforePause,
         duration,
         has_fence: false,
     };

@@ -14,7 +14,7 @@ use zkcells_wire::server::watch_table::{List, WatchLists};
 use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 
 use super::above::{Above, check_multi_read, removal, removal_reply};
-use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, Step, Work};
+use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, QueuedRequest, Work};
 use super::routes::{Harm, Place, Reading, Route};
 use super::session::{Purpose, Stage};
 use super::spread::{self, Spread};
@@ -181,7 +181,7 @@ impl Dispatcher {
 
     /// Answers the first step, which has reached no cell.
     fn finish(&mut self, cx: &mut Context, result: &Result<Response, ErrorCode>) -> Next {
-        let Some(Step { xid, .. }) = self.queue.pop() else { return Next::Wait };
+        let Some(QueuedRequest { xid, .. }) = self.queue.pop() else { return Next::Wait };
         cx.reply(xid, result);
         Next::Continue
     }
@@ -191,7 +191,7 @@ impl Dispatcher {
     /// They wait less if they hold up a request for another cell.
     pub(super) fn has_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
         let mount = cx.routes[index].mount();
-        let is_elsewhere = |step: &Step| match &step.work {
+        let is_elsewhere = |step: &QueuedRequest| match &step.work {
             Work::Part(other, _) | Work::Watches(other, ..) | Work::Watch(other, ..) => {
                 *other != index
             }
@@ -278,7 +278,7 @@ fn fits(cx: &Context, usages: [WatchUsage; 2]) -> bool {
 }
 
 /// Returns who serves `step`. For a request that spans cells, that is the gateway, which splits it.
-fn target(cx: &mut Context, step: &Step) -> Target {
+fn target(cx: &mut Context, step: &QueuedRequest) -> Target {
     let request = match &step.work {
         Work::Part(index, _) | Work::Watches(index, ..) | Work::Watch(index, ..) => {
             return Target::Cell(*index);
@@ -306,7 +306,7 @@ fn target(cx: &mut Context, step: &Step) -> Target {
 }
 
 /// Returns what `step` needs of the route `index`, for this client and in the present state of the cell.
-fn need(cx: &Context, index: usize, step: &Step) -> Need {
+fn need(cx: &Context, index: usize, step: &QueuedRequest) -> Need {
     let client = &cx.client;
     let route = &cx.routes[index];
     let own = step.need();
@@ -378,7 +378,7 @@ impl Dispatcher {
     /// Sends the first step on the dedicated session.
     fn relay(&mut self, cx: &mut Context) {
         let now = cx.clock.now;
-        let Some(Step { xid, work, .. }) = self.queue.pop() else { return };
+        let Some(QueuedRequest { xid, work, .. }) = self.queue.pop() else { return };
         match work {
             Work::Request(request) => {
                 let purpose = Purpose::Client(xid, WatchChange::of(&request));
@@ -398,7 +398,7 @@ impl Dispatcher {
 }
 
 /// Returns the read of `step` with its path on the servers, if the cache of `route` can answer it.
-fn node_read<'a>(route: &'a Route, step: &'a Step) -> Option<NodeRead<'a>> {
+fn node_read<'a>(route: &'a Route, step: &'a QueuedRequest) -> Option<NodeRead<'a>> {
     let (path, part, watch) = step.cached_read().filter(|_| step.bytes <= MAX_SHARED_REQUEST)?;
     route.mount().split(path)?;
     Some(NodeRead { path: route.mount().to_server(path), part, watch })
@@ -541,7 +541,9 @@ impl Dispatcher {
     }
 
     fn finish_read(&mut self, cx: &mut Context, found: ReadResult) {
-        let Some(Step { xid, work: Work::Request(request), .. }) = self.queue.pop() else { return };
+        let Some(QueuedRequest { xid, work: Work::Request(request), .. }) = self.queue.pop() else {
+            return;
+        };
         let route = &cx.routes[self.current];
         // A stale read must not claim the events of watches that could not be restored.
         if route.harm != Harm::WatchesLost {
@@ -589,7 +591,7 @@ impl Dispatcher {
         }
         let forwarded = self.queue.forwarded();
         let sizes_in_flight: usize =
-            self.queue.iter().take(forwarded).map(Step::unknown_sizes).sum();
+            self.queue.iter().take(forwarded).map(QueuedRequest::unknown_sizes).sum();
         if forwarded >= MAX_FORWARDED
             || (sizes_in_flight > 0 && sizes_in_flight + sizes > MAX_UNKNOWN_SIZES)
         {
@@ -613,7 +615,7 @@ impl Dispatcher {
         if self.queue.next().is_some_and(|step| step.unknown_sizes() > MAX_UNKNOWN_SIZES) {
             return true;
         }
-        let is_here = |step: &&Step| {
+        let is_here = |step: &&QueuedRequest| {
             step.request()
                 .and_then(Request::path)
                 .is_some_and(|it| route.mount().split(it).is_some())
@@ -649,7 +651,7 @@ impl Dispatcher {
             return Ok(());
         }
         let SharedReply { reply, number } = shared;
-        let Some(Step { xid, work, .. }) = self.queue.pop() else { return Ok(()) };
+        let Some(QueuedRequest { xid, work, .. }) = self.queue.pop() else { return Ok(()) };
         let is_part = matches!(work, Work::Part(..));
         let (Work::Request(mut request) | Work::Part(_, mut request)) = work else { return Ok(()) };
         let route = &mut cx.routes[self.current];
@@ -700,8 +702,9 @@ impl Dispatcher {
 
     /// Replaces the first step with one step for each of its watches.
     fn split_watches(&mut self, cx: &Context) -> Next {
-        if let Some(Step { xid, arrived, work: Work::Watches(index, lists, seen), .. }) =
-            self.queue.pop()
+        if let Some(QueuedRequest {
+            xid, arrived, work: Work::Watches(index, lists, seen), ..
+        }) = self.queue.pop()
         {
             let since = zxid_seen(cx, &cx.routes[index], seen);
             let watches =
@@ -776,7 +779,9 @@ impl Dispatcher {
 
     /// Replaces the first request with its part for each cell, and a final step for the reply.
     fn spread_out(&mut self, cx: &mut Context) -> Next {
-        if let Some(Step { xid, arrived, bytes, work: Work::Request(request) }) = self.queue.pop() {
+        if let Some(QueuedRequest { xid, arrived, bytes, work: Work::Request(request) }) =
+            self.queue.pop()
+        {
             let parts = spread::parts(cx, &request).into_iter().map(|(index, part)| {
                 let bytes = part.encode().len();
                 (Work::Part(index, part), bytes)
@@ -788,7 +793,7 @@ impl Dispatcher {
 
     /// Accepts credentials at once. A cell that rejects them later closes the connection with `AuthFailed`.
     fn authenticate(&mut self, cx: &mut Context) -> Result<Next, Stop> {
-        let Some(Step {
+        let Some(QueuedRequest {
             xid,
             arrived,
             bytes,
@@ -832,7 +837,8 @@ impl Dispatcher {
 
     /// Splits a `setWatches` into one step for each cell, and a final step for the reply.
     fn restore_watches(&mut self, cx: &mut Context) -> Result<Next, Stop> {
-        let Some(Step { xid, arrived, bytes, work: Work::Request(request) }) = self.queue.pop()
+        let Some(QueuedRequest { xid, arrived, bytes, work: Work::Request(request) }) =
+            self.queue.pop()
         else {
             return Ok(Next::Wait);
         };

@@ -13,7 +13,7 @@ use zkcells_wire::{ConnectResponse, ErrorCode, Hidden, Request, Response, WatchE
 use super::client::{Client, ReadOnly};
 use super::clock::Clock;
 use super::dispatch::{Dispatcher, Next};
-use super::queue::{Need, Step, Work};
+use super::queue::{Need, QueuedRequest, Work};
 use super::routes::{Harm, Reading, Routes};
 use super::session::{Purpose, Stage};
 use super::{Command, Context, Dial, Input, Stop};
@@ -226,7 +226,7 @@ impl Machine {
             Ok(request) => Work::Request(request),
             Err(code) => Work::Reply(Err(code)),
         };
-        self.dispatcher.queue.push(Step { xid, arrived: cx.clock.now, bytes, work });
+        self.dispatcher.queue.push(QueuedRequest { xid, arrived: cx.clock.now, bytes, work });
         Ok(())
     }
 

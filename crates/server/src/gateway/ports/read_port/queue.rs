@@ -28,7 +28,7 @@ pub(super) enum Need {
 }
 
 /// A request of the client, or a part of one.
-pub(super) struct Step {
+pub(super) struct QueuedRequest {
     pub(super) xid: i32,
     pub(super) arrived: Moment,
     /// The size of the request.
@@ -50,7 +50,7 @@ pub(super) enum Work {
     Watch(usize, List, String, i64),
 }
 
-impl Step {
+impl QueuedRequest {
     /// Returns what is sent to a cell for this step, if that is one request.
     pub(super) fn request(&self) -> Option<&Request> {
         match &self.work {
@@ -125,7 +125,7 @@ pub(super) enum InFlight {
 
 #[derive(Default)]
 pub(super) struct Queue {
-    steps: VecDeque<Step>,
+    steps: VecDeque<QueuedRequest>,
     bytes: usize,
     pub(super) in_flight: InFlight,
     /// The start of the first outage that the first step has met. Later outages do not restart the wait, because a
@@ -142,7 +142,7 @@ impl Queue {
         self.steps.len() >= MAX_IN_FLIGHT || self.bytes >= MAX_IN_FLIGHT_BYTES
     }
 
-    pub(super) fn push(&mut self, step: Step) {
+    pub(super) fn push(&mut self, step: QueuedRequest) {
         self.bytes += step.bytes;
         self.steps.push_back(step);
     }
@@ -156,11 +156,11 @@ impl Queue {
         let (xid, arrived) = whole;
         for (work, bytes) in works.rev() {
             self.bytes += bytes;
-            self.steps.push_front(Step { xid, arrived, bytes, work });
+            self.steps.push_front(QueuedRequest { xid, arrived, bytes, work });
         }
     }
 
-    pub(super) fn first(&self) -> Option<&Step> {
+    pub(super) fn first(&self) -> Option<&QueuedRequest> {
         self.steps.front()
     }
 
@@ -173,17 +173,17 @@ impl Queue {
     }
 
     /// Returns the step that starts next. There is none while the first one waits for something else than its reply.
-    pub(super) fn next(&self) -> Option<&Step> {
+    pub(super) fn next(&self) -> Option<&QueuedRequest> {
         let is_blocked = matches!(self.in_flight, InFlight::CatchUp | InFlight::Fetch);
         self.steps.get(self.forwarded()).filter(|_| !is_blocked)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Step> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &QueuedRequest> {
         self.steps.iter()
     }
 
     /// Removes the first step, which has been answered or sent on a dedicated session.
-    pub(super) fn pop(&mut self) -> Option<Step> {
+    pub(super) fn pop(&mut self) -> Option<QueuedRequest> {
         let step = self.steps.pop_front()?;
         self.bytes -= step.bytes;
         self.first_outage = None;
