@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{Auth, Error, ErrorKind, Result, Tls};
+use crate::model::{Auth, Error, ErrorKind, Remedy, Result, Tls};
 
 use super::address::Address;
 use super::embedded::Embedded;
@@ -275,7 +275,9 @@ impl CellsBuilder {
             };
             let why = format!(
                 "{FILE_VARIABLE} is not set, and {missing}; either add a cell with \
-                 `zk cells add NAME HOST:PORT`, or name one ensemble with `zk --server HOST:PORT`"
+                 {}, or name one ensemble with {}",
+                Remedy::AddCell,
+                Remedy::OneEnsemble
             );
             return Err(config_error("", why));
         }
@@ -292,8 +294,15 @@ impl CellsBuilder {
         let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
         let named = self.explicit_file().or(variable.map(PathBuf::from));
         let system_file = named.is_none().then_some(&self.environment.default_file);
-        let no_home =
-            || config_error("", "this user has no home directory; name a file with --config");
+        let no_home = || {
+            config_error(
+                "",
+                format!(
+                    "this user has no home directory; name a file with {remedy}",
+                    remedy = Remedy::ConfigFile
+                ),
+            )
+        };
         let target = named.or_else(|| self.environment.user_file()).ok_or_else(no_home)?;
         for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
             if file.metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::model::{
-    Acl, Auth, CellName, KERBEROS, Perms, Result, Secret, StorePassword, Tls, ZkPath,
+    Acl, Auth, CellName, KERBEROS, Perms, Remedy, Result, Secret, StorePassword, Tls, ZkPath,
     without_password,
 };
 
@@ -128,7 +128,8 @@ fn check_name(name: &str) -> Result<CellName, String> {
     if site == "local" {
         return Err(format!(
             "local is not a cell; use the cell's own name, and set the local cell with \
-             --local-cell or {LOCAL_CELL_VARIABLE}"
+             {remedy} or {LOCAL_CELL_VARIABLE}",
+            remedy = Remedy::LocalCell
         ));
     }
     if site == "global" && site != name {

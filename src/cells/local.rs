@@ -1,12 +1,16 @@
 //! Finds the local cell: from a setting, the environment, or the host name.
 
-use crate::model::{CellName, Error, ErrorKind, Result};
+use crate::model::{CellName, Error, ErrorKind, Remedy, Result};
 
 use super::environment::Environment;
 use super::file::FileEntries;
 
 pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
-pub(super) const HOW_TO_SET: &str = "set the local cell (--local-cell, or ZK_CLIENT_LOCAL_CELL)";
+
+/// Returns the advice for a local cell that is unknown or was guessed.
+pub(super) fn how_to_set() -> String {
+    format!("set the local cell ({}, or {LOCAL_CELL_VARIABLE})", Remedy::LocalCell)
+}
 
 /// The local cell, and where its name came from.
 #[derive(Clone, Debug)]
@@ -50,7 +54,7 @@ impl Local {
                 Local { cell, origin: format!("from the host name {host}"), is_guessed: true }
             }
             Err(err) => {
-                let why = format!("the host name cannot be read: {err}; {HOW_TO_SET}");
+                let why = format!("the host name cannot be read: {err}; {}", how_to_set());
                 Local { cell: Err(unknown(why)), origin: String::new(), is_guessed: true }
             }
         }
@@ -99,7 +103,7 @@ fn cell_of_host(host: &str, is_configured: impl Fn(&str) -> bool) -> Result<Cell
         Ok(cell) => return Ok(cell),
         Err(why) => format!("gives the cell {guess:?}, but {why}"),
     };
-    Err(unknown(format!("the host name {host:?} {why}; {HOW_TO_SET}")))
+    Err(unknown(format!("the host name {host:?} {why}; {}", how_to_set())))
 }
 
 #[cfg(test)]
@@ -134,7 +138,7 @@ mod tests {
     #[test]
     fn a_host_name_without_a_cell_is_an_error() {
         let line = |host: &str| cell_of_host(host, |_| false).unwrap_err().to_string();
-        let how = "set the local cell (--local-cell, or ZK_CLIENT_LOCAL_CELL)";
+        let how = "set the local cell (`CellsBuilder::local_cell`, or ZK_CLIENT_LOCAL_CELL)";
         for host in ["", "x", "-foo", ".nyc-1"] {
             assert_eq!(
                 line(host),

@@ -2,7 +2,7 @@
 
 use crate::model::{CellName, Error};
 
-use super::local::HOW_TO_SET;
+use super::local::how_to_set;
 use super::{Cells, unknown};
 
 impl Cells {
@@ -30,7 +30,7 @@ impl Cells {
         }
         why.push_str(&format!("; known: {}", format_names(&self.names_for_error(name))));
         if needs_local && self.0.local.is_guessed {
-            why.push_str(&format!("; {HOW_TO_SET}"));
+            why.push_str(&format!("; {}", how_to_set()));
         }
         unknown(asked.as_str(), why)
     }

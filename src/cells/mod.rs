@@ -508,11 +508,11 @@ impl Cells {
 pub(crate) const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
-fn warn_once(warning: &'static str) {
-    static LOGGED: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+fn warn_once(warning: &str) {
+    static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut logged = LOGGED.lock();
-    if !logged.contains(&warning) {
-        logged.push(warning);
+    if !logged.iter().any(|it| it == warning) {
+        logged.push(warning.to_owned());
         drop(logged);
         tracing::warn!(target: LOG_TARGET, warning, "configuration");
     }

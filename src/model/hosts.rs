@@ -5,8 +5,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::error::{Error, ErrorKind, Result};
 use super::path::ZkPath;
+use super::{
+    Remedy,
+    error::{Error, ErrorKind, Result},
+};
 
 /// The cell name of an ensemble that is known only by its address.
 pub const UNNAMED_CELL: &str = "server";
@@ -179,7 +182,10 @@ pub fn without_credentials(text: &str) -> String {
 /// Returns `why` the address `text` is bad, or another reason if `why` may quote a password.
 pub(crate) fn safe_reason(text: &str, why: String) -> String {
     if text.contains('@') {
-        "credentials (see --auth and \"auth\") are not allowed".into()
+        format!(
+            "credentials (see {remedy} and \"auth\") are not allowed",
+            remedy = Remedy::Authenticate
+        )
     } else {
         why
     }

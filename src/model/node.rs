@@ -13,7 +13,10 @@ use sha1::{Digest as _, Sha1};
 
 pub use zkcells_wire::Stat;
 
-use super::error::{Error, ErrorKind, Result};
+use super::{
+    Remedy,
+    error::{Error, ErrorKind, Result},
+};
 
 /// A node's data together with its [`Stat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -258,9 +261,11 @@ impl FromStr for Acl {
                 if let Some(hash) = hash.strip_prefix(HASH_PREFIX) {
                     return Ok(Acl::new(entry.perms, "digest", format!("{user}:{hash}")));
                 }
-                "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
-                 not the password; `zk acl set -n --show-secrets digest:USER:PERMISSIONS PATH` asks \
-                 for it and prints the hash"
+                &format!(
+                    "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
+                 not the password; {remedy} computes the hash",
+                    remedy = Remedy::HashPassword
+                )
             }
         };
         Err(Error::new("acl", without_password(text), ErrorKind::InvalidAcl).with_detail(why))

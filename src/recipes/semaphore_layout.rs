@@ -22,8 +22,8 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Version,
-    ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Remedy, Result,
+    Version, ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -125,10 +125,11 @@ impl SemaphoreLayout {
     /// Explains why this layout cannot be used in a directory with this `data`.
     pub(super) fn data_conflict(self, data: &[u8]) -> Option<String> {
         match Self::of_limit(data) {
-            Some(Self::Kazoo) if self == Self::Native => Some(
-                "its data is a number, as in the kazoo layout; set it to {\"permits\":N}, or join Kazoo's \
-                 clients with `--names kazoo` or `with_layout`".into(),
-            ),
+            Some(Self::Kazoo) if self == Self::Native => Some(format!(
+                "its data is a number, as in the kazoo layout; set it to {{\"permits\":N}}, or join Kazoo's \
+                 clients with {remedy}",
+                remedy = Remedy::SemaphoreLayout(Some("kazoo"))
+            )),
             Some(layout) => (layout != self).then(|| layout.refusal()),
             None if GrantRecord::from_json(data).is_some() => {
                 Some("it is a queue lock or a lock with a delay; choose another path".into())
@@ -147,8 +148,13 @@ impl SemaphoreLayout {
     /// The message for a client that finds this layout instead of its own.
     fn refusal(self) -> String {
         let advice = match self {
-            SemaphoreLayout::Native => "omit `--names` or `with_layout`".into(),
-            _ => format!("join it with `--names {self}` or `with_layout`"),
+            SemaphoreLayout::Native => {
+                format!("omit {remedy}", remedy = Remedy::SemaphoreLayout(None))
+            }
+            _ => format!(
+                "join it with {remedy}",
+                remedy = Remedy::SemaphoreLayout(Some(&self.to_string()))
+            ),
         };
         format!("it has the {self} layout of a semaphore; {advice}, or choose another path")
     }

@@ -12,7 +12,9 @@ use super::diff::{Scope, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
+use crate::model::{
+    CellName, Error, ErrorKind, Read, ReadReply, Remedy, Result, Session, Stat, ZkPath,
+};
 
 /// Where and when a saved tree was read.
 ///
@@ -107,7 +109,8 @@ impl CellList {
     pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
             let why = format!(
-                "the cell is new, or its nodes were deleted; if it is new, run `zk touch {path}`"
+                "the cell is new, or its nodes were deleted; if it is new, run {remedy}",
+                remedy = Remedy::CreateNode(path.as_str())
             );
             return Err(Error::new("exists", path, ErrorKind::NoCellRoot).with_detail(why));
         }

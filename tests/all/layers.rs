@@ -311,3 +311,13 @@ fn a_cycle_through_a_reexport_is_caught() {
         ["tree/walk.rs -> view/mod.rs", "view/mod.rs -> tree/walk.rs"]
     );
 }
+
+#[test]
+fn no_message_of_the_library_names_a_subcommand_or_flag() {
+    let advice = Regex::new(r"\bzk [a-z]+ |[ `(]--[a-z]{2}").unwrap();
+    for module in Source::of("src").0.values() {
+        // `--features` is a flag of cargo.
+        let code = module.code.replace("--features", "");
+        assert_eq!(advice.find(&code).map(|it| it.as_str()), None, "{:?}", module.file);
+    }
+}

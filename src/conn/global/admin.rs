@@ -10,7 +10,9 @@ use super::topology::MemberSurvey;
 use super::{GlobalConn, ReplicatedCell};
 use crate::cells::Replicas;
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Mode, Moment, Multi, Op, Request, Result, Version, ZkPath};
+use crate::model::{
+    Error, ErrorKind, Mode, Moment, Multi, Op, Remedy, Request, Result, Version, ZkPath,
+};
 use crate::runtime::background::sleep;
 use crate::tree::{self, ScanOptions};
 
@@ -291,9 +293,12 @@ impl ReplicatedCell {
             // A former primary has had no heartbeat since the promotion, and cannot promote itself.
             let heartbeat = self.heartbeat(primary, member).await?;
             if heartbeat.is_some_and(|(_, stat)| stat.mzxid > primary.applied_stat.mzxid) {
-                let why = "a replica was removed or replaced, or has lost its data; if it still exists elsewhere, \
+                let why = format!(
+                    "a replica was removed or replaced, or has lost its data; if it still exists elsewhere, \
                     it could be a second primary, so make sure that it was not promoted and stays off, \
-                    and add --removed-are-off";
+                    and add {remedy}",
+                    remedy = Remedy::RemovedAreOff
+                );
                 return Err(self.error(ErrorKind::WrongEnsemble, why));
             }
         }
@@ -349,7 +354,8 @@ impl ReplicatedCell {
         let name = self.name();
         let advice = &format!(
             "check the order of the ensembles, \
-                      or overwrite it with `zk global init {name} --take-over`"
+                      or overwrite it with {remedy}",
+            remedy = Remedy::TakeOver(name)
         );
         Err(self.wrong_ensemble(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }

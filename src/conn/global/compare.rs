@@ -11,7 +11,7 @@ use super::pairs::{CHUNK_SIZE, children_only_in, read_pairs};
 use super::route::Route;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, IntoPath, Op, Request, Result, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, IntoPath, Op, Remedy, Request, Result, ZkPath, if_exists};
 use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree};
 
@@ -226,8 +226,11 @@ impl ReplicatedCell {
             return Ok(());
         };
         let name = self.name();
-        let why =
-            format!("ensemble {} differs at {path}; see `zk global diff /zk/{name}`", index + 1);
+        let why = format!(
+            "ensemble {} differs at {path}; see {remedy}",
+            index + 1,
+            remedy = Remedy::CompareReplicas(name)
+        );
         Err(self.error(ErrorKind::Diverged, why))
     }
 

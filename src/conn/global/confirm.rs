@@ -16,7 +16,7 @@ use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Moment, Result, ZkPath};
+use crate::model::{ErrorKind, Moment, Remedy, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
 /// How long `close` waits for replicas to get the last write.
@@ -128,8 +128,9 @@ impl ReplicatedCell {
                 (_, Some(path)) => self.skipped_message(index, &[path]),
                 _ => {
                     format!(
-                        "ensemble {} has not caught up; see `zk global status {name}`",
-                        index + 1
+                        "ensemble {} has not caught up; see {remedy}",
+                        index + 1,
+                        remedy = Remedy::ReplicationStatus(name)
                     )
                 }
             });
@@ -147,8 +148,9 @@ impl ReplicatedCell {
         let paths = super::nodes::list(paths);
         format!(
             "the replicator cannot copy {paths} to ensemble {}; \
-             run `zk global follow {name}` with all permissions",
-            index + 1
+             run {remedy} with all permissions",
+            index + 1,
+            remedy = Remedy::Replicate(name)
         )
     }
 

@@ -33,8 +33,8 @@ use super::{ReplicatedCell, THREAD, reason, until};
 use crate::conn::bound::BoundConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, LeaseLimit, Loss, Mode, Moment, Multi, Op, Reply, Request, Result, Version,
-    ZkPath,
+    Error, ErrorKind, LeaseLimit, Loss, Mode, Moment, Multi, Op, Remedy, Reply, Request, Result,
+    Version, ZkPath,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::reports;
@@ -155,9 +155,9 @@ impl ReplicatedCell {
                 "the ensembles have not confirmed the primary in time".into()
             }
             None => format!(
-                "no lock is granted for up to {} after a promotion; if this lasts, run `zk global follow {}`",
+                "no lock is granted for up to {} after a promotion; if this lasts, run {}",
                 humantime::format_duration(route.identity.grace),
-                self.name()
+                Remedy::Replicate(self.name())
             ),
         };
         self.error(ErrorKind::NotSent, why)

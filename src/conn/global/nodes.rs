@@ -305,8 +305,9 @@ pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
 
 pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T> {
     serde_json::from_slice(data).map_err(|err| {
-        let why =
-            format!("{path} is damaged ({err}); delete that subtree, then run zk global init");
+        let why = format!(
+            "{path} is damaged ({err}); delete that subtree, then set up the replicated cell again"
+        );
         Error::new("get", path, ErrorKind::WrongEnsemble).with_detail(why)
     })
 }

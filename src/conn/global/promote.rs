@@ -24,7 +24,7 @@ use super::round::Copier;
 use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Remedy, Result, Version, if_exists};
 
 /// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
@@ -188,9 +188,10 @@ fn explain_unreadable(err: Error, replica: &MemberState) -> Error {
     }
     let why = format!(
         "ensemble {} cannot be compared with the primary, because {} may not be read; \
-         use --auth with all permissions",
+         use {remedy} with all permissions",
         replica.index + 1,
-        err.path()
+        err.path(),
+        remedy = Remedy::Authenticate
     );
     err.with_detail(why)
 }
@@ -210,8 +211,11 @@ impl ReplicatedCell {
         let has_old_primary =
             survey.members().iter().any(|it| it.identity.member == newest.primary);
         if !has_old_primary && !promotion.old_primary_is_off {
-            let why = "the old primary was not found; make sure that no client reaches it, \
-                       and add --old-primary-is-off";
+            let why = format!(
+                "the old primary was not found; make sure that no client reaches it, \
+                       and add {remedy}",
+                remedy = Remedy::OldPrimaryIsOff
+            );
             return Err(self.error(ErrorKind::WrongEnsemble, why));
         }
         Ok(survey)
@@ -318,9 +322,9 @@ impl ReplicatedCell {
         };
         let name = self.name();
         let text = format!(
-            "ensemble {} {problem}; run `zk global promote {name} {}` first",
+            "ensemble {} {problem}; run {remedy} first",
             chosen.index + 1,
-            primary.index + 1
+            remedy = Remedy::Promote(name, Some(primary.index + 1))
         );
         Ok(Some(Risk::new(RiskKind::NotCompared, text)))
     }
@@ -332,13 +336,20 @@ impl ReplicatedCell {
         if refused.is_empty() || promotion.accept_loss {
             return Ok(());
         }
-        let why = format!("{}; to promote anyway, add --accept-loss", refused.join("; "));
+        let why = format!(
+            "{}; to promote anyway, add {remedy}",
+            refused.join("; "),
+            remedy = Remedy::AcceptLoss
+        );
         Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 }
 
 fn cannot_undo(copier: &Copier) -> Risk {
-    let advice = "; use --auth with all permissions to undo that part";
+    let advice = &format!(
+        "; use {remedy} with all permissions to undo that part",
+        remedy = Remedy::Authenticate
+    );
     Risk::partial_multi(copier.replica.index + 1, copier.saved_subtrees(), advice)
 }
 
@@ -398,7 +409,7 @@ impl ReplicatedCell {
         let mut why = format!("{}; the cell stays sealed until a promotion succeeds", reason(&err));
         if let Ok(old) = survey.primary() {
             let name = self.name();
-            why += &format!(", such as `zk global promote {name} {}`", old.index + 1);
+            why += &format!(", such as {}", Remedy::Promote(name, Some(old.index + 1)));
         }
         self.error(err.kind(), why)
     }
@@ -408,8 +419,9 @@ impl ReplicatedCell {
         let name = self.name();
         let mut why = format!(
             "ensemble {} did not reply, and may be the primary now; \
-             if `zk global status {name}` shows that the cell is still sealed, promote again",
-            plan.ensemble
+             if {remedy} shows that the cell is still sealed, promote again",
+            plan.ensemble,
+            remedy = Remedy::ReplicationStatus(name)
         );
         for risk in plan.risks.iter().filter(|risk| risk.kind.needs_accept_loss()) {
             why += &format!("; accepted: {risk}");
@@ -448,9 +460,10 @@ impl ReplicatedCell {
         }
         let name = self.name();
         let why = format!(
-            "{}; ensemble {1} may still be sealed, and `zk global promote {name} {1}` unseals it",
+            "{}; ensemble {1} may still be sealed, and {remedy} unseals it",
             reason(&explain_unreadable(err, chosen)),
             old.index + 1,
+            remedy = Remedy::Promote(name, Some(old.index + 1))
         );
         Err(self.error(ErrorKind::NotSent, why))
     }
@@ -497,8 +510,10 @@ impl ReplicatedCell {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
             let name = self.name();
-            let why =
-                format!("ensemble {number} was not sealed; run `zk global promote {name}` again");
+            let why = format!(
+                "ensemble {number} was not sealed; run {remedy} again",
+                remedy = Remedy::Promote(name, None)
+            );
             self.error(err.kind(), why)
         })
     }

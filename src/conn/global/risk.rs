@@ -8,7 +8,7 @@ use super::ReplicatedCell;
 use super::nodes::{Applied, Blocked, Integrity, LowCounters, MemberState, list};
 use super::topology::MemberSurvey;
 use super::witness::Purpose;
-use crate::model::{ErrorKind, Result, ZkPath};
+use crate::model::{ErrorKind, Remedy, Result, ZkPath};
 
 /// The most steps by which a promotion raises one sequence counter. The cell rejects writes meanwhile.
 pub(super) const MAX_PROMOTION_STEPS: u32 = 100_000;
@@ -270,8 +270,9 @@ impl ReplicatedCell {
         let name = self.name();
         let text = match best {
             Some(best) if chosen.state().position < best.state().position => format!(
-                "ensemble {number} lacks writes of ensemble {0}; to keep them, run `zk global promote {name} {0}`",
-                best.index + 1
+                "ensemble {number} lacks writes of ensemble {0}; to keep them, run {remedy}",
+                best.index + 1,
+                remedy = Remedy::Promote(name, Some(best.index + 1))
             ),
             _ if candidates.iter().any(|it| it.index == chosen.index) => return Ok(None),
             _ => format!(
@@ -311,15 +312,17 @@ impl ReplicatedCell {
             Risk::new(RiskKind::UnconfirmedWrites, format!("ensemble {number} {lacks}"))
         } else {
             let text = format!(
-                "ensemble {number} has no running replicator, such as `zk global follow {name}`, \
-                 so it gets nothing that other tools write, and {lacks}"
+                "ensemble {number} has no running replicator, such as {remedy}, \
+                 so it gets nothing that other tools write, and {lacks}",
+                remedy = Remedy::Replicate(name)
             );
             Risk::new(RiskKind::NoReplicator, text)
         }];
         if !sees_all_nodes {
             let text = format!(
                 "the replicator of ensemble {number} was not a superuser, so it may not have seen every node; \
-                 a node that it may not read can be missing, although the rest of its multi is there (see --auth)"
+                 a node that it may not read can be missing, although the rest of its multi is there (see {remedy})",
+                remedy = Remedy::Authenticate
             );
             risks.push(Risk::new(RiskKind::HiddenNodes, text));
         }
@@ -358,7 +361,8 @@ impl ReplicatedCell {
         if let Some(rejected) = Self::rejected_calls(survey, chosen)? {
             let name = self.name();
             let text = format!(
-                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until `zk global init {name}` has run"
+                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until {remedy} has run",
+                remedy = Remedy::Init(name)
             );
             risks.insert(0, Risk::new(RiskKind::TooFewReplicas, text));
         }
@@ -402,14 +406,16 @@ impl ReplicatedCell {
         let mut steps = Vec::new();
         if Self::rejected_calls(survey, chosen)?.is_some() {
             steps.push(format!(
-                "to end the outage, remove {} from \"replicas\", and run `zk global init {name}`",
-                ensembles(&missing)
+                "to end the outage, remove {} from \"replicas\", and run {remedy}",
+                ensembles(&missing),
+                remedy = Remedy::Init(name)
             ));
         }
         if survey.primary().is_err() {
             steps.push(format!(
                 "to use the old primary again, save what only it has, list it in \"replicas\", \
-                 and run `zk global init {name} --take-over`"
+                 and run {remedy}",
+                remedy = Remedy::TakeOver(name)
             ));
         }
         if !chosen.is_primary() {

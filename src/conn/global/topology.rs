@@ -11,7 +11,7 @@ use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, MemberStat
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::bound::BoundConn;
-use crate::model::{Error, ErrorKind, Moment, Multi, Result, Stat, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Remedy, Result, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
@@ -127,7 +127,7 @@ impl ReplicatedCell {
             _ => return Ok(()),
         };
         let name = self.name();
-        let why = format!("{problem} overwrite it with `zk global init {name} --take-over`");
+        let why = format!("{problem} overwrite it with {remedy}", remedy = Remedy::TakeOver(name));
         Err(self.wrong_ensemble(index, &why))
     }
 
@@ -142,7 +142,8 @@ impl ReplicatedCell {
         let why = format!(
             "the cell replicates {stored}, but this configuration says {own}; \
              correct \"root\" and \"exclude\", or, if the cell is to change for all clients, \
-             run `zk global init {name} --redefine`"
+             run {remedy}",
+            remedy = Remedy::Redefine(name)
         );
         Err(self.error(ErrorKind::Config, why))
     }
@@ -150,7 +151,10 @@ impl ReplicatedCell {
     /// Returns the error for the ensemble `index`, which has no identity.
     pub(super) fn empty_error(&self, index: usize) -> Error {
         let name = self.name();
-        let why = &format!("is new or has lost its data; add it with `zk global init {name}`");
+        let why = &format!(
+            "is new or has lost its data; add it with {remedy}",
+            remedy = Remedy::Init(name)
+        );
         self.wrong_ensemble(index, why)
     }
 
@@ -164,7 +168,8 @@ impl ReplicatedCell {
         let name = self.name();
         let why = &format!(
             "is sealed for a promotion; if that was interrupted, \
-                   run `zk global promote {name}` again"
+                   run {remedy} again",
+            remedy = Remedy::Promote(name, None)
         );
         self.error(ErrorKind::NotSent, format!("ensemble {} {why}", index + 1))
     }
@@ -251,9 +256,10 @@ impl<'a> MemberSurvey<'a> {
             let name = self.cell.name();
             let why = match self.first_error() {
                 _ if self.replies.is_empty() => "a replicated cell needs at least one ensemble",
-                _ if self.is_new() => {
-                    &format!("no ensemble has an identity; run `zk global init {name}`")
-                }
+                _ if self.is_new() => &format!(
+                    "no ensemble has an identity; run {remedy}",
+                    remedy = Remedy::Init(name)
+                ),
                 Some(err) => return err,
                 None => &format!(
                     "the ensembles belong to different cells; check the addresses, \
@@ -290,7 +296,10 @@ impl<'a> MemberSurvey<'a> {
     pub(super) fn primary(&self) -> Result<&MemberState> {
         let newest = self.newest()?;
         let name = self.cell.name();
-        let advice = &format!("make a replica the primary with `zk global promote {name}`");
+        let advice = &format!(
+            "make a replica the primary with {remedy}",
+            remedy = Remedy::Promote(name, None)
+        );
         match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {

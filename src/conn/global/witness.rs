@@ -15,7 +15,7 @@ use super::nodes::{MemberIdentity, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Result, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Remedy, Result, if_exists};
 use crate::runtime::background::sleep;
 
 /// How often replicas are asked again while a check lacks witnesses.
@@ -161,8 +161,9 @@ impl ReplicatedCell {
         };
         let why = format!(
             "too few replicas show that ensemble {} is still the primary ({problems}); \
-             see `zk global status {name}`",
-            index + 1
+             see {remedy}",
+            index + 1,
+            remedy = Remedy::ReplicationStatus(name)
         );
         self.error(ErrorKind::NotSent, why)
     }

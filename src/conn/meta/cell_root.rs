@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{CellRoute, MetaConn};
 use crate::conn::{Conn as _, Pending};
-use crate::model::{ErrorKind, Mode, Op, Reply, Request, Result, ZkPath};
+use crate::model::{ErrorKind, Mode, Op, Remedy, Reply, Request, Result, ZkPath};
 
 impl MetaConn {
     pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>> {
@@ -86,7 +86,8 @@ impl CellRoute {
                 Err(err.with_detail(format!(
                     "the chroot in the address of {cell} is not on its servers; \
                      check the address, or create it with the node /zk/{cell}, \
-                     as by `zk touch -p /zk/{cell}`"
+                     as by {remedy}",
+                    remedy = Remedy::CreateNodeWithParents(&format!("/zk/{cell}"))
                 )))
             }
             _ => Ok(()),

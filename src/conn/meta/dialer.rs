@@ -18,7 +18,7 @@ use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
-use crate::model::{Error, ErrorKind, Rebase, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Rebase, Remedy, Result, ZkPath};
 
 /// Creates connections to cells with one kind of address.
 pub trait Dialer: Debug + Send + Sync + 'static {
@@ -164,7 +164,10 @@ pub fn whole_ensemble(
         Address::Memory(_) => (cell.address.clone(), top),
         Address::Replicated(_) => {
             let err = Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported);
-            return Err(err.with_detail("the cell has several ensembles; choose one with --server"));
+            return Err(err.with_detail(format!(
+                "the cell has several ensembles; choose one with {remedy}",
+                remedy = Remedy::OneEnsemble
+            )));
         }
     };
     Ok((dial_ensemble(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))

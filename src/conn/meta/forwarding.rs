@@ -607,7 +607,7 @@ fn not_sent(why: String) -> Error {
 }
 
 fn has_moved() -> Error {
-    not_sent("zk split has moved the cell meanwhile".into())
+    not_sent("a split has moved the cell meanwhile".into())
 }
 
 /// Returns the error of a check as the error `kind` of `request`.

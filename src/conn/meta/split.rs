@@ -142,14 +142,14 @@ impl State {
     /// Returns why the cell is not served, for messages.
     pub fn explain(&self) -> String {
         match self {
-            State::Paused { .. } => "zk split has paused the cell".into(),
+            State::Paused { .. } => "a split has paused the cell".into(),
             State::Moved { to, .. } => format!("the cell has moved to {}", to.escape_debug()),
             State::Arriving { .. } => {
-                "these servers have a copy from zk split that is not committed; use the old address"
+                "these servers have a copy from a split that is not committed; use the old address"
                     .into()
             }
             State::Reverted { .. } => {
-                "zk split has reverted the move to these servers; use the old address".into()
+                "the move to these servers was reverted; use the old address".into()
             }
         }
     }

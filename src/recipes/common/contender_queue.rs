@@ -42,8 +42,8 @@ use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Result,
-    Session, Version, ZkPath, if_exists,
+    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Remedy,
+    Result, Session, Version, ZkPath, if_exists,
 };
 use crate::runtime::background::BACKGROUND;
 use crate::runtime::backoff;
@@ -169,7 +169,8 @@ impl ContenderQueue {
         };
         Ok(Rivals::Known(format!(
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
-             them with `--names {name}` or `with_names`"
+             them with {remedy}",
+            remedy = Remedy::LockNames(Some(name))
         )))
     }
 
@@ -339,8 +340,11 @@ impl Place<'_> {
         let mut children = self.until_listed(listing).await?;
         // One check is enough, because later contenders of a semaphore see this node and leave.
         if is_semaphore(&self.waiter, &children).await? {
-            let why = "it is a semaphore; use `--permits` or `Semaphore`, or choose another path";
-            return Err(refuse(self.waiter, why.into()).await);
+            let why = format!(
+                "it is a semaphore; use {remedy}, or choose another path",
+                remedy = Remedy::Semaphore
+            );
+            return Err(refuse(self.waiter, why).await);
         }
         loop {
             let dir = &self.waiter.limit.path;

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::node_names::{self, ContenderName, LockNames, LockRole, distance};
 use super::sequence_reset::is_ordered;
-use crate::model::ZkPath;
+use crate::model::{Remedy, ZkPath};
 
 /// The names of one kind of lock in one library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +197,8 @@ impl NameChoice {
             let name = style.names().name();
             let mut warning = format!(
                 "using the names of {name}, as other contenders do; an empty queue does not show them, so \
-                 choose them with `--names {name}` or `with_names`"
+                 choose them with {remedy}",
+                remedy = Remedy::LockNames(Some(name))
             );
             if role == LockRole::Reader && style.names() == LockNames::Kazoo {
                 warning
@@ -250,8 +251,9 @@ fn refusal(styles: &[Style], role: LockRole) -> String {
     };
     format!(
         "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} \
-         with `--names` or `with_names`",
-        listed(styles)
+         with {remedy}",
+        listed(styles),
+        remedy = Remedy::LockNames(None)
     )
 }
 

@@ -70,15 +70,13 @@ async fn a_cells_session_timeout_applies_to_its_ensembles() {
 #[test]
 fn commands_in_messages_are_valid() {
     let zk = crate::support::command::Workdir::new("{}");
-    let mut commands = std::collections::BTreeSet::new();
-    for file in std::fs::read_dir(concat!(env!("ZKCELLS_REPOSITORY"), "/src/conn/global")).unwrap()
-    {
-        // Folders have no messages with commands.
-        let text = std::fs::read_to_string(file.unwrap().path()).unwrap_or_default();
-        let text = ["{}", "{0}", "{1}"].iter().fold(text, |text, number| text.replace(number, "2"));
-        commands
-            .extend(text.split('`').filter_map(|part| part.strip_prefix("zk ")).map(String::from));
-    }
+    let file = concat!(env!("ZKCELLS_REPOSITORY"), "/crates/zk/src/remedies.rs");
+    let text = std::fs::read_to_string(file).unwrap().replace("{number}", "2");
+    let commands: Vec<_> = text
+        .split('`')
+        .filter_map(|part| part.strip_prefix("zk "))
+        .filter(|it| it.starts_with("global "))
+        .collect();
     assert!(commands.len() > 5, "{commands:?}");
     for command in commands {
         // Wrong usage has the code 2.

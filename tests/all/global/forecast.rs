@@ -23,7 +23,7 @@ async fn assert_forecast(client: &Client, expected: &[RiskKind]) -> (String, Cli
         assert_fails(
             operator.conn.promote(failover()).await,
             ErrorKind::WrongEnsemble,
-            "--accept-loss",
+            "`Promotion::accept_loss`",
         );
         promotion = lossy_failover();
     }
@@ -66,7 +66,7 @@ async fn a_cell_without_a_replicator_is_not_ready() {
     first.conn.close().await.unwrap();
     let idle = first.another(requiring(2));
     let (risk, _) = assert_forecast(&idle, &[RiskKind::NoReplicator]).await;
-    assert!(risk.contains("zk global follow global"), "{risk}");
+    assert!(risk.contains("Replicate::Preferred"), "{risk}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -126,7 +126,7 @@ async fn an_old_primary_does_not_shed_its_replicas_unasked() {
     let old = cut_off(Client::new(requiring(1)).await);
     let _new = replace_primary(&old).await;
     let alone = GlobalConn::new([old.direct(0)], requiring(1));
-    assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "--removed-are-off");
+    assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
     let mut setup = Setup::default();
     setup.removed_are_off = true;
     alone.init_with(setup).await.unwrap();
@@ -141,7 +141,7 @@ async fn an_old_primary_does_not_swap_its_replicas_unasked() {
         GlobalConn::new([old.direct(0), fresh.connect(), MemoryConn::new()], requiring(1));
     for existing in [Existing::Refuse, Existing::Overwrite] {
         let refused = swapped.init_with(existing).await;
-        assert_fails(refused, ErrorKind::WrongEnsemble, "--removed-are-off");
+        assert_fails(refused, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
     }
     assert_eq!(fresh.connect().exists("/zkcells").await.unwrap(), None);
 }

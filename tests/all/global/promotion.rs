@@ -44,12 +44,12 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     assert_fails(
         operator.conn.promote(Promotion::default()).await,
         refused,
-        "--old-primary-is-off",
+        "`Promotion::old_primary_is_off`",
     );
     assert_fails(
         operator.conn.promote(failover_to(2)).await,
         refused,
-        "run `zk global promote global 3`",
+        "run `GlobalConn::promote` with ensemble 3",
     );
     operator.line(2).lose_connection();
     assert_fails(
@@ -157,7 +157,7 @@ async fn status_counts_the_writes_of_other_tools_that_no_replicator_has_seen() {
     let operator = after_unreplicated_writes(Replicate::Never).await;
     for replica in &operator.conn.status().await[1..] {
         assert_eq!(replica.lag.unwrap().changes, 100);
-        assert!(replica.problem.as_ref().unwrap().to_string().contains("zk global follow"));
+        assert!(replica.problem.as_ref().unwrap().to_string().contains("Replicate::Preferred"));
     }
 }
 
@@ -168,7 +168,7 @@ async fn a_failover_without_a_replicator_needs_accept_loss() {
     assert_fails(
         operator.conn.promote(failover()).await,
         ErrorKind::WrongEnsemble,
-        "--accept-loss",
+        "`Promotion::accept_loss`",
     );
     operator.conn.promote(lossy_failover()).await.unwrap();
 }
@@ -223,7 +223,7 @@ async fn status_reports_an_acl_that_a_running_replicator_has_not_noticed() {
         let acl = if is_open { other_acl() } else { Acl::open() };
         client.direct(0).set_acl("/a", acl, Version::Any).await.unwrap();
         let problem = client.conn.status().await.remove(1).problem;
-        problem.is_some_and(|it| it.to_string().contains("zk global repair"))
+        problem.is_some_and(|it| it.to_string().contains("GlobalConn::repair"))
     })
     .await;
 }
@@ -273,7 +273,7 @@ async fn a_repeated_promotion_compares_the_trees_and_names_the_command_that_reco
     );
     assert_fails(client.conn.init().await, ErrorKind::NotSent, "ensemble 1 is sealed");
     create_private(&client.direct(0)).await.unwrap();
-    let advice = "`zk global promote global 1`";
+    let advice = "`GlobalConn::promote` with ensemble 1";
     assert_fails(client.conn.promote(failover_to(2)).await, ErrorKind::WrongEnsemble, advice);
     assert_eq!(client.conn.promote(failover_to(1)).await.unwrap().ensemble, 1);
     client.set("1").await.unwrap();

@@ -164,10 +164,9 @@ async fn a_silent_replicator_is_replaced_and_its_late_batch_is_refused() {
 async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
     let foreign = Client::new(requiring(1)).await;
     foreign.conn.close().await.unwrap();
-    for (quorum, advice) in [
-        (MemoryConn::new(), "`zk global init global`"),
-        (foreign.direct(1), "another replicated cell"),
-    ] {
+    for (quorum, advice) in
+        [(MemoryConn::new(), "`GlobalConn::init`"), (foreign.direct(1), "another replicated cell")]
+    {
         let client = Client::new(requiring(2)).await;
         let before = quorum.exists("/a").await.unwrap();
         client.replace(1, quorum);
@@ -197,7 +196,7 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
             assert_fails(
                 conn.create("/b", "", Mode::Persistent).await,
                 ErrorKind::WrongEnsemble,
-                "zk global promote",
+                "GlobalConn::promote",
             );
             assert_fails(conn.get("/a").await, ErrorKind::WrongEnsemble, "lost its data");
             assert_fails(
@@ -214,7 +213,7 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
 #[tokio::test]
 async fn a_new_cell_needs_init_which_overwrites_nothing_by_itself() {
     let client = Client::of([(); 3].map(|()| MemoryConn::new()), requiring(1));
-    assert_fails(client.set("1").await, ErrorKind::WrongEnsemble, "zk global init");
+    assert_fails(client.set("1").await, ErrorKind::WrongEnsemble, "GlobalConn::init");
     client.direct(2).create("/precious", "", Mode::Persistent).await.unwrap();
     assert_fails(
         client.conn.init().await,
@@ -259,7 +258,7 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     })
     .await;
     let unchecked = client.conn.status().await.remove(1).problem.unwrap();
-    assert!(unchecked.to_string().contains("needs --auth"), "{unchecked}");
+    assert!(unchecked.to_string().contains("needs `Auth`"), "{unchecked}");
     assert_eq!(follower.line(2).get("/p").await.unwrap().data, "x");
 }
 

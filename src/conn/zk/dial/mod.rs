@@ -34,7 +34,7 @@ use super::client::{
 };
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
-use crate::model::{Auth, ErrorKind, Moment};
+use crate::model::{Auth, ErrorKind, Moment, Remedy};
 use crate::runtime::background::SESSION_IO;
 use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_address, survey};
 use probe_result::ProbeResult;
@@ -446,7 +446,10 @@ pub(super) fn explain_rejection(
              and use a cell port if this is a gateway"
         ),
         None if options.auth.is_empty() => {
-            format!("{host} requires authentication; use --auth, or \"auth\" in the configuration")
+            format!(
+                "{host} requires authentication; use {remedy}, or \"auth\" in the configuration",
+                remedy = Remedy::Authenticate
+            )
         }
         None if sasl.is_some() => {
             format!("{host} rejected the credentials; if this is a gateway, SASL needs a cell port")

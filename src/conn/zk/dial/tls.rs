@@ -23,7 +23,7 @@ pub use super::key_store::{Unlock, read_identity};
 pub use super::verifier::check_own_certificate;
 pub use super::verifier::explain_certificate;
 use super::verifier::{TrustStore, expiry_of};
-use crate::model::Tls;
+use crate::model::{Remedy, Tls};
 
 /// The message about a peer without a common algorithm.
 pub const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \
@@ -210,7 +210,7 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
     let (provider, versions) = algorithms(settings);
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
-            let setting = "tls.ca_password or --tls-ca-password-file";
+            let setting = &format!("tls.ca_password or {remedy}", remedy = Remedy::TlsCaPassword);
             let unlock = Unlock { password: settings.ca_password.as_ref(), setting };
             read_trust_store(file, unlock, &provider)?
         }
@@ -225,7 +225,7 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
         (None, None) => Ok((builder.with_no_client_auth(), None)),
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
         (Some(cert), key) => {
-            let setting = "tls.password or --tls-password-file";
+            let setting = &format!("tls.password or {remedy}", remedy = Remedy::TlsPassword);
             let unlock = Unlock { password: settings.password.as_ref(), setting };
             let identity = read_identity(cert, key, unlock, &provider)?;
             let expiry = expiry_of(&identity.cert);
