@@ -86,11 +86,6 @@ impl ServiceEntry {
     pub fn port(&self, name: &str) -> Option<u16> {
         self.ports.get(name).or_else(|| self.ports.get("")).copied()
     }
-
-    /// Whether the entry has a host name but no IP address.
-    pub(super) fn is_only_host(&self) -> bool {
-        !self.host.is_empty() && self.ipv4.is_none() && self.ipv6.is_none()
-    }
 }
 
 impl Service {
@@ -202,12 +197,16 @@ fn ip<T: std::str::FromStr>(object: &Map<String, Value>, name: &str) -> Result<O
     }
 }
 
-/// Whether `label` can stand between two dots of a name.
-pub(super) fn is_label(label: &str) -> bool {
+/// Whether `label` can stand between two dots of a DNS name: 1 to 63 ASCII letters, digits, `-` or `_`.
+///
+/// ```
+/// assert!(zkcells::naming::is_label("web-7") && !zkcells::naming::is_label("web.7"));
+/// ```
+pub fn is_label(label: &str) -> bool {
     (1..=MAX_LABEL_LEN).contains(&label.len()) && label.chars().all(is_label_char)
 }
 
-pub(super) fn is_label_char(char: char) -> bool {
+fn is_label_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || matches!(char, '-' | '_')
 }
 

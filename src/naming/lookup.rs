@@ -80,8 +80,8 @@ pub async fn write(
     written.map_err(|err| err.with_op("name"))
 }
 
-/// Whether the entries of a node belong to its parent, too.
-pub(super) fn is_member(node: &Node) -> bool {
+/// Whether `node` is a member of its parent's service: it is ephemeral, or an instance of Curator's service discovery.
+pub fn is_member(node: &Node) -> bool {
     const KEY: &[u8] = b"\"registrationTimeUTC\"";
     node.stat.is_ephemeral() || node.data.windows(KEY.len()).any(|part| part == KEY)
 }

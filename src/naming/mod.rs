@@ -23,13 +23,10 @@
 //! A node name with dots keeps its order: `/zk/nyc/zkns/com.acme.sales` is `com.acme.sales` in that zone. If
 //! `sales/acme/com` exists, too, that node gets the name. Characters that DNS does not allow become `-`.
 //!
-//! [`Zone`] answers DNS queries from memory. `zk gateway --dns` and `zk pdns` serve it as DNS.
+//! The crate `zkcells-server` serves these names as DNS, as in `zk gateway --dns` and `zk pdns`.
 
 mod entry;
-mod index;
 mod lookup;
-mod zone;
 
-pub use entry::{Service, ServiceEntry};
-pub use lookup::{ServiceTarget, lookup, read, register, write};
-pub use zone::{Answer, Kind, Record, RecordData, Zone, ZoneOptions};
+pub use entry::{Service, ServiceEntry, is_label};
+pub use lookup::{ServiceTarget, is_member, lookup, read, register, write};

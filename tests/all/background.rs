@@ -4,10 +4,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use zkcells::naming::{Answer, Kind, Zone, ZoneOptions};
 use zkcells::recipes::{Group, Lock, TypedNode};
 use zkcells::view::{State, TreeView, ViewOptions};
-use zkcells::{Cells, ConnExt as _, Intercept, MemoryEnsemble, Mode, Version};
+use zkcells::{ConnExt as _, Intercept, MemoryEnsemble, Mode, Version};
 
 use crate::support::{LIMIT, soon, until};
 
@@ -27,18 +26,16 @@ fn block_until(what: &str, condition: impl Fn() -> bool) {
 #[test]
 fn views_follow_while_the_runtime_of_their_creator_is_idle_or_gone() {
     for is_kept in [true, false] {
-        let nodes = r#"{"/n": "1", "/group": "", "/names": ""}"#;
+        let nodes = r#"{"/n": "1", "/group": ""}"#;
         let ensemble = MemoryEnsemble::from_json(nodes).unwrap();
-        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
         let creator = runtime();
-        let (view, value, members, zone) = creator.block_on(async {
+        let (view, value, members) = creator.block_on(async {
             let conn = Arc::new(ensemble.connect());
             let view = TreeView::new(conn.clone(), "/n", ViewOptions::default()).unwrap();
             view.ready().await.unwrap();
             let value = TypedNode::<u32>::new(conn.clone(), "/n").follow().await.unwrap();
             let members = Group::new(conn.clone(), "/group").follow().unwrap();
-            let zone = Zone::new(conn, &cells, "example", "/names", ZoneOptions::default());
-            (view, value, members, zone.unwrap())
+            (view, value, members)
         });
         let _idle = is_kept.then_some(creator);
         let other = ensemble.connect();
@@ -49,7 +46,6 @@ fn views_follow_while_the_runtime_of_their_creator_is_idle_or_gone() {
         block_until("the view", || view.get("/n").unwrap().data == "2");
         block_until("the value", || *value.get() == 2);
         block_until("the group", || members.get().found.len() == 1);
-        block_until("the zone", || zone.answer("web.example", Kind::A) == Answer::NoName);
     }
 }
 

@@ -13,13 +13,14 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::naming::{Answer, Kind, Service, ServiceEntry, Zone, ZoneOptions};
+use zkcells::naming::{Service, ServiceEntry};
 use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, Version, ZkConn, ZkPath,
     naming,
 };
 use zkcells_server::Server;
+use zkcells_server::dns::{Answer, Kind, Zone, ZoneOptions};
 
 use crate::support::command::zk;
 use crate::support::secured::Authority;

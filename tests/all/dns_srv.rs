@@ -4,10 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use serde_json::json;
-use zkcells::naming::{Answer, Kind, RecordData, Service, ServiceEntry, Zone, ZoneOptions};
+use zkcells::naming::{Service, ServiceEntry};
 use zkcells::{
     CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn, naming,
 };
+use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
 use zkcells_server::{Dns, Gateway, Server};
 use zkcells_testkit::proxy::FaultProxy;
 

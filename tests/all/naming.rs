@@ -10,13 +10,12 @@ use hickory_server::proto::rr::{Name, RData, RecordType};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
-use zkcells::naming::{
-    Answer, Kind, RecordData, Service, ServiceEntry, Zone, ZoneOptions, lookup, register,
-};
+use zkcells::naming::{Service, ServiceEntry, lookup, register};
 use zkcells::{
     Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn, naming,
 };
 use zkcells_server::Dns;
+use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -455,4 +454,21 @@ async fn node_names_with_dots_and_other_characters_are_served() {
     let found = data(&zone, "_http.com.acme.sales.zk", Kind::Srv);
     let [RecordData::Srv { target, .. }] = &found[..] else { panic!("{found:?}") };
     assert_eq!(data(&zone, target, Kind::A), [RecordData::A([10, 0, 0, 1].into())]);
+}
+
+#[test]
+fn a_zone_whose_runtime_is_gone_does_not_claim_to_be_current() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let zone = runtime.block_on(async {
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let options = ZoneOptions::default().with_max_stale(Duration::ZERO);
+        let zone =
+            Zone::new(MetaConn::new(cells.clone()), &cells, "zk", "/zk/*/ns", options).unwrap();
+        zone.ready().await;
+        zone
+    });
+    assert_eq!(zone.answer("web.zk", Kind::A), Answer::NoName);
+    drop(runtime);
+    std::thread::sleep(Duration::from_millis(1));
+    assert_eq!(zone.answer("web.zk", Kind::A), Answer::Unknown);
 }

@@ -18,7 +18,7 @@
 mod allowed_hosts;
 mod connection;
 mod control;
-mod dns;
+pub mod dns;
 mod ensemble;
 mod four_letter_words;
 mod gateway;

@@ -1,13 +1,13 @@
 //! `zk pdns`: a PowerDNS pipe backend for service names.
 //!
-//! It reads DNS queries from stdin, one per line, and writes the answers of `naming::Zone` to stdout.
+//! It reads DNS queries from stdin, one per line, and writes the answers of `Zone` to stdout.
 
 use std::io;
 use std::io::{BufRead, Read as _, Write as _};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::naming::{Answer, Kind, RecordData, Zone, ZoneOptions};
+use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
 
 use crate::context::Context;
 use crate::exit::Stop;

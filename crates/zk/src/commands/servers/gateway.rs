@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tracing::{Level, info};
-use zkcells::naming::{Zone, ZoneOptions};
 use zkcells::unstable::reports;
 use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
+use zkcells_server::dns::{Zone, ZoneOptions};
 use zkcells_server::{Dns, Gateway, GatewayBuilder};
 
 use super::access::{ExposureArgs, LoginArgs};

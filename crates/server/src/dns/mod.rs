@@ -1,4 +1,7 @@
-//! Serves [zones](Zone) as DNS, over UDP and TCP.
+//! Serves [zones](Zone) as DNS, over UDP and TCP. [`zkcells::naming`] describes their nodes.
+
+mod index;
+mod zone;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,8 +17,8 @@ use hickory_server::server::{
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 use zkcells::Error;
-use zkcells::naming::{Answer, Kind, Record, RecordData, Zone};
 
+pub use self::zone::{Answer, Kind, Record, RecordData, Zone, ZoneOptions};
 use super::socket;
 use super::socket::listen_error;
 
@@ -36,8 +39,7 @@ const MAX_CNAME_CHAIN: usize = 8;
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
-/// use zkcells::naming::{Zone, ZoneOptions};
-/// use zkcells_server::Dns;
+/// use zkcells_server::dns::{Dns, Zone, ZoneOptions};
 /// use zkcells::{Cells, MetaConn};
 /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
 /// let conn = Arc::new(MetaConn::new(cells.clone()));
@@ -123,7 +125,6 @@ fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
             let contact = name(&contact)?;
             RData::SOA(SOA::new(server, contact, serial, 1800, 600, 3600, negative_ttl))
         }
-        _ => return None,
     };
     Some(DnsRecord::from_rdata(owner.clone(), record.ttl, data))
 }

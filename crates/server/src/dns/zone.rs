@@ -1,6 +1,6 @@
 //! `Zone`: answers DNS queries for one domain from an in-memory index of service names.
 //!
-//! One `TreeView` per cell keeps the index current. `zkcells_server::Dns` and `zk pdns` provide the transport.
+//! One `TreeView` per cell keeps the index current. `Dns` and `zk pdns` provide the transport.
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -8,17 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tracing::{Level, warn};
+use zkcells::naming::{ServiceEntry, is_label};
+use zkcells::unstable::{reports, wall_clock};
+use zkcells::view::{Change, State, TreeView, ViewOptions};
+use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
 
-use super::entry::{ServiceEntry, is_label};
 use super::index::Index;
-use crate::cells::Cells;
-use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, Moment, Result, ZkPath, wall_clock};
-use crate::runtime::background::sleep;
-use crate::runtime::reports;
-use crate::view::task::ViewTask;
-use crate::view::{Change, State, TreeView, ViewOptions};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
 ///
@@ -32,8 +30,9 @@ use crate::view::{Change, State, TreeView, ViewOptions};
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
-/// use zkcells::naming::{self, Answer, ServiceEntry, Kind, RecordData, Service, Zone, ZoneOptions};
+/// use zkcells::naming::{self, Service, ServiceEntry};
 /// use zkcells::{Cells, MetaConn, Version};
+/// use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
 /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
 /// let conn = Arc::new(MetaConn::new(cells.clone()));
 /// let web = Service::from([ServiceEntry::address("10.0.0.1".parse().unwrap())]);
@@ -52,7 +51,26 @@ pub struct Zone(Arc<ZoneTasks>);
 struct ZoneTasks {
     shared: Arc<ZoneData>,
     views: Vec<TreeView>,
-    _tasks: Vec<ViewTask>,
+    _tasks: JoinSet<()>,
+}
+
+/// Applies the changes of one cell. When it is dropped, as with its runtime, the entries of that cell begin to age.
+struct CellFollower {
+    shared: Arc<ZoneData>,
+    cell: usize,
+    root: ZkPath,
+}
+
+impl CellFollower {
+    fn apply(&self, change: Change) {
+        self.shared.apply(self.cell, &self.root, change);
+    }
+}
+
+impl Drop for CellFollower {
+    fn drop(&mut self) {
+        self.apply(Change::State(self.root.clone(), State::Away(None)));
+    }
 }
 
 /// The state shared by queries and update tasks.
@@ -66,9 +84,9 @@ struct ZoneData {
 /// Options of a [`Zone`].
 #[derive(Clone, Debug)]
 pub struct ZoneOptions {
-    pub(crate) ttl: Duration,
-    pub(crate) max_stale: Duration,
-    pub(crate) server: String,
+    ttl: Duration,
+    max_stale: Duration,
+    server: String,
 }
 
 impl Default for ZoneOptions {
@@ -186,11 +204,15 @@ struct ZoneCell {
 
 impl Zone {
     /// A zone for `domain` from the nodes below `root`, such as `/zk/nyc/zkns`, or `/zk/*/zkns` for all cells
-    /// that are configured now. It reads them in the background.
+    /// that are configured now. It reads them in tasks of the current Tokio runtime.
     ///
     /// # Errors
     ///
     /// `BadPath`, `UnknownCell`, or `BadArguments` for a bad domain.
+    ///
+    /// # Panics
+    ///
+    /// Outside a Tokio runtime.
     pub fn new(
         conn: impl Conn,
         cells: &Cells,
@@ -219,22 +241,16 @@ impl Zone {
         let shared = Arc::new(ZoneData { domain, options, names: RwLock::new(names) });
         let conn: Arc<dyn Conn> = Arc::new(conn);
         let mut views = Vec::new();
-        let mut tasks = Vec::new();
+        let mut tasks = JoinSet::new();
         for (cell, root) in roots.into_iter().enumerate() {
             let view = TreeView::new(conn.clone(), &root, ViewOptions::default())?;
             let mut changes = view.changes();
-            let on_end = {
-                let shared = shared.clone();
-                let root = root.clone();
-                move || shared.apply(cell, &root, Change::State(root.clone(), State::Away(None)))
-            };
-            let shared = shared.clone();
-            let apply_changes = async move {
+            let follower = CellFollower { shared: shared.clone(), cell, root };
+            tasks.spawn(async move {
                 while let Some(change) = changes.next().await {
-                    shared.apply(cell, &root, change);
+                    follower.apply(change);
                 }
-            };
-            tasks.push(ViewTask::spawn(apply_changes, on_end));
+            });
             views.push(view);
         }
         Ok(Zone(Arc::new(ZoneTasks { shared, views, _tasks: tasks })))
@@ -298,6 +314,7 @@ impl ZoneData {
                     });
                 }
             }
+            _ => {}
         }
     }
 
@@ -424,7 +441,13 @@ impl ZoneData {
 fn choose_alias<'a>(
     entries: impl Iterator<Item = &'a ServiceEntry> + Clone,
 ) -> Option<&'a ServiceEntry> {
-    if !entries.clone().all(|entry| entry.is_only_host() && entry.txt.is_empty()) {
+    let is_only_host = |entry: &ServiceEntry| {
+        !entry.host.is_empty()
+            && entry.ipv4.is_none()
+            && entry.ipv6.is_none()
+            && entry.txt.is_empty()
+    };
+    if !entries.clone().all(is_only_host) {
         return None;
     }
     entries.min_by_key(|entry| (entry.priority, fastrand::u32(..)))

@@ -6,11 +6,9 @@
 use std::collections::HashMap;
 
 use tracing::{Level, warn};
-
-use super::entry::{Service, ServiceEntry, is_label, is_label_char};
-use super::lookup::is_member;
-use crate::model::{Node, ZkPath};
-use crate::runtime::reports;
+use zkcells::naming::{Service, ServiceEntry, is_label, is_member};
+use zkcells::unstable::reports;
+use zkcells::{Node, ZkPath};
 
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
@@ -113,7 +111,8 @@ impl Index {
 
 /// Returns the labels for a node name: in lower case, with `-` for each character that DNS does not allow.
 fn labels_of(name: &str) -> String {
-    name.to_ascii_lowercase().replace(|char| char != '.' && !is_label_char(char), "-")
+    name.to_ascii_lowercase()
+        .replace(|char: char| char != '.' && !is_label(char.encode_utf8(&mut [0; 4])), "-")
 }
 
 /// Returns the DNS name of the node at `path`, then each shorter name up to and including its parent's.
@@ -142,7 +141,7 @@ fn warn_about_name(path: &ZkPath, labels: &str, is_member: bool) {
     }
 }
 
-/// Logs a `warning` about `path` on another thread, because a blocked subscriber would freeze all views here.
+/// Logs a `warning` about `path` on another thread, because a blocked subscriber would stall all queries, which wait for the index.
 fn report(path: &ZkPath, warning: impl FnOnce(&str) + Send + 'static) {
     let path = path.clone();
     reports::send(Level::WARN, move || warning(path.as_str()));
