@@ -31,7 +31,8 @@ def load_balancer_with_a_frozen_member(ensemble):
     frozen.freeze()
     until("the leader drops it", lambda: "zk_synced_followers\t1" in ensemble.leader().ask("mntr"))
     for _ in range(3):
-        assert found(doctor(address)) == [["member-down", frozen.id]]
+        report = doctor(address)
+        assert found(report) == [["member-down", frozen.id]], report
     zk(address, "member", "can-stop", ensemble.leader().id, SYNC_LIMIT, code=5)
     frozen.thaw()
     zk(address, "member", "wait", frozen.id, SYNC_LIMIT)

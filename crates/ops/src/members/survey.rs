@@ -44,6 +44,8 @@ const MAX_HANDSHAKES: usize = 10;
 /// How many sessions are opened through a load balancer for each member, at most. With three members that are chosen
 /// at random, one in 5,000 surveys misses one.
 const SAMPLES_PER_MEMBER: usize = 8;
+/// How long one of those sessions may take before the next is opened beside it.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// A path whose parent never exists.
 const MISSING: &str = "/zookeeper/config/missing/probe";
 
@@ -394,24 +396,25 @@ impl<'a> Surveyor<'a> {
         prober: &Arc<Prober>,
         mut members: usize,
     ) -> Vec<Tried> {
-        let wait = self.options.probe_timeout;
-        let deadline = Instant::now() + 2 * wait;
+        let deadline = Instant::now() + 2 * self.options.probe_timeout;
         let mut found: Vec<Tried> = Vec::new();
-        for attempt in 0..SAMPLES_PER_MEMBER * MAX_ADDRESSES {
+        let mut pending = FuturesUnordered::new();
+        let mut started = 0;
+        while found.len() < members {
             let limit = SAMPLES_PER_MEMBER * if found.len() < 2 { 1 } else { members };
-            if found.len() >= members || attempt >= limit || Instant::now() > deadline {
-                break;
+            let may_start = started < limit && Instant::now() < deadline;
+            if may_start {
+                started += 1;
+                pending.push(self.sample_one(entrance, prober));
             }
-            let mut observed =
-                Observed::new(entrance.host.clone(), Source::Balancer, entrance.srvr.clone());
-            observed.address = entrance.address;
-            let mut session = None;
-            let writing = self.write(&prober.server, &mut session, &mut observed.config);
-            // A server that fails does not say which one it is.
-            let Ok(Ok(write)) = timeout(wait, writing).await else { continue };
-            observed.write = Some(write);
-            members = members.max(observed.membership().map_or(0, |it| it.members.len()));
-            let mut tried = Tried { observed, prober: Some(prober.clone()), session };
+            // An attempt that has reached a frozen member must not use up the time of the others.
+            let tried = tokio::select! {
+                Some(tried) = pending.next() => tried,
+                () = sleep(SAMPLE_INTERVAL), if may_start => None,
+                else => break,
+            };
+            let Some(mut tried) = tried else { continue };
+            members = members.max(tried.observed.membership().map_or(0, |it| it.members.len()));
             let opener = |it: &Tried| it.observed.session().map(opener_of);
             if found.iter().any(|other| opener(other) == opener(&tried)) {
                 self.close(std::slice::from_mut(&mut tried)).await;
@@ -420,6 +423,17 @@ impl<'a> Surveyor<'a> {
             }
         }
         found
+    }
+
+    /// Opens one session at the address `entrance`. A server that fails does not say which one it is.
+    async fn sample_one(&self, entrance: &Observed, prober: &Arc<Prober>) -> Option<Tried> {
+        let mut observed =
+            Observed::new(entrance.host.clone(), Source::Balancer, entrance.srvr.clone());
+        observed.address = entrance.address;
+        let mut session = None;
+        let writing = self.write(&prober.server, &mut session, &mut observed.config);
+        observed.write = Some(timeout(self.options.probe_timeout, writing).await.ok()?.ok()?);
+        Some(Tried { observed, prober: Some(prober.clone()), session })
     }
 
     /// Opens a session. A healthy 3.8.0 with TLS and SASL hangs up on some handshakes, and clients just try again.
