@@ -16,3 +16,10 @@ mod backups_guide {}
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/data-directories.md")]
 mod data_directories_guide {}
+
+#[cfg(not(feature = "zstd"))]
+fn no_zstd() -> std::io::Error {
+    let why =
+        "this build has no zstd; build zk with the feature backups, or zkcells-data with zstd";
+    std::io::Error::new(std::io::ErrorKind::Unsupported, why)
+}

@@ -15,7 +15,11 @@ use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, WithTimeout};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::child::{signals, supervisor};
-use super::commands::{Subcommand, completion, man, servers};
+#[cfg(feature = "manuals")]
+use super::commands::man;
+#[cfg(feature = "servers")]
+use super::commands::servers;
+use super::commands::{Subcommand, completion};
 use super::connect;
 use super::connect::CLOSE_TIMEOUT_AFTER_READS;
 use super::context::{Context, RunMode};
@@ -44,12 +48,14 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     match args.subcommand {
         Subcommand::Supervise(args) => return Ok(supervisor::run(args)),
         Subcommand::Completion(args) => return completion::run(&args, Args::command()).map(|()| 0),
+        #[cfg(feature = "manuals")]
         Subcommand::Man(args) => return man::run(&args, Args::command()).map(|()| 0),
         _ => names::set(args.options.name_style()),
     }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(start_error)?;
+    #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {
         let root = args.options.only_server().map(|_| zkcells::CellName::local());
         let code = runtime.block_on(servers::run(
@@ -73,7 +79,9 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
 
 fn default_events(args: &Args) -> DefaultEvents {
     match &args.subcommand {
+        #[cfg(feature = "servers")]
         Subcommand::Server(servers::ServerCommand::Ui(_)) => DefaultEvents::Warnings,
+        #[cfg(feature = "servers")]
         Subcommand::Server(_) => DefaultEvents::Server,
         // It causes outages on purpose, and reports them itself.
         Subcommand::Member(_) => DefaultEvents::Off,

@@ -140,6 +140,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
     }
     args.check_offline().map_err(conflict)?;
+    #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {
         server.validate().map_err(|why| conflict(&why))?;
     }

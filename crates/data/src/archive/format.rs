@@ -275,7 +275,7 @@ impl<'a> BackupReader<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
         let mut text: Box<dyn BufRead + Send> = Box::new(BufReader::new(Cursor(file, 0)));
         if text.fill_buf()?.starts_with(&ZSTD_MAGIC) {
-            text = Box::new(BufReader::new(zstd::Decoder::with_buffer(text)?));
+            text = decompress(text)?;
         }
         let byte_order_mark = "\u{feff}".as_bytes();
         if text.fill_buf()?.starts_with(byte_order_mark) {
@@ -369,4 +369,14 @@ impl<'a> BackupReader<'a> {
 fn read_line(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     text.take(MAX_LINE_BYTES).read_until(b'\n', &mut line).map(|_| line)
+}
+
+#[cfg(feature = "zstd")]
+fn decompress<'a>(packed: impl BufRead + Send + 'a) -> io::Result<Box<dyn BufRead + Send + 'a>> {
+    Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(packed)?)))
+}
+
+#[cfg(not(feature = "zstd"))]
+fn decompress<T>(_: T) -> io::Result<T> {
+    Err(crate::no_zstd())
 }

@@ -90,11 +90,16 @@ pub async fn backup(
         write_lines(&cut, &mut to, options, &mut report).await?;
         return Ok(cut.consistency());
     }
-    let mut packed = zstd::Encoder::new(to, 0).map_err(write_error)?;
-    packed.include_checksum(true).map_err(write_error)?;
-    write_lines(&cut, &mut packed, options, &mut report).await?;
-    packed.finish().and_then(|mut to| to.flush()).map_err(write_error)?;
-    Ok(cut.consistency())
+    #[cfg(feature = "zstd")]
+    {
+        let mut packed = zstd::Encoder::new(to, 0).map_err(write_error)?;
+        packed.include_checksum(true).map_err(write_error)?;
+        write_lines(&cut, &mut packed, options, &mut report).await?;
+        packed.finish().and_then(|mut to| to.flush()).map_err(write_error)?;
+        Ok(cut.consistency())
+    }
+    #[cfg(not(feature = "zstd"))]
+    Err(write_error(crate::no_zstd()))
 }
 
 async fn write_lines(

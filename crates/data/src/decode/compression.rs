@@ -38,6 +38,7 @@ impl Compression {
             [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => {
                 (Self::Zlib, read_bounded(ZlibDecoder::new(&mut data))?)
             }
+            #[cfg(feature = "zstd")]
             [0x28, 0xb5, 0x2f, 0xfd, ..] => {
                 (Self::Zstd, read_bounded(zstd::Decoder::with_buffer(&mut data).ok()?)?)
             }
@@ -58,7 +59,10 @@ impl Compression {
             Self::Gzip => GzEncoder::new(content, level).read_to_end(&mut packed)?,
             Self::Zlib => ZlibEncoder::new(content, level).read_to_end(&mut packed)?,
             // Unlike the streaming encoder, this stores the content size in the frame. Some readers need it.
+            #[cfg(feature = "zstd")]
             Self::Zstd => return zstd::bulk::compress(content, 0),
+            #[cfg(not(feature = "zstd"))]
+            Self::Zstd => return Err(crate::no_zstd()),
         };
         Ok(packed)
     }

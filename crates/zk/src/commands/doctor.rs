@@ -9,6 +9,7 @@ use zkcells_ops::{
     Check, CheckOptions, Finding, Report, SavedFiles, ServerConfig, Severity, Survey, Target,
     Verdict, check_files, doctor,
 };
+#[cfg(feature = "servers")]
 use zkcells_server::Gateway;
 
 use crate::context::Context;
@@ -130,7 +131,12 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
         None => check_cells(context, places, &options).await?,
     };
     if args.gateway || args.only.contains(&Check::Gateway) {
+        #[cfg(feature = "servers")]
         check_gateway(&context.cells, &mut results, &options).await;
+        #[cfg(not(feature = "servers"))]
+        return Err(Stop::Usage(Error::from(ErrorKind::Unsupported).with_detail(
+            "this build has no gateway to check; build zk with the feature servers",
+        )));
     }
     if let Some((err, (report, _))) = context.cells.wrong_local_cell().zip(results.first_mut()) {
         report.add(Finding::new(Check::Configuration, with_causes(&err)), &options);
@@ -256,6 +262,7 @@ async fn check_cells(
 }
 
 /// Adds the problems of a gateway to the report of each cell, or of its first ensemble.
+#[cfg(feature = "servers")]
 async fn check_gateway(
     cells: &Cells,
     results: &mut [(Report, Option<Survey>)],

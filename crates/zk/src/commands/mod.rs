@@ -21,19 +21,23 @@ mod elock;
 mod find;
 mod global;
 mod grep;
+#[cfg(feature = "servers")]
 mod load;
 mod lock;
 mod log;
 mod ls;
+#[cfg(feature = "manuals")]
 pub(super) mod man;
 mod member;
 mod multi;
 mod mv;
+#[cfg(feature = "servers")]
 mod pdns;
 mod qlock;
 mod queue;
 mod quota;
 mod rm;
+#[cfg(feature = "servers")]
 pub(super) mod servers;
 mod sessions;
 mod set;
@@ -42,6 +46,7 @@ mod split;
 mod stat;
 mod status;
 mod sync;
+#[cfg(feature = "servers")]
 mod top;
 mod touch;
 mod tree;
@@ -50,6 +55,7 @@ mod wait;
 mod watch;
 mod who;
 mod whoami;
+#[cfg(feature = "backups")]
 mod zip;
 
 use futures::future;
@@ -133,8 +139,10 @@ pub(super) enum Subcommand {
     /// Compare subtrees and backups, or the fields of a node in all cells
     Diff(diff::DiffArgs),
     /// Save node data to a zip archive, in the format of Vitess
+    #[cfg(feature = "backups")]
     Zip(zip::ZipArgs),
     /// Extract a zip archive into nodes
+    #[cfg(feature = "backups")]
     Unzip(zip::UnzipArgs),
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
@@ -158,19 +166,24 @@ pub(super) enum Subcommand {
     #[command(subcommand)]
     Queue(queue::QueueCommand),
     #[command(flatten)]
+    #[cfg(feature = "servers")]
     Server(servers::ServerCommand),
     /// Show the busiest clients of a cell, or of a gateway
+    #[cfg(feature = "servers")]
     Top(top::TopArgs),
     /// Generate load, and measure throughput and latency
+    #[cfg(feature = "servers")]
     Load(load::LoadArgs),
     /// Show and change the DNS records of services
     #[command(subcommand)]
     Dns(dns::DnsCommand),
     /// Run a PowerDNS pipe backend for service records
+    #[cfg(feature = "servers")]
     Pdns(pdns::PdnsArgs),
     /// Print a shell completion script for subcommands, flags and paths
     Completion(completion::CompletionArgs),
     /// Generate man pages
+    #[cfg(feature = "manuals")]
     Man(man::ManArgs),
     /// Supervise the command of `lock` or `elect` (internal)
     #[command(hide = true)]
@@ -222,6 +235,7 @@ impl Subcommand {
             Self::Elect(_) => Some("zk elect"),
             Self::Split(_) => Some("zk split"),
             Self::Queue(args) if args.is_worker() => Some("zk queue work"),
+            #[cfg(feature = "servers")]
             Self::Server(server) => server.needs_unix(),
             _ => None,
         }
@@ -233,7 +247,9 @@ impl Subcommand {
             Self::Watch(_) | Self::Wait(_) => false,
             Self::Queue(args) => args.only_reads(),
             Self::Acl(_) | Self::Quota(_) | Self::Shards(_) | Self::Dns(_) => true,
-            Self::Backup(_) | Self::Diff(_) | Self::Zip(_) | Self::Cp(_) => true,
+            #[cfg(feature = "backups")]
+            Self::Zip(_) => true,
+            Self::Backup(_) | Self::Diff(_) | Self::Cp(_) => true,
             subcommand => subcommand.only_reads(),
         }
     }
@@ -246,6 +262,7 @@ impl Subcommand {
             Self::Restore(args) => is_directory(&args.file),
             Self::Sync(args) => is_directory(&args.source),
             Self::Diff(args) => is_directory(&args.source) || args.target.iter().any(is_directory),
+            #[cfg(feature = "servers")]
             Self::Server(server) => server.tree().is_some_and(|tree| tree.is_dir()),
             _ => false,
         }
@@ -256,6 +273,7 @@ impl Subcommand {
         let trees = match self {
             Self::Log(_) => return true,
             Self::Cells(args) => return args.is_add(),
+            #[cfg(feature = "servers")]
             Self::Top(args) => return args.gateway_url().is_some(),
             Self::Undo(args) => return args.list,
             Self::Cp(args) => args.sources.iter().chain([&args.destination]).collect(),
@@ -281,7 +299,9 @@ impl Subcommand {
             | Self::Touch(_) => true,
             // The journal keeps the old data exactly.
             Self::Set(_) | Self::Edit(_) | Self::Rm(_) | Self::Undo(_) | Self::Apply(_) => true,
-            Self::Multi(_) | Self::Unzip(_) => true,
+            #[cfg(feature = "backups")]
+            Self::Unzip(_) => true,
+            Self::Multi(_) => true,
             Self::Dns(dns::DnsCommand::Rm { .. } | dns::DnsCommand::Set { .. }) => true,
             Self::Cat(_) | Self::Watch(_) | Self::Who(_) => options.json,
             _ => false,
@@ -293,7 +313,9 @@ impl Subcommand {
         match self {
             Self::Watch(_) | Self::Wait(_) => OutputFormat::Objects,
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
-            Self::Top(_) | Self::Member(_) | Self::Split(_) => OutputFormat::Objects,
+            #[cfg(feature = "servers")]
+            Self::Top(_) => OutputFormat::Objects,
+            Self::Member(_) | Self::Split(_) => OutputFormat::Objects,
             // Standard output belongs to the worker's command.
             Self::Queue(args) if args.is_worker() => OutputFormat::Text,
             Self::Barrier(_) | Self::Queue(_) => OutputFormat::Array,
@@ -339,7 +361,9 @@ impl Subcommand {
             Self::Restore(args) => sync::restore(context.named("restore"), args).boxed(),
             Self::Sync(args) => sync::run(context.named("sync"), args).boxed(),
             Self::Diff(args) => diff::run(context.named("diff"), args).boxed(),
+            #[cfg(feature = "backups")]
             Self::Zip(args) => zip::zip(context.named("zip"), args).boxed(),
+            #[cfg(feature = "backups")]
             Self::Unzip(args) => zip::unzip(context.named("unzip"), args).boxed(),
             Self::Lock(args) => lock::run(context.named("lock"), args).boxed(),
             Self::Elect(args) => elect::run(context.named("elect"), args).boxed(),
@@ -351,14 +375,20 @@ impl Subcommand {
             Self::Wait(args) => wait::run(context.named("wait"), args).boxed(),
             Self::Barrier(args) => barrier::run(context, args).boxed(),
             Self::Queue(args) => queue::run(context, args).boxed(),
+            #[cfg(feature = "servers")]
             Self::Top(args) => top::run(context.named("top"), args).boxed(),
+            #[cfg(feature = "servers")]
             Self::Load(args) => load::run(context.named("load"), args).boxed(),
             Self::Dns(args) => dns::run(context.named("dns"), args).boxed(),
+            #[cfg(feature = "servers")]
             Self::Pdns(args) => pdns::run(context.named("pdns"), args).boxed(),
             Self::Shards(args) => shards::run(context.named("shards"), args).boxed(),
             Self::Global(args) => global::run(context, args).boxed(),
             // `lifecycle::run` has handled these, because they need no `Context`.
-            Self::Supervise(_) | Self::Completion(_) | Self::Man(_) => future::ok(()).boxed(),
+            Self::Supervise(_) | Self::Completion(_) => future::ok(()).boxed(),
+            #[cfg(feature = "manuals")]
+            Self::Man(_) => future::ok(()).boxed(),
+            #[cfg(feature = "servers")]
             Self::Server(_) => future::ok(()).boxed(),
         }
     }

@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod signals;
 #[cfg(unix)]
 pub(crate) mod supervisor;
+#[cfg(feature = "servers")]
 pub(crate) mod systemd;
 pub(crate) mod terminal;
 
