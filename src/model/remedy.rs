@@ -59,7 +59,7 @@ pub enum Remedy<'a> {
     Promote(&'a str, Option<usize>),
     /// Change which nodes this cell replicates.
     Redefine(&'a str),
-    /// Confirm that removed replicas were not promoted.
+    /// Confirm that removed ensembles were not promoted.
     RemovedAreOff,
     /// Make the replicas of this cell equal to its primary.
     RepairReplicas(&'a str),

@@ -36,10 +36,10 @@ pub enum Existing {
 pub struct Setup {
     /// What happens to an ensemble that already has nodes.
     pub existing: Existing,
-    /// Confirms that the replicas that were removed or replaced were not promoted, and will not be.
+    /// Confirms that the ensembles that were removed or replaced were not promoted, and stay off.
     ///
-    /// Without it, `init` removes only a former primary, because a removed replica could be a second primary. A
-    /// replica that has lost its data counts as replaced: it looks the same as a new ensemble at the old address.
+    /// Without it, `init` removes no member, because the member could be a second primary. An ensemble that has lost
+    /// its data counts as replaced: it looks the same as a new ensemble at the old address.
     pub removed_are_off: bool,
     /// Allows changing the cell's `top` and `excluded`. From then on, clients with the old values are refused.
     pub redefine: bool,
@@ -61,7 +61,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// `WrongEnsemble` if a replica has nodes that were not replicated so far, the primary is lost, or
-    /// [removed replicas](Setup::removed_are_off) may have been promoted. `Config` if the cell has another `top` or
+    /// [removed ensembles](Setup::removed_are_off) may have been promoted. `Config` if the cell has another `top` or
     /// `excluded`; see [`Setup::redefine`]. `BadArguments` if `max_lease` is out of range. The error of an unreachable
     /// ensemble.
     ///
@@ -238,7 +238,7 @@ impl ReplicatedCell {
         }
         heard.extend(survey.members().iter().map(|it| it.identity.member.clone()));
         if let Some(primary) = primary.filter(|_| !setup.removed_are_off) {
-            self.check_removed(primary, heard).await?;
+            self.check_removed(primary, heard)?;
         }
         let id = || format!("{:08x}{:08x}", random(), random());
         let require = self.options.required(count);
@@ -286,23 +286,19 @@ impl ReplicatedCell {
         Ok(!joining.is_empty() || self.configure(&survey, settings).await?)
     }
 
-    /// Fails if a replica of `primary` is not among the members that were `heard`, so that it may have been promoted.
-    async fn check_removed(&self, primary: &MemberState, heard: &BTreeSet<String>) -> Result<()> {
-        let members = &primary.identity.members;
-        for member in members.iter().filter(|id| !heard.contains(*id)) {
-            // A former primary has had no heartbeat since the promotion, and cannot promote itself.
-            let heartbeat = self.heartbeat(primary, member).await?;
-            if heartbeat.is_some_and(|(_, stat)| stat.mzxid > primary.applied_stat.mzxid) {
-                let why = format!(
-                    "a replica was removed or replaced, or has lost its data; if it still exists elsewhere, \
-                    it could be a second primary, so make sure that it was not promoted and stays off, \
-                    and add {remedy}",
-                    remedy = Remedy::RemovedAreOff
-                );
-                return Err(self.error(ErrorKind::WrongEnsemble, why));
-            }
+    /// Fails if a member of the cell was not `heard`, so that it may have been promoted.
+    ///
+    /// No member is exempt. Even a former primary may have become a replica, and then the primary, out of sight.
+    fn check_removed(&self, primary: &MemberState, heard: &BTreeSet<String>) -> Result<()> {
+        if primary.identity.members.iter().all(|id| heard.contains(id)) {
+            return Ok(());
         }
-        Ok(())
+        let why = format!(
+            "an ensemble was removed or replaced, or has lost its data; if it still exists elsewhere, it could be a \
+             second primary, so make sure that it was not promoted and stays off, and add {}",
+            Remedy::RemovedAreOff
+        );
+        Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 
     /// Gives the members the definition of this connection, the primary last. Returns whether any has changed.

@@ -406,9 +406,8 @@ impl ReplicatedCell {
         let mut steps = Vec::new();
         if Self::rejected_calls(survey, chosen)?.is_some() {
             steps.push(format!(
-                "to end the outage, remove {} from \"replicas\", and run {remedy}",
-                ensembles(&missing),
-                remedy = Remedy::Init(name)
+                "to end the outage, make sure that nobody has promoted {} or will, remove {} from \"replicas\", \
+                 and run {} with {}", ensembles(&missing), if missing.len() == 1 { "it" } else { "them" }, Remedy::Init(name), Remedy::RemovedAreOff
             ));
         }
         if survey.primary().is_err() {

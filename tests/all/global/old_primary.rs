@@ -147,6 +147,22 @@ async fn an_old_primary_does_not_swap_its_replicas_unasked() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rival_primaries_do_not_shed_each_other_unasked() {
+    let old = Client::new(requiring(2)).await;
+    old.conn.close().await.unwrap();
+    for own in [1, 2] {
+        let operator = old.another(requiring(2));
+        operator.line(0).lose_connection();
+        operator.line(3 - own).lose_connection();
+        let mut promotion = failover_to(own + 1);
+        promotion.accept_loss = true;
+        operator.conn.promote(promotion).await.unwrap();
+        let alone = GlobalConn::new([old.direct(own)], requiring(0));
+        assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_uses_up_no_attempts_while_replicas_are_down() {
     let client = Client::new(requiring(1)).await;
     let queue = zkcells::recipes::Queue::new(client.conn.clone(), "/q");

@@ -51,7 +51,7 @@ Example:
         /// Overwrite replicas that hold other nodes, were started from a backup, or used to be the primary
         #[arg(long)]
         take_over: bool,
-        /// Confirm that the replicas that were removed, replaced or emptied were not promoted, and stay off
+        /// Confirm that the ensembles that were removed, replaced or emptied were not promoted, and stay off
         #[arg(long)]
         removed_are_off: bool,
         /// Change the cell's `root` or `exclude`; clients with the old values are then refused
