@@ -436,24 +436,13 @@ impl<'a> Surveyor<'a> {
         Some(Tried { observed, prober: Some(prober.clone()), session })
     }
 
-    /// Opens a session. A healthy 3.8.0 with TLS and SASL hangs up on some handshakes, and clients just try again.
-    async fn open(&self, server: &ProbedServer) -> Result<ServerSession, Error> {
-        for _ in 1..MAX_HANDSHAKES {
-            match ServerSession::open(server, &self.session_options).await {
-                Err(err) if err.kind() == ErrorKind::NotSent => sleep(FIRST_PAUSE).await,
-                opened => return opened,
-            }
-        }
-        ServerSession::open(server, &self.session_options).await
-    }
-
     async fn write(
         &self,
         server: &ProbedServer,
         session: &mut Option<ServerSession>,
         config: &mut Option<String>,
     ) -> Result<WriteTest, Error> {
-        let session = session.insert(self.open(server).await?);
+        let session = session.insert(open_session(server, &self.session_options).await?);
         // With local sessions, the handshake alone does not need a quorum.
         let (synced, node) = futures::join!(session.sync("/"), session.get(CONFIG_NODE));
         synced?;
@@ -537,6 +526,20 @@ impl<'a> Surveyor<'a> {
                 timeout(wait, resume(session, &reference.server)).await.ok().flatten();
         }
     }
+}
+
+/// Opens a session. A healthy server with TLS hangs up on some handshakes, and clients just try again.
+async fn open_session(
+    server: &ProbedServer,
+    options: &SessionOptions,
+) -> Result<ServerSession, Error> {
+    for _ in 1..MAX_HANDSHAKES {
+        match ServerSession::open(server, options).await {
+            Err(err) if err.kind() == ErrorKind::NotSent => sleep(FIRST_PAUSE).await,
+            opened => return opened,
+        }
+    }
+    ServerSession::open(server, options).await
 }
 
 /// Asks `server` for `srvr`. A load balancer may choose a member that is down, so it gets several tries.
@@ -645,8 +648,7 @@ impl Surveyed {
         let prober = self.prober(index).ok_or(ErrorKind::NotSent)?;
         let failed = |kind| Error::new("connect", prober.server.host(), kind);
         for _ in 0..SAMPLES_PER_MEMBER * self.survey.servers.len() {
-            let opening =
-                timeout(prober.probe_timeout, ServerSession::open(&prober.server, options));
+            let opening = timeout(prober.probe_timeout, open_session(&prober.server, options));
             let opened = opening.await.unwrap_or_else(|_| Err(failed(ErrorKind::Timeout)));
             match opened {
                 opened if !server.is_behind_balancer() => return opened,
