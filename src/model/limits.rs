@@ -94,9 +94,12 @@ impl Request {
         let size = self.wire_size();
         // A `read_many` is split as needed.
         if size > largest && !matches!(self.op, Op::ReadMany(_)) {
-            return Err(self.error(ErrorKind::TooLarge).with_detail(format!(
+            let why = format!(
                 "the request has {size} bytes and servers accept {largest}; store less in one node, or \
-                 raise their jute.maxbuffer and \"max_request\" of the cell ({remedy})", remedy = Remedy::MaxRequest)));
+                 raise their jute.maxbuffer and \"max_request\" of the cell ({})",
+                Remedy::MaxRequest
+            );
+            return Err(self.error(ErrorKind::TooLarge).with_detail(why));
         }
         Ok(())
     }

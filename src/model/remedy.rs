@@ -59,6 +59,8 @@ pub enum Remedy<'a> {
     Promote(&'a str, Option<usize>),
     /// Change which nodes this cell replicates.
     Redefine(&'a str),
+    /// Remove the ensembles that the configuration of this cell no longer lists.
+    RemoveEnsembles(&'a str),
     /// Confirm that removed ensembles were not promoted.
     RemovedAreOff,
     /// Make the replicas of this cell equal to its primary.
@@ -105,7 +107,7 @@ impl fmt::Display for Remedy<'_> {
             Remedy::AcceptLoss => "`Promotion::accept_loss`",
             Remedy::AddCell => "`CellsBuilder::cell`",
             Remedy::AllowReadOnly => "`CellsBuilder::allow_read_only`",
-            Remedy::Authenticate => "`Auth`",
+            Remedy::Authenticate => "`CellsBuilder::auth`",
             Remedy::CompareReplicas(_) => "`GlobalConn::diff`",
             Remedy::ConfigFile => "`CellsBuilder::config_file`",
             Remedy::CreateNode(path) => &format!("`ConnExt::create` on {path}"),
@@ -116,7 +118,8 @@ impl fmt::Display for Remedy<'_> {
             Remedy::IgnoreCounters => "`Aspects::counters = false`",
             Remedy::Init(_) => "`GlobalConn::init`",
             Remedy::LocalCell => "`CellsBuilder::local_cell`",
-            Remedy::LockNames(_) => "`with_names`",
+            Remedy::LockNames(None) => "`with_names`",
+            Remedy::LockNames(Some(names)) => &format!("`with_names` for {names}"),
             Remedy::MaxRequest => "`CellsBuilder::max_request`",
             Remedy::OldPrimaryIsOff => "`Promotion::old_primary_is_off`",
             Remedy::OneEnsemble => "`ZkConn`",
@@ -124,15 +127,17 @@ impl fmt::Display for Remedy<'_> {
             Remedy::Promote(_, Some(number)) => {
                 &format!("`GlobalConn::promote` with ensemble {number}")
             }
-            Remedy::Redefine(_) => "`GlobalConn::init_with` and `Setup::redefine`",
+            Remedy::Redefine(_) => "`GlobalConn::init_with` with `Setup::redefine`",
+            Remedy::RemoveEnsembles(_) => "`GlobalConn::init_with` with `Setup::removed_are_off`",
             Remedy::RemovedAreOff => "`Setup::removed_are_off`",
             Remedy::RepairReplicas(_) => "`GlobalConn::repair`",
             Remedy::Replicate(_) => "a `GlobalConn` with `Replicate::Preferred`",
             Remedy::ReplicationStatus(_) => "`GlobalConn::status`",
             Remedy::Semaphore => "`Semaphore`",
-            Remedy::SemaphoreLayout(_) => "`with_layout`",
+            Remedy::SemaphoreLayout(None) => "`with_layout`",
+            Remedy::SemaphoreLayout(Some(layout)) => &format!("`with_layout` for {layout}"),
             Remedy::TakeOver(_) => "`GlobalConn::init_with(Existing::Overwrite)`",
-            Remedy::Tls => "`Tls`",
+            Remedy::Tls => "`CellsBuilder::tls`",
             Remedy::TlsCaPassword => "`Tls::ca_password`",
             Remedy::TlsPassword => "`Tls::password`",
             Remedy::TlsServerName => "`Tls::server_name`",

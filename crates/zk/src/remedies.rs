@@ -31,6 +31,7 @@ pub(super) fn wording(remedy: Remedy<'_>) -> Option<String> {
         Remedy::Promote(cell, None) => format!("`zk global promote {cell}`"),
         Remedy::Promote(cell, Some(number)) => format!("`zk global promote {cell} {number}`"),
         Remedy::Redefine(cell) => format!("`zk global init {cell} --redefine`"),
+        Remedy::RemoveEnsembles(cell) => format!("`zk global init {cell} --removed-are-off`"),
         Remedy::RemovedAreOff => "--removed-are-off".into(),
         Remedy::RepairReplicas(cell) => format!("`zk global repair --yes /zk/{cell}`"),
         Remedy::Replicate(cell) => format!("`zk global follow {cell}`"),

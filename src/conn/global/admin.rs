@@ -55,8 +55,9 @@ impl GlobalConn {
     /// Makes the ensembles the members of the cell, stores `require`, `max_lease`, `top` and `excluded`, and waits
     /// until all have the tree. Meanwhile, [`status`](Self::status) shows the progress.
     ///
-    /// Run it once for a new cell, and again after one of these options has changed, or an ensemble was added,
-    /// removed or emptied. If `max_lease` is lower than before, the call waits for the old `max_lease`.
+    /// Run it once for a new cell, and again after one of these options has changed, or an ensemble was added.
+    /// One that was removed or emptied needs [`Setup::removed_are_off`].
+    /// If `max_lease` is lower than before, the call waits for the old `max_lease`.
     ///
     /// # Errors
     ///
@@ -236,9 +237,9 @@ impl ReplicatedCell {
             }
             joining.push(index);
         }
-        heard.extend(survey.members().iter().map(|it| it.identity.member.clone()));
+        heard.extend(survey.member_ids());
         if let Some(primary) = primary.filter(|_| !setup.removed_are_off) {
-            self.check_removed(primary, heard)?;
+            self.check_removed(primary, heard).await?;
         }
         let id = || format!("{:08x}{:08x}", random(), random());
         let require = self.options.required(count);
@@ -271,8 +272,7 @@ impl ReplicatedCell {
             let identity = MemberIdentity { member: id(), sealed: None, ..old.clone() };
             self.create_identity(&survey, *index, identity).await?;
         }
-        let members: Vec<_> =
-            survey.members().iter().map(|it| it.identity.member.clone()).collect();
+        let members = survey.member_ids();
         // Earlier writes were confirmed by the old settings.
         let needed = old.needed.max(needed(count, require.min(old.require)));
         let settings = |it: &mut MemberIdentity| {
@@ -289,8 +289,18 @@ impl ReplicatedCell {
     /// Fails if a member of the cell was not `heard`, so that it may have been promoted.
     ///
     /// No member is exempt. Even a former primary may have become a replica, and then the primary, out of sight.
-    fn check_removed(&self, primary: &MemberState, heard: &BTreeSet<String>) -> Result<()> {
-        if primary.identity.members.iter().all(|id| heard.contains(id)) {
+    async fn check_removed(
+        &self,
+        primary: &MemberState,
+        heard: &mut BTreeSet<String>,
+    ) -> Result<()> {
+        let has_all =
+            |heard: &BTreeSet<_>| primary.identity.members.iter().all(|id| heard.contains(id));
+        if !has_all(heard) {
+            // Another `init` may have added an ensemble after the survey had read it, and before it read the primary.
+            heard.extend(MemberSurvey::take(self, |_| false).await.member_ids());
+        }
+        if has_all(heard) {
             return Ok(());
         }
         let why = format!(

@@ -405,9 +405,12 @@ impl ReplicatedCell {
             (0..self.ensembles.len()).filter(|it| !remaining.contains(it)).collect();
         let mut steps = Vec::new();
         if Self::rejected_calls(survey, chosen)?.is_some() {
+            let them = if missing.len() == 1 { "it" } else { "them" };
             steps.push(format!(
-                "to end the outage, make sure that nobody has promoted {} or will, remove {} from \"replicas\", \
-                 and run {} with {}", ensembles(&missing), if missing.len() == 1 { "it" } else { "them" }, Remedy::Init(name), Remedy::RemovedAreOff
+                "to end the outage, make sure that nobody has promoted {} or will, \
+                 remove {them} from \"replicas\", and run {}",
+                ensembles(&missing),
+                Remedy::RemoveEnsembles(name)
             ));
         }
         if survey.primary().is_err() {

@@ -298,9 +298,8 @@ impl ReplicatedCell {
         let why = format!(
             "only {count} of the {needed} required replicas are usable, so {rejected} fail; \
              check that this configuration is up to date, and recover them; \
-             if they are lost and were not promoted since, remove them from \"replicas\" and run {} with {}",
-            Remedy::Init(name),
-            Remedy::RemovedAreOff
+             if they are lost and were not promoted since, remove them from \"replicas\" and run {}",
+            Remedy::RemoveEnsembles(name)
         );
         Err(self.error(ErrorKind::NotReplicated, why))
     }

@@ -247,6 +247,11 @@ impl<'a> MemberSurvey<'a> {
         self.all().filter(|it| is_own(&it.identity.cell) && is_first(it)).collect()
     }
 
+    /// Returns the ids of the [members](Self::members).
+    pub(super) fn member_ids(&self) -> Vec<String> {
+        self.members().iter().map(|it| it.identity.member.clone()).collect()
+    }
+
     /// Returns the identity with the newest term.
     pub(super) fn newest(&self) -> Result<&MemberIdentity> {
         // Within a term the primary's identity wins. `init` changes it last, so all members have its settings.

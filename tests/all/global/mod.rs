@@ -157,3 +157,10 @@ async fn random_write(conn: &dyn Conn, top: &str, random: &mut fastrand::Rng) {
 fn other_acl() -> Vec<Acl> {
     vec![Acl::world(Perms::ALL), Acl::digest(Perms::READ, "ann", "secret")]
 }
+
+/// Returns the choices of an operator who knows that the missing ensembles stay off.
+fn removing() -> Setup {
+    let mut setup = Setup::default();
+    setup.removed_are_off = true;
+    setup
+}

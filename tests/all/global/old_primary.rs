@@ -127,9 +127,7 @@ async fn an_old_primary_does_not_shed_its_replicas_unasked() {
     let _new = replace_primary(&old).await;
     let alone = GlobalConn::new([old.direct(0)], requiring(1));
     assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
-    let mut setup = Setup::default();
-    setup.removed_are_off = true;
-    alone.init_with(setup).await.unwrap();
+    alone.init_with(removing()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

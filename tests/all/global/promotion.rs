@@ -60,7 +60,7 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     operator.line(2).accept();
 
     assert_eq!(operator.conn.promote(failover()).await.unwrap().ensemble, 3);
-    operator.conn.init().await.unwrap();
+    operator.conn.init_with(removing()).await.unwrap();
     assert_eq!(operator.data(0).await, "confirmed");
     operator.assert_equal(2).await;
 }

@@ -176,8 +176,7 @@ async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
             advice,
         );
         assert_eq!(client.direct(1).exists("/a").await.unwrap(), before);
-        let mut setup = Setup::default();
-        setup.removed_are_off = true;
+        let mut setup = removing();
         assert_eq!(client.conn.init_with(setup).await.is_ok(), before.is_none());
         setup.existing = Existing::Overwrite;
         client.conn.init_with(setup).await.unwrap();
@@ -258,7 +257,7 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     })
     .await;
     let unchecked = client.conn.status().await.remove(1).problem.unwrap();
-    assert!(unchecked.to_string().contains("needs `Auth`"), "{unchecked}");
+    assert!(unchecked.to_string().contains("needs `CellsBuilder::auth`"), "{unchecked}");
     assert_eq!(follower.line(2).get("/p").await.unwrap().data, "x");
 }
 

@@ -203,7 +203,7 @@ mod real_time {
                 } else {
                     primary
                 };
-                operator.init().await.unwrap();
+                operator.init_with(removing()).await.unwrap();
                 next
             };
             primary = keeps_confirmed_writes(&sites, &conn, fault).await;

@@ -447,7 +447,9 @@ mod tests {
         failover.old_primary_is_off = true;
         operator.promote(failover).await.unwrap();
         let alone = Arc::new(GlobalConn::new([ensembles[1].connect()], GlobalOptions::default()));
-        alone.init().await.unwrap();
+        let mut setup = zkcells::replication::Setup::default();
+        setup.removed_are_off = true;
+        alone.init_with(setup).await.unwrap();
         assert!(!is_due(Lock::new(alone, "/job").acquire().await.unwrap()).await);
     }
 
