@@ -60,10 +60,11 @@ def a_dead_voter_does_not_excuse_a_broken_port_forward():
         ensemble.leader()
         hidden.start()
     ensemble.until_all_serve()
-    dead.kill()
-    until("the leader drops it", lambda: "zk_synced_followers\t3" in ensemble.leader().ask("mntr"))
     address = ",".join([f"127.0.0.1:{free_port()}", *(server.address for server in others)])
-    assert "member 1 is unreachable" in zk(address, superuser(), "member", "remove", 2, "--allow-degraded", "-n", code=5)
+    for fault in dead.freeze, dead.kill:
+        fault()
+        until("the leader drops it", lambda: "zk_synced_followers\t3" in ensemble.leader().ask("mntr"))
+        assert "member 1 is unreachable" in zk(address, superuser(), "member", "remove", 2, "--allow-degraded", "-n", code=5)
 
 
 @test

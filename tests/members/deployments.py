@@ -34,6 +34,7 @@ def load_balancer_with_a_frozen_member(ensemble):
         report = doctor(address)
         assert found(report) == [["member-down", frozen.id]], report
     zk(address, "member", "can-stop", ensemble.leader().id, SYNC_LIMIT, code=5)
+    zk(address, "member", "can-stop", frozen.id, SYNC_LIMIT)
     frozen.thaw()
     zk(address, "member", "wait", frozen.id, SYNC_LIMIT)
     return [address]

@@ -129,7 +129,7 @@ pub(super) struct Proof {
     indexes: BTreeMap<u64, usize>,
     /// Whether the leader counts all voters as its followers.
     has_all_followers: bool,
-    /// Whether the leader has lost at least as many followers as there are voters that seem to be down.
+    /// Whether the leader has lost at least as many followers as there are voters that seem unhealthy.
     confirms_down: bool,
     /// Why a server is not healthy, although its state does not show that.
     problems: BTreeMap<u64, String>,
@@ -218,10 +218,10 @@ impl Proof {
         let leader = roster.leader().and_then(|row| row.status.id);
         let committing = roster.rows.iter().filter(|row| row.commits());
         let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
-        let down = roster.voters().filter(|row| row.status.state == MemberState::Down);
+        let suspects = roster.voters().filter(|row| row.status.state != MemberState::Ok);
         Ok(Proof {
             has_all_followers: leader.is_some() && roster.lost_followers() == Some(0),
-            confirms_down: roster.lost_followers() >= Some(down.count()),
+            confirms_down: roster.lost_followers() >= Some(suspects.count()),
             report,
             membership,
             leader,

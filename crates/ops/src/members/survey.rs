@@ -422,6 +422,8 @@ impl<'a> Surveyor<'a> {
                 found.push(tried);
             }
         }
+        let surplus: Vec<_> = pending.collect().await;
+        self.close(&mut surplus.into_iter().flatten().collect::<Vec<_>>()).await;
         found
     }
 
@@ -647,6 +649,7 @@ impl Surveyed {
         let server = self.survey.servers.get(index).ok_or(ErrorKind::NotSent)?;
         let prober = self.prober(index).ok_or(ErrorKind::NotSent)?;
         let failed = |kind| Error::new("connect", prober.server.host(), kind);
+        let mut timeouts = 0;
         for _ in 0..SAMPLES_PER_MEMBER * self.survey.servers.len() {
             let opening = timeout(prober.probe_timeout, open_session(&prober.server, options));
             let opened = opening.await.unwrap_or_else(|_| Err(failed(ErrorKind::Timeout)));
@@ -657,7 +660,13 @@ impl Surveyed {
                 }
                 // A session that cannot be closed expires.
                 Ok(session) => drop(session.close().await),
-                Err(err) if err.kind() == ErrorKind::Timeout => return Err(err),
+                // The load balancer may have chosen a frozen member.
+                Err(err) if err.kind() == ErrorKind::Timeout => {
+                    timeouts += 1;
+                    if timeouts == SAMPLES_PER_MEMBER {
+                        return Err(err);
+                    }
+                }
                 Err(_) => {}
             }
         }
