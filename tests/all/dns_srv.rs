@@ -8,8 +8,8 @@ use zkcells::naming::{Service, ServiceEntry};
 use zkcells::{
     CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn, naming,
 };
-use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
-use zkcells_server::{Dns, Gateway, Server};
+use zkcells_server::dns::{Answer, Dns, Kind, RecordData, Zone, ZoneOptions};
+use zkcells_server::{Gateway, Server};
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{Workdir, done};

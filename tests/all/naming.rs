@@ -14,8 +14,7 @@ use zkcells::naming::{Service, ServiceEntry, lookup, register};
 use zkcells::{
     Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn, naming,
 };
-use zkcells_server::Dns;
-use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
+use zkcells_server::dns::{Answer, Dns, Kind, RecordData, Zone, ZoneOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 

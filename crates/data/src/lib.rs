@@ -19,7 +19,6 @@ mod data_directories_guide {}
 
 #[cfg(not(feature = "zstd"))]
 fn no_zstd() -> std::io::Error {
-    let why =
-        "this build has no zstd; build zk with the feature backups, or zkcells-data with zstd";
+    let why = "this build has no zstd; build zk with the feature backups, or use the format jsonl";
     std::io::Error::new(std::io::ErrorKind::Unsupported, why)
 }

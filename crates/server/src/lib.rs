@@ -46,7 +46,6 @@ pub use zkcells_wire::server::status::MemberMode;
 
 use self::allowed_hosts::AllowedHosts;
 use self::connection::ServerState;
-pub use self::dns::Dns;
 pub use self::ensemble::Member;
 use self::ensemble::ServedEnsemble;
 use self::four_letter_words::ServerConfig;

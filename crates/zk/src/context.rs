@@ -129,6 +129,7 @@ impl Context {
     }
 
     /// Returns a new connection like `conn`, with separate sessions.
+    #[cfg(feature = "servers")]
     pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
         let tree = connect::open(self.cells.clone(), self.is_single_ensemble, self.give_up_after)?;
         Ok(Arc::new(WithTimeout::new(Reorderable(tree), self.timeout)))

@@ -82,6 +82,7 @@ pub(crate) fn with_timeout<'a, T: Send + 'a>(
 }
 
 /// Splits `DOMAIN=PATH`.
+#[cfg(feature = "servers")]
 pub(crate) fn parse_zone(text: &str) -> Result<(String, String), String> {
     let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
     Ok((domain.to_string(), path.to_string()))

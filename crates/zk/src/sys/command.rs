@@ -53,6 +53,7 @@ pub(crate) fn shell_in_own_group(text: &str) -> Command {
 }
 
 /// Asks the desktop to open `url`. The user has seen it, so a failure is not reported.
+#[cfg(feature = "servers")]
 pub(crate) fn open_in_browser(url: &str) {
     use std::process::Stdio;
     let mut opener =

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tracing::{Level, info};
 use zkcells::unstable::reports;
 use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
-use zkcells_server::dns::{Zone, ZoneOptions};
-use zkcells_server::{Dns, Gateway, GatewayBuilder};
+use zkcells_server::dns::{Dns, Zone, ZoneOptions};
+use zkcells_server::{Gateway, GatewayBuilder};
 
 use super::access::{ExposureArgs, LoginArgs};
 use super::listen_tls::ListenTlsArgs;
