@@ -144,7 +144,7 @@ async fn a_promotion_says_when_the_cell_needs_init_to_work_again() {
         let plan = client.conn.promote(failover()).await.unwrap();
         let has_warning = plan.risks.iter().any(|it| it.kind == RiskKind::TooFewReplicas);
         assert_eq!(has_warning, needs_init);
-        assert_eq!(plan.next_steps[0].contains("remove ensemble 1"), needs_init);
+        assert_eq!(plan.next_steps[0].contains("nobody has promoted ensemble 1"), needs_init);
         assert_eq!(client.set("1").await.is_err(), needs_init);
     }
 }
