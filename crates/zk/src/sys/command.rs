@@ -110,6 +110,7 @@ pub(crate) fn resolve(program: &OsStr) -> PathBuf {
 /// Replaces this process with `command`. Returns only on failure.
 ///
 /// Windows cannot do that, so there this process waits for the command, and exits with its exit code.
+#[cfg(feature = "servers")]
 pub(crate) fn exec(command: &mut Command) -> io::Error {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::exec(command);
