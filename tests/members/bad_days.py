@@ -86,6 +86,18 @@ def a_leader_that_was_standalone_is_not_foreign_behind_a_load_balancer():
 
 
 @test
+def a_load_balancer_is_not_taken_for_its_frozen_member():
+    ensemble = Ensemble(settings=ALL_WORDS).start()
+    address = f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"
+    frozen = ensemble.followers()[0]
+    frozen.freeze()
+    for _ in range(8):
+        report = doctor(address)
+        assert "two-leaders" not in str(report["findings"]), report
+        assert address not in [member.get("address") for member in report["members"]], report
+
+
+@test
 def faults_that_only_the_next_leader_or_a_missing_permission_hides_are_not_healthy():
     ensemble = start_with_last_as_leader(Ensemble(settings=RECONFIG))
     first, second, leader = ensemble.servers

@@ -255,14 +255,18 @@ class SlowLink:
             if self.is_abandoned:
                 near.close()
                 continue
-            try:
-                far = socket.create_connection(("127.0.0.1", random.choice(ports)))
-            except OSError:
-                near.close()
-                continue
-            self.pairs.append((near, far))
-            threading.Thread(target=self.forward, args=(near, far, lambda: 0), daemon=True).start()
-            threading.Thread(target=self.forward, args=(far, near, lambda: self.delay), daemon=True).start()
+            # The backlog of a frozen server can be full, which must not delay other connections.
+            threading.Thread(target=self.connect, args=(near, random.choice(ports)), daemon=True).start()
+
+    def connect(self, near, port):
+        try:
+            far = socket.create_connection(("127.0.0.1", port))
+        except OSError:
+            near.close()
+            return
+        self.pairs.append((near, far))
+        threading.Thread(target=self.forward, args=(far, near, lambda: self.delay), daemon=True).start()
+        self.forward(near, far, lambda: 0)
 
     def close(self):
         """Refuses new connections."""

@@ -109,11 +109,14 @@ pub(crate) async fn survey(
         }
         all = surveyor.try_all(newcomer.clone()).await;
     }
+    // If the reply to `srvr` and the timeout came from different members, they would pass for one unhealthy server.
+    let is_alone = all.iter().all(|it| it.session.is_none());
+    let may_be_balancer = |it: &Observed| {
+        it.source == Source::ConnectString && (is_alone || it.expected_id.is_none())
+    };
     if target.hosts().is_some_and(|it| it.hosts().len() == 1)
-        && all.iter().all(|it| it.session.is_none())
-        && all
-            .iter()
-            .any(|it| it.observed.source == Source::ConnectString && has_timed_out(&it.observed))
+        && !has_entered(&all)
+        && all.iter().any(|it| may_be_balancer(&it.observed) && has_timed_out(&it.observed))
     {
         all = surveyor.try_again_at_once(all, newcomer).await;
     }
@@ -131,6 +134,11 @@ pub(crate) async fn survey(
     }
     surveyor.close(&mut all).await;
     Surveyed { survey, probers: all.into_iter().map(|tried| tried.prober).collect() }
+}
+
+/// Whether an address of the connect string has a session.
+fn has_entered(all: &[Tried]) -> bool {
+    all.iter().any(|it| it.observed.source == Source::ConnectString && it.session.is_some())
 }
 
 fn has_timed_out(server: &Observed) -> bool {
@@ -178,8 +186,11 @@ impl<'a> Surveyor<'a> {
     ) -> Vec<Tried> {
         let attempts = (0..SAMPLES_PER_MEMBER).map(|_| self.try_all(newcomer.clone()));
         let mut attempts = join_all(attempts).await;
-        let best = attempts.iter().position(|all| all.iter().any(|it| it.session.is_some()));
-        let chosen = best.map_or(failed, |index| attempts.swap_remove(index));
+        attempts.insert(0, failed);
+        let has_session = |all: &Vec<Tried>| all.iter().any(|it| it.session.is_some());
+        let best = attempts.iter().position(|all| has_entered(all));
+        let best = best.or_else(|| attempts.iter().position(has_session));
+        let chosen = attempts.swap_remove(best.unwrap_or(0));
         self.close(&mut attempts.into_iter().flatten().collect::<Vec<_>>()).await;
         chosen
     }
