@@ -411,8 +411,11 @@ impl<'a> Surveyor<'a> {
         let mut found: Vec<Tried> = Vec::new();
         let mut pending = FuturesUnordered::new();
         let mut started = 0;
+        let mut has_missed = false;
         while found.len() < members {
-            let limit = SAMPLES_PER_MEMBER * if found.len() < 2 { 1 } else { members };
+            // While all attempts reach the same server, the address is probably a port forward, so fewer are enough.
+            let is_one_server = found.len() < 2 && !has_missed;
+            let limit = SAMPLES_PER_MEMBER * if is_one_server { 1 } else { members };
             let may_start = started < limit && Instant::now() < deadline;
             if may_start {
                 started += 1;
@@ -424,7 +427,10 @@ impl<'a> Surveyor<'a> {
                 () = sleep(SAMPLE_INTERVAL), if may_start => None,
                 else => break,
             };
-            let Some(mut tried) = tried else { continue };
+            let Some(mut tried) = tried else {
+                has_missed = true;
+                continue;
+            };
             members = members.max(tried.observed.membership().map_or(0, |it| it.members.len()));
             let opener = |it: &Tried| it.observed.session().map(opener_of);
             if found.iter().any(|other| opener(other) == opener(&tried)) {
