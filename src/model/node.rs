@@ -263,7 +263,7 @@ impl FromStr for Acl {
                 }
                 &format!(
                     "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
-                 not the password; {remedy} takes the password and returns the hash",
+                 not the password; get the hash with {remedy}",
                     remedy = Remedy::HashPassword
                 )
             }

@@ -107,7 +107,7 @@ impl fmt::Display for Remedy<'_> {
             Remedy::AcceptLoss => "`Promotion::accept_loss`",
             Remedy::AddCell => "`CellsBuilder::cell`",
             Remedy::AllowReadOnly => "`CellsBuilder::allow_read_only`",
-            Remedy::Authenticate => "`CellsBuilder::auth`",
+            Remedy::Authenticate => "`SessionOptions::with_auth`",
             Remedy::CompareReplicas(_) => "`GlobalConn::diff`",
             Remedy::ConfigFile => "`CellsBuilder::config_file`",
             Remedy::CreateNode(path) => &format!("`ConnExt::create` on {path}"),
@@ -127,8 +127,8 @@ impl fmt::Display for Remedy<'_> {
             Remedy::Promote(_, Some(number)) => {
                 &format!("`GlobalConn::promote` with ensemble {number}")
             }
-            Remedy::Redefine(_) => "`GlobalConn::init_with` with `Setup::redefine`",
-            Remedy::RemoveEnsembles(_) => "`GlobalConn::init_with` with `Setup::removed_are_off`",
+            Remedy::Redefine(_) => "`GlobalConn::init_with` (set `Setup::redefine`)",
+            Remedy::RemoveEnsembles(_) => "`GlobalConn::init_with` (set `Setup::removed_are_off`)",
             Remedy::RemovedAreOff => "`Setup::removed_are_off`",
             Remedy::RepairReplicas(_) => "`GlobalConn::repair`",
             Remedy::Replicate(_) => "a `GlobalConn` with `Replicate::Preferred`",
@@ -137,7 +137,7 @@ impl fmt::Display for Remedy<'_> {
             Remedy::SemaphoreLayout(None) => "`with_layout`",
             Remedy::SemaphoreLayout(Some(layout)) => &format!("`with_layout` for {layout}"),
             Remedy::TakeOver(_) => "`GlobalConn::init_with(Existing::Overwrite)`",
-            Remedy::Tls => "`CellsBuilder::tls`",
+            Remedy::Tls => "`SessionOptions::with_tls`",
             Remedy::TlsCaPassword => "`Tls::ca_password`",
             Remedy::TlsPassword => "`Tls::password`",
             Remedy::TlsServerName => "`Tls::server_name`",

@@ -55,7 +55,7 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     ensemble.kill(3);
     until_read_only(&ensemble).await;
 
-    until_error(&ensemble.addrs(), SessionOptions::default(), "--allow-read-only").await;
+    until_error(&ensemble.addrs(), SessionOptions::default(), "allow_read_only").await;
     let conn = Arc::new(ZkConn::connect(&ensemble.addrs(), allowed()).await.unwrap());
     let session = conn.session("/").await.unwrap();
     assert!(session.is_read_only() && session.valid_until().is_past());

@@ -19,6 +19,6 @@ mod data_directories_guide {}
 
 #[cfg(not(feature = "zstd"))]
 fn no_zstd() -> std::io::Error {
-    let why = "this build has no zstd; build zk with the feature backups, or use the format jsonl";
+    let why = "this build has no zstd; build zk with the feature backups";
     std::io::Error::new(std::io::ErrorKind::Unsupported, why)
 }

@@ -56,7 +56,7 @@ impl GlobalConn {
     /// until all have the tree. Meanwhile, [`status`](Self::status) shows the progress.
     ///
     /// Run it once for a new cell, and again after one of these options has changed, or an ensemble was added.
-    /// One that was removed or emptied needs [`Setup::removed_are_off`].
+    /// If an ensemble was removed or has lost its data, use [`Setup::removed_are_off`].
     /// If `max_lease` is lower than before, the call waits for the old `max_lease`.
     ///
     /// # Errors

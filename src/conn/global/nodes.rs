@@ -308,8 +308,8 @@ pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
 pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T> {
     serde_json::from_slice(data).map_err(|err| {
         let why = format!(
-            "{path} is damaged ({err}); delete that subtree, then run {}",
-            Remedy::TakeOver(path.components().nth(1).unwrap_or_default())
+            "{path} is damaged ({err}); delete that subtree, then see {}",
+            Remedy::ReplicationStatus(path.components().nth(1).unwrap_or_default())
         );
         Error::new("get", path, ErrorKind::WrongEnsemble).with_detail(why)
     })

@@ -361,8 +361,8 @@ impl ReplicatedCell {
         if let Some(rejected) = Self::rejected_calls(survey, chosen)? {
             let name = self.name();
             let text = format!(
-                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until {remedy} has run",
-                remedy = Remedy::Init(name)
+                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until {} has run",
+                Remedy::RemoveEnsembles(name)
             );
             risks.insert(0, Risk::new(RiskKind::TooFewReplicas, text));
         }

@@ -257,7 +257,7 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     })
     .await;
     let unchecked = client.conn.status().await.remove(1).problem.unwrap();
-    assert!(unchecked.to_string().contains("needs `CellsBuilder::auth`"), "{unchecked}");
+    assert!(unchecked.to_string().contains("needs `SessionOptions::with_auth`"), "{unchecked}");
     assert_eq!(follower.line(2).get("/p").await.unwrap().data, "x");
 }
 

@@ -43,8 +43,8 @@ In a new cell, the first ensemble is the primary. Its tree is copied to the othe
 The command shows its progress, and waits for up to an hour. If it is interrupted, any
 replicator continues the copy. To lower `max_lease`, it waits for the old value.
 
-An ensemble that has lost its data looks as if it had been replaced, and so can one
-whose --take-over was interrupted. Both need --removed-are-off.
+Add --removed-are-off also if an ensemble has lost its data, or after an interrupted
+--take-over, because both can look like a replacement.
 
 Example:
   zk global init")]
