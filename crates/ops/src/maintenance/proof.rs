@@ -282,7 +282,7 @@ impl Proof {
         let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
         match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
             Some(it) => Err(self.uncompared(&format!(
-                "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, and allow mntr so that the leader can confirm that",
+                "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, and allow mntr so that the leader can confirm that it is down",
                 it.id
             ))),
             None => Ok(()),

@@ -363,10 +363,18 @@ impl<'a> Surveyor<'a> {
                         && matches!(it.observed.srvr, WordReply::Refused(_) | WordReply::Silent)
             })
         };
+        if self.target.hosts()?.hosts().len() > 1 {
+            return None;
+        }
         // A single member may be one that has lost its data, beside the real ensemble.
-        if self.target.hosts()?.hosts().len() > 1
-            || (members.len() > 1 && members.iter().all(has_address))
-        {
+        if members.len() > 1 && members.iter().all(has_address) {
+            // Each member was asked at its own address. A timeout at a further address may be any member's, and the
+            // reply to `srvr` another's.
+            for Tried { observed, .. } in all.iter_mut() {
+                observed.has_several_servers |= observed.source == Source::ConnectString
+                    && observed.expected_id.is_none()
+                    && has_timed_out(observed);
+            }
             return None;
         }
         let entrance = all.iter().find(|it| {
@@ -411,10 +419,10 @@ impl<'a> Surveyor<'a> {
         let mut found: Vec<Tried> = Vec::new();
         let mut pending = FuturesUnordered::new();
         let mut started = 0;
-        let mut has_missed = false;
+        let mut was_slow_or_failed = false;
         while found.len() < members {
-            // While all attempts reach the same server, the address is probably a port forward, so fewer are enough.
-            let is_one_server = found.len() < 2 && !has_missed;
+            // If all attempts reach the same server at once, the address is probably a port forward, so fewer are enough.
+            let is_one_server = found.len() < 2 && !was_slow_or_failed;
             let limit = SAMPLES_PER_MEMBER * if is_one_server { 1 } else { members };
             let may_start = started < limit && Instant::now() < deadline;
             if may_start {
@@ -428,7 +436,7 @@ impl<'a> Surveyor<'a> {
                 else => break,
             };
             let Some(mut tried) = tried else {
-                has_missed = true;
+                was_slow_or_failed = true;
                 continue;
             };
             members = members.max(tried.observed.membership().map_or(0, |it| it.members.len()));
