@@ -106,7 +106,7 @@ impl fmt::Display for Remedy<'_> {
         let text = match self {
             Remedy::AcceptLoss => "`Promotion::accept_loss`",
             Remedy::AddCell => "`CellsBuilder::cell`",
-            Remedy::AllowReadOnly => "`CellsBuilder::allow_read_only`",
+            Remedy::AllowReadOnly => "`SessionOptions::with_read_only_allowed`",
             Remedy::Authenticate => "`SessionOptions::with_auth`",
             Remedy::CompareReplicas(_) => "`GlobalConn::diff`",
             Remedy::ConfigFile => "`CellsBuilder::config_file`",

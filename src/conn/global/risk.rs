@@ -359,10 +359,8 @@ impl ReplicatedCell {
             risks.push(Risk::new(RiskKind::RivalPromotion, text));
         }
         if let Some(rejected) = Self::rejected_calls(survey, chosen)? {
-            let name = self.name();
             let text = format!(
-                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until {} has run",
-                Remedy::RemoveEnsembles(name)
+                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until the missing ensembles are recovered or removed"
             );
             risks.insert(0, Risk::new(RiskKind::TooFewReplicas, text));
         }

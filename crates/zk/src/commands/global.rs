@@ -43,8 +43,8 @@ In a new cell, the first ensemble is the primary. Its tree is copied to the othe
 The command shows its progress, and waits for up to an hour. If it is interrupted, any
 replicator continues the copy. To lower `max_lease`, it waits for the old value.
 
-Add --removed-are-off also if an ensemble has lost its data, or after an interrupted
---take-over, because both can look like a replacement.
+An ensemble that has lost its data, or whose --take-over was interrupted, can look like
+a replacement. In that case, add --removed-are-off.
 
 Example:
   zk global init")]
