@@ -363,18 +363,10 @@ impl<'a> Surveyor<'a> {
                         && matches!(it.observed.srvr, WordReply::Refused(_) | WordReply::Silent)
             })
         };
-        if self.target.hosts()?.hosts().len() > 1 {
-            return None;
-        }
         // A single member may be one that has lost its data, beside the real ensemble.
-        if members.len() > 1 && members.iter().all(has_address) {
-            // Each member was asked at its own address. A timeout at a further address may be any member's, and the
-            // reply to `srvr` another's.
-            for Tried { observed, .. } in all.iter_mut() {
-                observed.has_several_servers |= observed.source == Source::ConnectString
-                    && observed.expected_id.is_none()
-                    && has_timed_out(observed);
-            }
+        if self.target.hosts()?.hosts().len() > 1
+            || (members.len() > 1 && members.iter().all(has_address))
+        {
             return None;
         }
         let entrance = all.iter().find(|it| {
