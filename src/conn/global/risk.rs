@@ -360,7 +360,7 @@ impl ReplicatedCell {
         }
         if let Some(rejected) = Self::rejected_calls(survey, chosen)? {
             let text = format!(
-                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until the missing ensembles are recovered or removed"
+                "with too few replicas left, the cell REJECTS {rejected} after the promotion, until enough ensembles are replicas again, or the missing ones are removed"
             );
             risks.insert(0, Risk::new(RiskKind::TooFewReplicas, text));
         }

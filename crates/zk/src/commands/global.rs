@@ -44,7 +44,7 @@ The command shows its progress, and waits for up to an hour. If it is interrupte
 replicator continues the copy. To lower `max_lease`, it waits for the old value.
 
 An ensemble that has lost its data, or whose --take-over was interrupted, can look like
-a replacement. In that case, add --removed-are-off.
+a replacement. In that case, make sure that it was not promoted, and add --removed-are-off.
 
 Example:
   zk global init")]
