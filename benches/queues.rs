@@ -20,7 +20,7 @@ use side::{Failure, Side, median, packets};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{Queue, QueueLayout};
+use zkcells::recipes::{Layout, Queue};
 use zkcells::{Cells, Conn as _, ConnExt as _, Mode, SessionOptions, ZkConn, ZkPath, tree};
 
 const ROUNDS: usize = 3;
@@ -106,9 +106,10 @@ async fn rates(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failu
     }
     let lock_path = ZkPath::new(format!("{root}/Curator-locks"))?;
     let mut theirs = Vec::new();
-    for (side, layout) in sides.iter().zip([QueueLayout::Kazoo, QueueLayout::Curator { lock_path }])
-    {
-        let queue = Queue::new(conn.clone(), format!("{root}/{}", side.name)).with_layout(layout);
+    for (side, layout) in sides.iter().zip([Layout::Kazoo, Layout::Curator]) {
+        let queue = Queue::new(conn.clone(), format!("{root}/{}", side.name))
+            .with_layout(layout)
+            .with_lock_path(&lock_path);
         fill(&queue, MEDIUM).await?;
         theirs.push(queue);
     }

@@ -16,7 +16,7 @@
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::LockNames`]; `member data overwritten`; `last good value kept`, with the `reason` |
+//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:

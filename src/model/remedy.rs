@@ -45,10 +45,10 @@ pub enum Remedy<'a> {
     IgnoreCounters,
     /// Set up this replicated cell, or apply its configuration.
     Init(&'a str),
+    /// Choose the layout of a recipe, such as `kazoo`.
+    Layout(Option<&'a str>),
     /// Name the local cell.
     LocalCell,
-    /// Choose the names of contenders, such as those of `kazoo`.
-    LockNames(Option<&'a str>),
     /// Raise the largest size of a request.
     MaxRequest,
     /// Confirm that no client reaches the old primary.
@@ -71,8 +71,6 @@ pub enum Remedy<'a> {
     ReplicationStatus(&'a str),
     /// Use a semaphore instead of a lock.
     Semaphore,
-    /// Choose the layout of a semaphore, such as that of `kazoo`.
-    SemaphoreLayout(Option<&'a str>),
     /// Overwrite an ensemble of this cell with the tree of the primary.
     TakeOver(&'a str),
     /// Connect with TLS.
@@ -117,9 +115,9 @@ impl fmt::Display for Remedy<'_> {
             Remedy::IgnoreAcls => "`Aspects::acl = false`",
             Remedy::IgnoreCounters => "`Aspects::counters = false`",
             Remedy::Init(_) => "`GlobalConn::init`",
+            Remedy::Layout(None) => "`with_layout`",
+            Remedy::Layout(Some(layout)) => &format!("`with_layout` for {layout}"),
             Remedy::LocalCell => "`CellsBuilder::local_cell`",
-            Remedy::LockNames(None) => "`with_names`",
-            Remedy::LockNames(Some(names)) => &format!("`with_names` for {names}"),
             Remedy::MaxRequest => "`CellsBuilder::max_request`",
             Remedy::OldPrimaryIsOff => "`Promotion::old_primary_is_off`",
             Remedy::OneEnsemble => "`ZkConn`",
@@ -134,8 +132,6 @@ impl fmt::Display for Remedy<'_> {
             Remedy::Replicate(_) => "a `GlobalConn` with `Replicate::Preferred`",
             Remedy::ReplicationStatus(_) => "`GlobalConn::status`",
             Remedy::Semaphore => "`Semaphore`",
-            Remedy::SemaphoreLayout(None) => "`with_layout`",
-            Remedy::SemaphoreLayout(Some(layout)) => &format!("`with_layout` for {layout}"),
             Remedy::TakeOver(_) => "`GlobalConn::init_with(Existing::Overwrite)`",
             Remedy::Tls => "`SessionOptions::with_tls`",
             Remedy::TlsCaPassword => "`Tls::ca_password`",

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use super::common::Layout;
 use crate::conn::receipt::{set_once, sweep};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -20,41 +21,23 @@ use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree;
 
-/// How a [`Counter`] stores its value. All clients of a counter must use the same encoding.
-///
-/// The data does not reveal its encoding: the text `1000` is also a valid integer of 4 bytes. Data that is not
-/// valid in the chosen encoding is refused. Empty data counts as 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum CounterEncoding {
-    /// Decimal text, such as `258`. Kazoo's `Counter` uses it, and `zk cat` shows it.
-    #[default]
-    Text,
-    /// 4 bytes, signed, big endian: Curator's `DistributedAtomicInteger` and `SharedCount`, and Kazoo's `Counter`
-    /// with `support_curator=True`.
-    Int32,
-    /// 8 bytes, signed, big endian: Curator's `DistributedAtomicLong`.
-    Int64,
+/// Returns the value that `data` stores in `layout`.
+fn decode(layout: Layout, data: &[u8]) -> Option<i64> {
+    match layout {
+        _ if data.is_empty() => Some(0),
+        Layout::CuratorInteger => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
+        Layout::Curator => Some(i64::from_be_bytes(data.try_into().ok()?)),
+        _ => str::from_utf8(data).ok()?.trim().parse().ok(),
+    }
 }
 
-impl CounterEncoding {
-    fn decode(self, data: &[u8]) -> Option<i64> {
-        match self {
-            _ if data.is_empty() => Some(0),
-            CounterEncoding::Text => str::from_utf8(data).ok()?.trim().parse().ok(),
-            CounterEncoding::Int32 => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
-            CounterEncoding::Int64 => Some(i64::from_be_bytes(data.try_into().ok()?)),
-        }
-    }
-
-    /// Returns `None` if `value` does not fit.
-    fn encode(self, value: i64) -> Option<Bytes> {
-        Some(Bytes::from(match self {
-            CounterEncoding::Text => value.to_string().into_bytes(),
-            CounterEncoding::Int32 => i32::try_from(value).ok()?.to_be_bytes().to_vec(),
-            CounterEncoding::Int64 => value.to_be_bytes().to_vec(),
-        }))
-    }
+/// Returns `None` if `value` does not fit into `layout`.
+fn encode(layout: Layout, value: i64) -> Option<Bytes> {
+    Some(Bytes::from(match layout {
+        Layout::CuratorInteger => i32::try_from(value).ok()?.to_be_bytes().to_vec(),
+        Layout::Curator => value.to_be_bytes().to_vec(),
+        _ => value.to_string().into_bytes(),
+    }))
 }
 
 /// A shared integer. Each [`add`](Self::add) counts exactly once, even after a lost reply or a session expiry.
@@ -71,7 +54,7 @@ impl CounterEncoding {
 /// ```
 ///
 /// The counter is one persistent node, which clients of Curator and Kazoo can share: choose their
-/// [`CounterEncoding`]. Their own adds count twice after a lost reply.
+/// [`Layout`]. Their own adds count twice after a lost reply.
 ///
 /// An add takes two round trips. It also creates a child of the node, the receipt, and deletes it in the
 /// background. If the process exits without [closing](Conn::close) its connection, the receipt can stay until an
@@ -84,7 +67,7 @@ impl CounterEncoding {
 pub struct Counter {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,
-    encoding: CounterEncoding,
+    layout: Layout,
     acl: Vec<Acl>,
     turn: Arc<tokio::sync::Mutex<()>>,
     has_written: Arc<AtomicBool>,
@@ -96,7 +79,7 @@ impl Counter {
         Counter {
             conn: Arc::new(conn),
             path: path.into_path(),
-            encoding: CounterEncoding::default(),
+            layout: Layout::default(),
             acl: Vec::new(),
             turn: Arc::default(),
             has_written: Arc::default(),
@@ -104,9 +87,20 @@ impl Counter {
     }
 
     /// Sets how the value is stored.
+    ///
+    /// | layout | data | shared with |
+    /// |---|---|---|
+    /// | `Native`, `Kazoo` | decimal text, such as `258` | Kazoo's `Counter` |
+    /// | `Curator` | 8 bytes, signed, big endian | `DistributedAtomicLong` |
+    /// | `CuratorInteger` | 4 bytes, signed, big endian | `DistributedAtomicInteger`, `SharedCount`, Kazoo's `Counter` with `support_curator=True` |
+    ///
+    /// The data does not reveal its layout: the text `1000` is also a valid integer of 4 bytes. Data that is not
+    /// valid in the chosen layout is refused. Empty data counts as 0.
     #[must_use]
-    pub fn with_encoding(mut self, encoding: CounterEncoding) -> Self {
-        self.encoding = encoding;
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        let supported = [Layout::Kazoo, Layout::Curator, Layout::CuratorInteger];
+        self.path = layout.checked("counter", &supported, self.path);
+        self.layout = layout;
         self
     }
 
@@ -122,7 +116,7 @@ impl Counter {
     ///
     /// # Errors
     ///
-    /// `BadData` if the data is not valid in the chosen encoding, and the errors of [`ConnExt::get`].
+    /// `BadData` if the data is not valid in the chosen layout, and the errors of [`ConnExt::get`].
     pub async fn get(&self) -> Result<i64> {
         let path = self.path.clone().map_err(|err| err.with_op("get"))?;
         let node = if_exists(self.conn.get(&path).await)?;
@@ -139,7 +133,7 @@ impl Counter {
     ///
     /// After all other errors it did not count:
     ///
-    /// - `BadData` if the data is not valid in the chosen encoding. `BadArguments` if the sum does not fit.
+    /// - `BadData` if the data is not valid in the chosen layout. `BadArguments` if the sum does not fit.
     /// - `Contended` if other clients were faster on every try for 10 s.
     ///
     /// # Cancel safety
@@ -191,10 +185,9 @@ impl Counter {
                 continue;
             };
             let old = self.value(&path, &node)?;
-            let new =
-                old.checked_add(delta).and_then(|new| Some((new, self.encoding.encode(new)?)));
+            let new = old.checked_add(delta).and_then(|new| Some((new, encode(self.layout, new)?)));
             let Some((new, data)) = new else {
-                let why = format!("{old} + {delta} does not fit the encoding {:?}", self.encoding);
+                let why = format!("{old} + {delta} does not fit the layout {:?}", self.layout);
                 return Err(Error::new("add", &path, ErrorKind::BadArguments).with_detail(why));
             };
             match self.write(&path, data, &node).await {
@@ -218,7 +211,7 @@ impl Counter {
 
     /// Creates the node with the value 0, because Curator's `SharedCount` fails on empty data.
     async fn create(&self, path: &ZkPath) -> Result<()> {
-        let zero = self.encoding.encode(0).unwrap_or_default();
+        let zero = encode(self.layout, 0).unwrap_or_default();
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         match tree::create_all(&self.conn, path, zero, options).await {
             Err(err)
@@ -233,11 +226,11 @@ impl Counter {
     }
 
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {
-        self.encoding.decode(&node.data).ok_or_else(|| {
+        decode(self.layout, &node.data).ok_or_else(|| {
             Error::new("get", path, ErrorKind::BadData).with_detail(format!(
-                "its {} bytes are not an integer in the encoding {:?}; choose the encoding of its other clients",
+                "its {} bytes are not an integer in the layout {:?}; choose the layout of its other clients",
                 node.data.len(),
-                self.encoding
+                self.layout
             ))
         })
     }
@@ -251,15 +244,15 @@ mod tests {
     use crate::model::{Perms, Version};
 
     #[tokio::test]
-    async fn each_encoding_writes_the_bytes_of_its_library() {
+    async fn each_layout_writes_the_bytes_of_its_library() {
         let conn = MemoryConn::new();
-        for (encoding, data) in [
-            (CounterEncoding::Text, &b"258"[..]),
-            (CounterEncoding::Int32, &[0, 0, 1, 2]),
-            (CounterEncoding::Int64, &[0, 0, 0, 0, 0, 0, 1, 2]),
+        for (layout, data) in [
+            (Layout::Native, &b"258"[..]),
+            (Layout::CuratorInteger, &[0, 0, 1, 2]),
+            (Layout::Curator, &[0, 0, 0, 0, 0, 0, 1, 2]),
         ] {
-            let path = format!("/app/{encoding:?}");
-            let counter = Counter::new(conn.ensemble().connect(), &path).with_encoding(encoding);
+            let path = format!("/app/{layout:?}");
+            let counter = Counter::new(conn.ensemble().connect(), &path).with_layout(layout);
             assert_eq!(counter.get().await.unwrap(), 0);
             assert_eq!(counter.add(-2).await.unwrap(), -2);
             assert_eq!(counter.reserve(260).await.unwrap(), -1..=258);
@@ -268,18 +261,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn data_of_another_encoding_and_an_overflow_are_refused() {
+    async fn data_of_another_layout_and_an_overflow_are_refused() {
         let conn = MemoryConn::new();
         conn.create("/n", 258i64.to_be_bytes(), Mode::Persistent).await.unwrap();
-        let counter =
-            |encoding| Counter::new(conn.ensemble().connect(), "/n").with_encoding(encoding);
-        for encoding in [CounterEncoding::Text, CounterEncoding::Int32] {
-            assert_eq!(counter(encoding).add(1).await.unwrap_err().kind(), ErrorKind::BadData);
+        let counter = |layout| Counter::new(conn.ensemble().connect(), "/n").with_layout(layout);
+        for layout in [Layout::Native, Layout::CuratorInteger] {
+            assert_eq!(counter(layout).add(1).await.unwrap_err().kind(), ErrorKind::BadData);
         }
-        let err = counter(CounterEncoding::Int64).add(i64::MAX).await.unwrap_err();
+        let err = counter(Layout::Curator).add(i64::MAX).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         conn.set("/n", i32::MAX.to_be_bytes(), Version::Any).await.unwrap();
-        let err = counter(CounterEncoding::Int32).add(1).await.unwrap_err();
+        let err = counter(Layout::CuratorInteger).add(1).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         assert_eq!(conn.get("/n").await.unwrap().stat.version, 1);
     }

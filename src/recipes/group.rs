@@ -26,10 +26,11 @@ use serde::de::DeserializeOwned;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::watch;
 
+use super::common::Layout;
 pub(crate) use super::common::directory::GROUP_MARKER;
 use super::common::permits::PermitName;
 use super::pid_node::{PidGuard, PidNode};
-use super::semaphore_layout::{Directory, SemaphoreLayout};
+use super::semaphore_layout::Directory;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, Error, ErrorKind, Failed, Mode, Partial, Read, ReadReply, Result, Stat, ZkPath, if_exists,
@@ -50,47 +51,34 @@ const CHECKED_CHILDREN: usize = 32;
 /// How many changes that have already arrived are combined into one list.
 const MAX_COMBINED_CHANGES: usize = 100_000;
 
-/// The names and the data of the nodes of a [`Group`]. Clients of one layout cannot read the other.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum GroupLayout {
-    /// As Curator's `GroupMember`: the name of a node is the id.
-    #[default]
-    Curator,
-    /// As Kazoo's `Party`: the data of a node is the id, so members have no other data.
-    Kazoo,
+/// The layout of a child with this `name`. The error describes a node of another recipe.
+pub(crate) fn layout_of(name: &str) -> Result<Layout, &'static str> {
+    let is_hex = |text: &str| text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    if name.contains(PARTY_SUFFIX) {
+        Ok(Layout::Kazoo)
+    } else if ContenderName::parse(name).is_some() {
+        Err("a contender of a lock or election")
+    } else if PermitName::parse(name).is_some() {
+        Err("a contender of a semaphore")
+    } else if name.split_once('-').is_some_and(|(head, _)| is_hex(head)) {
+        Err("a member of Kazoo's ShallowParty")
+    } else {
+        Ok(Layout::Curator)
+    }
 }
 
-impl GroupLayout {
-    /// The layout of a child with this `name`. The error describes a node of another recipe.
-    pub(crate) fn of(name: &str) -> Result<GroupLayout, &'static str> {
-        let is_hex = |text: &str| text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        if name.contains(PARTY_SUFFIX) {
-            Ok(GroupLayout::Kazoo)
-        } else if ContenderName::parse(name).is_some() {
-            Err("a contender of a lock or election")
-        } else if PermitName::parse(name).is_some() {
-            Err("a contender of a semaphore")
-        } else if name.split_once('-').is_some_and(|(head, _)| is_hex(head)) {
-            Err("a member of Kazoo's ShallowParty")
-        } else {
-            Ok(GroupLayout::Curator)
+/// Fails if the node at `path`, with `stat` if that is known, cannot be a member in `layout`.
+fn check_member(layout: Layout, path: &ZkPath, stat: Option<&Stat>) -> Result<()> {
+    let what = match layout_of(path.name()) {
+        Err(what) => what,
+        Ok(_) if stat.is_some_and(|stat| !stat.is_ephemeral()) => {
+            "a persistent node, and members are ephemeral"
         }
-    }
-
-    /// Fails if the node at `path`, with `stat` if that is known, cannot be a member in this layout.
-    fn check(self, path: &ZkPath, stat: Option<&Stat>) -> Result<()> {
-        let what = match GroupLayout::of(path.name()) {
-            Err(what) => what,
-            Ok(_) if stat.is_some_and(|stat| !stat.is_ephemeral()) => {
-                "a persistent node, and members are ephemeral"
-            }
-            Ok(layout) if layout == self => return Ok(()),
-            Ok(GroupLayout::Kazoo) => "a member of Kazoo's Party (GroupLayout::Kazoo)",
-            Ok(GroupLayout::Curator) => "a member of Curator's GroupMember (GroupLayout::Curator)",
-        };
-        Err(conflict_error(path, what))
-    }
+        Ok(found) if found == layout => return Ok(()),
+        Ok(Layout::Kazoo) => "a member of Kazoo's Party (Layout::Kazoo)",
+        Ok(_) => "a member of Curator's GroupMember (Layout::Curator)",
+    };
+    Err(conflict_error(path, what))
 }
 
 fn conflict_error(path: &ZkPath, what: &str) -> Error {
@@ -126,13 +114,13 @@ impl Member {
 type Members = Partial<Member>;
 
 impl Members {
-    fn add(&mut self, layout: GroupLayout, path: ZkPath, data: Bytes, stat: Stat) {
-        if let Err(error) = layout.check(&path, Some(&stat)) {
+    fn add(&mut self, layout: Layout, path: ZkPath, data: Bytes, stat: Stat) {
+        if let Err(error) = check_member(layout, &path, Some(&stat)) {
             return self.fail(path, error);
         }
         let (id, data) = match layout {
-            GroupLayout::Curator => (path.name().to_owned(), data),
-            GroupLayout::Kazoo => (String::from_utf8_lossy(&data).into_owned(), Bytes::new()),
+            Layout::Kazoo => (String::from_utf8_lossy(&data).into_owned(), Bytes::new()),
+            _ => (path.name().to_owned(), data),
         };
         self.found.push(Member { id, data, path, stat });
     }
@@ -176,7 +164,7 @@ impl Members {
 pub struct Group {
     conn: PrimaryAckConn,
     dirs: Result<Pattern>,
-    layout: GroupLayout,
+    layout: Layout,
     jitter: Option<Duration>,
     acl: Vec<Acl>,
 }
@@ -186,13 +174,21 @@ impl Group {
     pub fn new(conn: impl Conn, path: impl IntoPattern) -> Self {
         let conn = PrimaryAckConn::new(conn);
         let dirs = path.into_pattern();
-        Group { conn, dirs, layout: GroupLayout::default(), jitter: None, acl: Vec::new() }
+        Group { conn, dirs, layout: Layout::Curator, jitter: None, acl: Vec::new() }
     }
 
-    /// Sets the layout, to share the group with clients of that library.
+    /// Sets the layout, to share the group with clients of that library. Clients of one layout cannot read the other.
+    ///
+    /// | layout | the id of a member is | shared with |
+    /// |---|---|---|
+    /// | `Native`, `Curator` | the name of its node | `GroupMember` |
+    /// | `Kazoo` | the data of its node, so members have no other data | `Party` |
     #[must_use]
-    pub fn with_layout(mut self, layout: GroupLayout) -> Self {
-        self.layout = layout;
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.dirs = self.dirs.and_then(|dirs| {
+            layout.check("group", &[Layout::Curator, Layout::Kazoo], dirs.as_str()).map(|()| dirs)
+        });
+        self.layout = layout.or(Layout::Curator);
         self
     }
 
@@ -281,15 +277,15 @@ impl Group {
         };
         match self.layout {
             _ if id.is_empty() => Err(refuse("the id is empty".into())),
-            GroupLayout::Curator => match (dir.join(id), GroupLayout::of(id)) {
-                (Ok(path), Ok(GroupLayout::Curator)) if path.name() == id => Ok((path, data)),
+            Layout::Curator => match (dir.join(id), layout_of(id)) {
+                (Ok(path), Ok(Layout::Curator)) if path.name() == id => Ok((path, data)),
                 (Ok(path), _) if path.name() == id => {
                     Err(refuse(format!("the id {id:?} looks like a node of another recipe")))
                 }
                 _ => Err(refuse(format!("the id {id:?} is not a valid name for a node"))),
             },
-            GroupLayout::Kazoo if !data.is_empty() => Err(no_data_error("join", &dir)),
-            GroupLayout::Kazoo => {
+            _ if !data.is_empty() => Err(no_data_error("join", &dir)),
+            _ => {
                 let hash = Sha1::digest(id);
                 let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
                 Ok((dir.child(&format!("{hex}{PARTY_SUFFIX}")), id.to_owned().into()))
@@ -303,7 +299,7 @@ impl Group {
         let Some(found) = if_exists(Directory::read(&self.conn, &dir).await)? else {
             return directory::make(&self.conn, &dir, GROUP_MARKER, &[], Mode::Persistent).await;
         };
-        if SemaphoreLayout::of_limit(&found.node.data).is_some() {
+        if Layout::of_limit(&found.node.data).is_some() {
             return Err(conflict_error(&dir, "a semaphore, because its data is a limit"));
         }
         let paths: Vec<ZkPath> = found.names.iter().map(|name| dir.child(name)).collect();
@@ -311,8 +307,8 @@ impl Group {
             paths.iter().take(CHECKED_CHILDREN).cloned().map(Read::Exists).collect();
         let replies = self.conn.read_many(reads).await?;
         paths.iter().enumerate().try_for_each(|(index, path)| match replies.get(index) {
-            Some(Ok(ReadReply::Exists(stat))) => self.layout.check(path, stat.as_ref()),
-            _ => self.layout.check(path, None),
+            Some(Ok(ReadReply::Exists(stat))) => check_member(self.layout, path, stat.as_ref()),
+            _ => check_member(self.layout, path, None),
         })
     }
 
@@ -380,7 +376,7 @@ impl Group {
 }
 
 fn no_data_error(op: &'static str, path: &ZkPath) -> Error {
-    let why = "members of Kazoo's Party have only an id; use no data, or GroupLayout::Curator";
+    let why = "members of Kazoo's Party have only an id; use no data, or Layout::Curator";
     Error::new(op, path, ErrorKind::BadArguments).with_detail(why)
 }
 
@@ -395,7 +391,7 @@ fn no_data_error(op: &'static str, path: &ZkPath) -> Error {
 #[must_use = "dropping it leaves the group"]
 pub struct Membership {
     guard: PidGuard,
-    layout: GroupLayout,
+    layout: Layout,
 }
 
 impl Membership {
@@ -415,12 +411,12 @@ impl Membership {
     pub fn set_data(&self, data: impl Into<Bytes>) -> Wait<'_, ()> {
         let data: Bytes = data.into();
         let path = match self.layout {
-            GroupLayout::Curator if data.len() > MAX_DATA_BYTES => {
+            Layout::Curator if data.len() > MAX_DATA_BYTES => {
                 let why = format!("a member has at most {MAX_DATA_BYTES} bytes of data");
                 Err(Error::new("set_data", self.path(), ErrorKind::TooLarge).with_detail(why))
             }
-            GroupLayout::Curator => Ok(self.path().clone()),
-            GroupLayout::Kazoo => Err(no_data_error("set_data", self.path())),
+            Layout::Curator => Ok(self.path().clone()),
+            _ => Err(no_data_error("set_data", self.path())),
         };
         Wait::with_end("set_data", &path, async move |limit, end| {
             tokio::select! {
@@ -523,7 +519,7 @@ fn still_reading(root: &ZkPath) -> Error {
 }
 
 /// Sends each new list of the members in `view` to `latest`, until the view ends or no `LiveMembers` is left.
-async fn publish(view: WildcardView, layout: GroupLayout, latest: watch::Sender<Arc<Members>>) {
+async fn publish(view: WildcardView, layout: Layout, latest: watch::Sender<Arc<Members>>) {
     let mut changes = view.changes();
     // The first list waits until a cell has been read or has failed.
     let mut has_list = false;

@@ -1,19 +1,19 @@
 //! An exclusive lock: one holder at a time, in arrival order.
 //!
 //! ```text
-//! <path>                     a container; persistent with `LockNames::Kazoo` or `with_delay`
+//! <path>                     a container; persistent with `Layout::Kazoo` or `with_delay`
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!
 //! The contender with the lowest number holds the lock. Each other contender waits for its predecessor, so a
 //! release wakes only one waiter. A node is deleted when its wait is abandoned, or its guard or session ends.
-//! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock: see `Lock::with_names`.
+//! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock: see `Lock::with_layout`.
 
 use std::time::Duration;
 
 use super::common::{
-    Contender, ContenderQueue, Guard, LockNames, LockRole, NameChoice, PrimaryAckConn, Wait,
-    contenders,
+    Contender, ContenderQueue, Guard, LOCK_LAYOUTS, Layout, LockRole, NameChoice, PrimaryAckConn,
+    Wait, contenders,
 };
 use crate::conn::Conn;
 use crate::model::{Acl, IntoPath, Result};
@@ -53,16 +53,42 @@ impl Lock {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = PrimaryAckConn::new(conn);
         let path = path.into_path();
-        Lock {
-            queue: ContenderQueue::new(conn, path, LockNames::Vitess, LockRole::Lock, "acquire"),
-        }
+        Lock { queue: ContenderQueue::new(conn, path, Layout::Vitess, LockRole::Lock, "acquire") }
     }
 
-    /// Uses the node names of another system, for paths that its clients share. [`LockNames`] says what
-    /// happens without it.
+    /// Uses the node names of another library, for paths that its clients share.
+    ///
+    /// A contender waits for nodes with any of the names below, whichever it uses itself. Kazoo and Curator do not: they
+    /// acquire the lock despite a holder whose name they do not recognize.
+    ///
+    /// Without this call, a contender therefore adopts the names of the contenders that it finds, keeps them for
+    /// later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
+    /// empty queue does not show who else uses it, so always set the layout of a shared path.** A layout that
+    /// was set is never changed; mixed names are then only logged.
+    ///
+    /// - `Native`, `Vitess`: `lock-0000000007`. If clients of `go/zk` use the directory, it must not have other
+    ///   children: they wait for any name that sorts before their own. Today's Vitess does not wait for these names.
+    /// - `VitessTopo`: `0000000007`. The path of its lock is the child `locks` of a keyspace or a shard. Its `TryLock`
+    ///   fails while that directory exists, so the last contender to leave deletes a directory of that name, if its data
+    ///   version is 0, even if it was created with data. Only ephemeral nodes count as contenders.
+    /// - `Curator`: `_c_2f0c…-lock-0000000007`, as in `InterProcessMutex` and `LeaderSelector`, and in go-zookeeper's
+    ///   lock.
+    /// - `CuratorLatch`: `_c_2f0c…-latch-0000000007`. Keep other children out of the directory: Curator waits for any
+    ///   child whose name sorts before a digit.
+    /// - `Kazoo`: `2f0c…__lock__0000000007`, as in its `Lock` and `Election`. Kazoo's clients do not create a deleted
+    ///   directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the readers of an
+    ///   [`RwLock`](super::RwLock), and `WriteLock` waits for them.
+    /// - `Zksync`: `_c_2f0c…-write-0000000007`, as in the write side of its `RWMutex`. If its clients use the
+    ///   directory, it must not have other children: they fail on them.
+    ///
+    /// An ephemeral child with any other name that ends in ten digits counts as an exclusive holder, if it is older than
+    /// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
+    /// trip, even if they are persistent. A child whose stat this session may not read is assumed to be ephemeral, and
+    /// its number gives its age. So an unreadable persistent child can block the lock until it is deleted.
     #[must_use]
-    pub fn with_names(mut self, names: LockNames) -> Self {
-        self.queue.names = NameChoice::fixed(names);
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.queue.dir = layout.checked("lock", &LOCK_LAYOUTS, self.queue.dir);
+        self.queue.names = NameChoice::fixed(layout.or(Layout::Vitess));
         self
     }
 
@@ -92,7 +118,7 @@ impl Lock {
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
     /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if no [name](LockNames) is visible to all other contenders, or if the path is a
+    /// `BadArguments` if no [name](Layout) is visible to all other contenders, or if the path is a
     /// [`Semaphore`](super::Semaphore) with the native layout.
     ///
     /// # Cancel safety

@@ -18,19 +18,19 @@
 //!
 //! | recipe | what you get | its nodes | compatible with |
 //! |---|---|---|---|
-//! | [`Lock`] | one holder at a time, in the order of arrival | `<path>/lock-N`, or the names of another system | Vitess, menagerie; with its [`LockNames`]: Curator, Kazoo, and writers of zksync |
-//! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`LockNames`]: Curator, Kazoo; any [`Lock`], as a writer |
-//! | [`Semaphore`] | a limited number of permits, in the order of arrival; an operator can change the limit | `<path>/permits-<count>-<id>-N`, or the nodes of another library | with their [`SemaphoreLayout`]: Curator's `InterProcessSemaphoreV2`, Kazoo's `Semaphore` |
+//! | [`Lock`] | one holder at a time, in the order of arrival | `<path>/lock-N`, or the names of another system | Vitess, menagerie; with its [`Layout`]: Curator, Kazoo, and writers of zksync |
+//! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`Layout`]: Curator, Kazoo; any [`Lock`], as a writer |
+//! | [`Semaphore`] | a limited number of permits, in the order of arrival; an operator can change the limit | `<path>/permits-<count>-<id>-N`, or the nodes of another library | with their [`Layout`]: Curator's `InterProcessSemaphoreV2`, Kazoo's `Semaphore` |
 //! | [`QueueLock`] | one holder at a time, in the order of names, for nodes that you create | `<queue>/<any>` | Vitess, as long as no new name sorts before the existing ones |
-//! | [`Election`] | one leader at a time, visible to all clients, and a task that runs while this process leads | `<path>/candidates/lock-N`, `<path>/leader` | Vitess's `ZElector`; with their [`LockNames`]: Curator's `LeaderLatch` and `LeaderSelector`, Kazoo's `Election` |
+//! | [`Election`] | one leader at a time, visible to all clients, and a task that runs while this process leads | `<path>/candidates/lock-N`, `<path>/leader` | Vitess's `ZElector`; with their [`Layout`]: Curator's `LeaderLatch` and `LeaderSelector`, Kazoo's `Election` |
 //! | [`Barrier`] | a barrier that one client closes and any client opens | `<path>` | zksync, Curator and Kazoo, whose clients can miss a brief opening |
 //! | [`DoubleBarrier`] | parties that begin together and leave together | `<path>/<id>`, `<path>/ready` | zksync, Curator and Kazoo, whose parties also enter by a `ready` that a crash left behind |
 //! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
 //! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
-//! | [`Queue`] | work items that are stored once, claimed by one worker at a time, and removed once | `<path>/items`, `<path>/claims`, `<path>/failed` | with their [`QueueLayout`]: Kazoo's `LockingQueue`, Curator's `DistributedQueue` with a lock path |
-//! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`CounterEncoding`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
+//! | [`Queue`] | work items that are stored once, claimed by one worker at a time, and removed once | `<path>/items`, `<path>/claims`, `<path>/failed` | with their [`Layout`]: Kazoo's `LockingQueue`, Curator's `DistributedQueue` with a lock path |
+//! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`Layout`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |
-//! | [`Group`] | the ids and data of the processes that are alive, in one cell or in all | `<path>/<id>`, or `<path>/<hash>__party__` | with its [`GroupLayout`]: Curator's `GroupMember`, Kazoo's `Party` |
+//! | [`Group`] | the ids and data of the processes that are alive, in one cell or in all | `<path>/<id>`, or `<path>/<hash>__party__` | with its [`Layout`]: Curator's `GroupMember`, Kazoo's `Party` |
 //! | [`TypedNode`] | a value with serde, compare-and-set, and a live copy that survives bad writes | `<path>` | any client that reads and writes JSON |
 //! | [`FencedRegister`] | a value that holders of older tokens cannot write | `<path>` | none |
 //!
@@ -39,11 +39,11 @@
 //!
 //! # Clients of other libraries
 //!
-//! Choose their [`LockNames`] for each lock and election that they share. Kazoo cannot see the default names.
+//! Choose their [`Layout`] for each lock and election that they share. Kazoo cannot see the default names.
 //!
 //! | | zksync (Go) | Curator (Java) | Kazoo (Python) | menagerie (Java) |
 //! |---|---|---|---|---|
-//! | [`RwLock`] | default names; its writers fail on any other child | [`LockNames::Curator`] | [`LockNames::Kazoo`], except its `Lock`, which ignores readers | no, other names |
+//! | [`RwLock`] | default names; its writers fail on any other child | [`Layout::Curator`] | [`Layout::Kazoo`], except its `Lock`, which ignores readers | no, other names |
 //! | [`Barrier`] | yes | `DistributedBarrier` | `Barrier` | has none |
 //! | [`DoubleBarrier`] | yes | `DistributedDoubleBarrier` | `DoubleBarrier` | has none |
 //! | [`CyclicBarrier`] | has none | has none | has none | no: its two versions are not even compatible with each other |
@@ -89,7 +89,7 @@
 //! - A session has room for about 15,000 guards with paths of 65 bytes. More need a larger
 //!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
-//! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder; see [`LockNames`].
+//! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder; see [`Lock::with_layout`].
 //!   Other foreign children are ignored, except that semaphores refuse the paths of locks, and locks refuse the
 //!   paths of native semaphores. If another client deletes this client's node, the guard reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. A grant then waits until enough
@@ -119,22 +119,20 @@ mod wait_for;
 
 pub use barrier::Barrier;
 pub use common::{
-    Contender, Grant, Guard, GuardState, LockMode, LockNames, Owner, Released, Token, Wait,
-    contenders,
+    Contender, Grant, Guard, GuardState, Layout, LockMode, Owner, Released, Token, Wait, contenders,
 };
-pub use counter::{Counter, CounterEncoding};
+pub use counter::Counter;
 pub use cyclic_barrier::CyclicBarrier;
 pub use double_barrier::{DoubleBarrier, Inside};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
-pub use group::{Group, GroupLayout, LiveMembers, Member, Membership};
+pub use group::{Group, LiveMembers, Member, Membership};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
-pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
-pub use semaphore_layout::SemaphoreLayout;
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
 pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;

@@ -21,18 +21,18 @@
 //! it would wait for each other.
 //!
 //! When a session ends, its node is deleted, which releases the lock. Children that are not contenders (see
-//! [`LockNames`]) are ignored here; clients of zksync fail on them.
+//! [`Layout`]) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
-//! path with this lock under the names of [`LockNames`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
+//! path with this lock under the names of [`Layout`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
 //! `Lock` cannot: it waits for writers only, and ignores readers.
 
 use std::ops::Deref;
 
 use super::common::{
-    Contender, ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole,
-    NameChoice, Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders,
-    loss_error, node_names, with_long_timeout,
+    Contender, ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NameChoice,
+    Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders, loss_error,
+    node_names, with_long_timeout,
 };
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -79,16 +79,15 @@ impl RwLock {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = PrimaryAckConn::new(conn);
         let path = path.into_path();
-        RwLock {
-            queue: ContenderQueue::new(conn, path, LockNames::Zksync, LockRole::Writer, "write"),
-        }
+        RwLock { queue: ContenderQueue::new(conn, path, Layout::Zksync, LockRole::Writer, "write") }
     }
 
-    /// Uses the node names of a system other than zksync, for paths that its clients share. Vitess has no
-    /// readers: the first use rejects its names with `BadArguments`.
+    /// Uses the node names of `Curator` or `Kazoo` instead of zksync's, for paths that their clients share. The rules of
+    /// [`Lock::with_layout`](super::Lock::with_layout) apply. The other layouts have no readers, so the first use
+    /// fails with `BadArguments`.
     #[must_use]
-    pub fn with_names(mut self, names: LockNames) -> Self {
-        self.queue.names = NameChoice::fixed(names);
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.queue.names = NameChoice::fixed(layout.or(Layout::Zksync));
         self
     }
 
@@ -306,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn vitess_has_no_readers() {
-        let lock = RwLock::new(MemoryConn::new(), "/lock").with_names(LockNames::Vitess);
+        let lock = RwLock::new(MemoryConn::new(), "/lock").with_layout(Layout::Vitess);
         assert_eq!(lock.read().await.unwrap_err().kind(), ErrorKind::BadArguments);
         assert_eq!(lock.write().await.unwrap_err().kind(), ErrorKind::BadArguments);
     }

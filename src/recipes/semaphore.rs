@@ -23,10 +23,10 @@ use super::common::permits::{LimitRecord, PermitName};
 use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
-    ContenderName, ContenderQueue, Guard, Json, LockMode, LockNames, LockRole, Owner,
-    PrimaryAckConn, Token, Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
+    ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, Owner, PrimaryAckConn,
+    Token, Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
 };
-use super::semaphore_layout::{Directory, SemaphoreLayout, store_first_limit};
+use super::semaphore_layout::{Directory, store_first_limit};
 use crate::conn::change::retry_change;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -75,7 +75,7 @@ use crate::model::{
 ///
 /// # Other recipes on the same path
 ///
-/// A semaphore refuses a path that a lock or a semaphore with another [`SemaphoreLayout`] uses. The locks of
+/// A semaphore refuses a path that a lock or a semaphore with another [`Layout`] uses. The locks of
 /// this crate refuse only a semaphore with the native layout. Clients of other libraries check nothing.
 #[derive(Clone, Debug)]
 #[doc(alias = "InterProcessSemaphoreV2")]
@@ -84,7 +84,7 @@ pub struct Semaphore {
     pub(super) queue: ContenderQueue,
     /// The limit that was given to `new`.
     pub(super) limit: u32,
-    layout: SemaphoreLayout,
+    layout: Layout,
     has_warned: Arc<AtomicBool>,
 }
 
@@ -112,16 +112,29 @@ impl Semaphore {
         let conn = PrimaryAckConn::new(conn);
         let path = path.into_path();
         Semaphore {
-            queue: ContenderQueue::new(conn, path, LockNames::Kazoo, LockRole::Lock, "acquire"),
+            queue: ContenderQueue::new(conn, path, Layout::Kazoo, LockRole::Lock, "acquire"),
             limit,
-            layout: SemaphoreLayout::Native,
+            layout: Layout::Native,
             has_warned: Arc::default(),
         }
     }
 
     /// Uses the nodes of another library, for paths that its clients share.
+    ///
+    /// - `Native`: `<path>/permits-<count>-<id>-N`, with the limit in `<path>`.
+    /// - `Curator`: `<path>/leases` and `<path>/locks`, as in `InterProcessSemaphoreV2`. **The limit is stored
+    ///   nowhere**: give the same limit to all clients, because a different one is not noticed.
+    /// - `Kazoo`: `<path>/<id>` and the sibling `<path>-__lock__`, as in its `Semaphore`. The limit is stored in `<path>`
+    ///   as a number, and a client with another limit is refused. Every child of the path counts as a holder.
+    ///   If Kazoo was first on a path that already existed, no limit is stored, and a different one is not noticed.
+    ///
+    /// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
+    /// is in use, and a permit costs more requests. Waiters queue for a mutex, so a waiter that has died delays all
+    /// later ones until its session expires.
     #[must_use]
-    pub fn with_layout(mut self, layout: SemaphoreLayout) -> Self {
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.queue.dir =
+            layout.checked("semaphore", &[Layout::Curator, Layout::Kazoo], self.queue.dir);
         self.layout = layout;
         self
     }
@@ -173,9 +186,9 @@ impl Semaphore {
         let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
         let acquired = match (self.layout, count) {
             (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
-            (SemaphoreLayout::Native, _) => self.acquire_native(wait, count).await,
-            (SemaphoreLayout::Curator, 1) => self.acquire_as_curator(wait).await,
-            (SemaphoreLayout::Kazoo, 1) => self.acquire_as_kazoo(wait).await,
+            (Layout::Native, _) => self.acquire_native(wait, count).await,
+            (Layout::Curator, 1) => self.acquire_as_curator(wait).await,
+            (Layout::Kazoo, 1) => self.acquire_as_kazoo(wait).await,
             (layout, _) => Err(refusal(format!(
                 "the {layout} layout cannot grant {count} permits at once; use the native layout"
             ))),
@@ -234,7 +247,7 @@ impl Semaphore {
         const OP: &str = "set_limit";
         let (dir, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
-        if self.layout != SemaphoreLayout::Native {
+        if self.layout != Layout::Native {
             return Err(refusal(format!(
                 "clients with the {} layout keep their own limit; use the native layout",
                 self.layout

@@ -7,7 +7,6 @@
 //! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
 //! ```
 
-use std::fmt;
 use std::time::Duration;
 
 use super::common::node_names::{distance, sequence_of};
@@ -15,7 +14,7 @@ use super::common::permits::{LimitRecord, PermitName};
 use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
-    ContenderName, ContenderQueue, GrantRecord, Guard, Json, LockMode, LockNames, LockRole,
+    ContenderName, ContenderQueue, GrantRecord, Guard, Json, Layout, LockMode, LockRole,
     NameChoice, Owner, Token, WaitLimit, Waiter, directory, loss_error, pause_after, random_id,
 };
 use super::semaphore::Semaphore;
@@ -34,62 +33,32 @@ const CURATOR_MUTEX: &str = "locks";
 /// How long a contender that may not wait tries to get the mutex while a permit is free.
 const MUTEX_PATIENCE: Duration = Duration::from_secs(2);
 
-/// The library whose nodes a [`Semaphore`] uses. The layouts exclude each other.
-///
-/// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
-/// is in use, and a permit costs more requests. Waiters queue for a mutex, so a waiter that has died delays all
-/// later ones until its session expires.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum SemaphoreLayout {
-    /// `<path>/permits-<count>-<id>-N`, with the limit in `<path>`.
-    #[default]
-    Native,
-    /// `<path>/leases` and `<path>/locks`, as in Curator's `InterProcessSemaphoreV2`. **The limit is stored
-    /// nowhere**: give the same limit to all clients, because a different one is not noticed.
-    Curator,
-    /// `<path>/<id>` and the sibling `<path>-__lock__`, as in Kazoo's `Semaphore`. The limit is stored in `<path>`
-    /// as a number, and a client with another limit is refused. Every child of the path counts as a holder.
-    /// If Kazoo was first on a path that already existed, no limit is stored, and a different one is not noticed.
-    Kazoo,
-}
+/// The layouts that a semaphore can have.
+pub(crate) const LAYOUTS: [Layout; 3] = [Layout::Native, Layout::Curator, Layout::Kazoo];
 
-impl fmt::Display for SemaphoreLayout {
-    /// The name in lower case, such as `kazoo`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            SemaphoreLayout::Native => "native",
-            SemaphoreLayout::Curator => "curator",
-            SemaphoreLayout::Kazoo => "kazoo",
-        })
-    }
-}
-
-impl SemaphoreLayout {
-    const ALL: [Self; 3] = [Self::Native, Self::Curator, Self::Kazoo];
-
+/// What a layout means for a semaphore.
+impl Layout {
     /// The limit, if `data` stores one in the format of this layout.
     pub(crate) fn stored_limit(self, data: &[u8]) -> Option<u32> {
         match self {
-            SemaphoreLayout::Native => LimitRecord::parse(data),
-            SemaphoreLayout::Curator => None,
-            SemaphoreLayout::Kazoo => str::from_utf8(data).ok()?.trim().parse().ok(),
+            Layout::Native => LimitRecord::parse(data),
+            Layout::Kazoo => str::from_utf8(data).ok()?.trim().parse().ok(),
+            _ => None,
         }
     }
 
     /// The layout in whose format `data` stores a limit.
     pub(super) fn of_limit(data: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|layout| layout.stored_limit(data).is_some())
+        LAYOUTS.into_iter().find(|layout| layout.stored_limit(data).is_some())
     }
 
     /// Whether this layout has children with this `name` directly below the path.
     pub(crate) fn has_child(self, name: &str) -> bool {
         match self {
-            SemaphoreLayout::Native => PermitName::parse(name).is_some(),
-            SemaphoreLayout::Curator => [CURATOR_LEASES, CURATOR_MUTEX].contains(&name),
-            SemaphoreLayout::Kazoo => {
-                name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-            }
+            Layout::Native => PermitName::parse(name).is_some(),
+            Layout::Curator => [CURATOR_LEASES, CURATOR_MUTEX].contains(&name),
+            Layout::Kazoo => name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            _ => false,
         }
     }
 
@@ -97,15 +66,15 @@ impl SemaphoreLayout {
     #[cfg_attr(feature = "unstable", visibility::make(pub))]
     pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
         match self {
-            SemaphoreLayout::Native => None,
-            SemaphoreLayout::Curator => Some(dir.child(CURATOR_MUTEX)),
-            SemaphoreLayout::Kazoo => ZkPath::new(format!("{dir}-__lock__")).ok(),
+            Layout::Curator => Some(dir.child(CURATOR_MUTEX)),
+            Layout::Kazoo => ZkPath::new(format!("{dir}-__lock__")).ok(),
+            _ => None,
         }
     }
 
     /// Explains why this layout cannot be used in the directory `found`.
     pub(super) fn conflict(self, found: &Directory) -> Option<String> {
-        for other in Self::ALL.into_iter().filter(|other| *other != self) {
+        for other in LAYOUTS.into_iter().filter(|other| *other != self) {
             let Some(child) = found.names.iter().find(|name| other.has_child(name)) else {
                 continue;
             };
@@ -128,7 +97,7 @@ impl SemaphoreLayout {
             Some(Self::Kazoo) if self == Self::Native => Some(format!(
                 "its data is a number, as in the kazoo layout; set it to {{\"permits\":N}}, or join Kazoo's \
                  clients with {remedy}",
-                remedy = Remedy::SemaphoreLayout(Some("kazoo"))
+                remedy = Remedy::Layout(Some("kazoo"))
             )),
             Some(layout) => (layout != self).then(|| layout.refusal()),
             None if GrantRecord::from_json(data).is_some() => {
@@ -137,7 +106,7 @@ impl SemaphoreLayout {
             None if data == directory::GROUP_MARKER.as_bytes() => {
                 Some("it is a group; choose another path".into())
             }
-            None if data.is_empty() || self == SemaphoreLayout::Curator => None,
+            None if data.is_empty() || self == Layout::Curator => None,
             None => {
                 let limit = if self == Self::Native { r#"{"permits":N}"# } else { "a number" };
                 Some(format!("its data is not a limit; set it to {limit}, or choose another path"))
@@ -148,13 +117,10 @@ impl SemaphoreLayout {
     /// The message for a client that finds this layout instead of its own.
     fn refusal(self) -> String {
         let advice = match self {
-            SemaphoreLayout::Native => {
-                format!("omit {remedy}", remedy = Remedy::SemaphoreLayout(None))
+            Layout::Native => {
+                format!("omit {remedy}", remedy = Remedy::Layout(None))
             }
-            _ => format!(
-                "join it with {remedy}",
-                remedy = Remedy::SemaphoreLayout(Some(&self.to_string()))
-            ),
+            _ => format!("join it with {remedy}", remedy = Remedy::Layout(Some(&self.to_string()))),
         };
         format!("it has the {self} layout of a semaphore; {advice}, or choose another path")
     }
@@ -202,13 +168,13 @@ impl Directory {
 pub(super) async fn store_first_limit(
     conn: &dyn Conn,
     wait: &WaitLimit,
-    layout: SemaphoreLayout,
+    layout: Layout,
     limit: u32,
     found: &Directory,
 ) -> Result<()> {
     refuse_topo_lock(conn, wait, found).await?;
     let data = match layout {
-        SemaphoreLayout::Kazoo => limit.to_string().into_bytes(),
+        Layout::Kazoo => limit.to_string().into_bytes(),
         _ => {
             refuse_idle_kazoo(conn, wait).await?;
             LimitRecord { permits: limit }.to_json()
@@ -221,7 +187,7 @@ pub(super) async fn store_first_limit(
 }
 
 /// The message for a client that finds a lock with `names` instead of a semaphore.
-fn lock_refusal(names: LockNames) -> String {
+fn lock_refusal(names: Layout) -> String {
     format!("it is a lock with the names of {}; choose another path", names.name())
 }
 
@@ -232,12 +198,12 @@ async fn refuse_topo_lock(conn: &dyn Conn, wait: &WaitLimit, found: &Directory) 
     if unknown_contenders(conn, &wait.path, &numbers).await?.is_empty() {
         return Ok(());
     }
-    Err(wait.error(ErrorKind::BadArguments).with_detail(lock_refusal(LockNames::VitessTopo)))
+    Err(wait.error(ErrorKind::BadArguments).with_detail(lock_refusal(Layout::VitessTopo)))
 }
 
 /// The directory of Kazoo's mutex, if it exists. On a path that already existed, Kazoo leaves nothing else.
 async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>> {
-    let Some(mutex) = SemaphoreLayout::Kazoo.mutex_dir(&wait.path) else { return Ok(None) };
+    let Some(mutex) = Layout::Kazoo.mutex_dir(&wait.path) else { return Ok(None) };
     match conn.exists(&mutex).await {
         Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => Ok(None),
         found => Ok(found?.map(|_| mutex)),
@@ -247,19 +213,19 @@ async fn kazoo_mutex(conn: &dyn Conn, wait: &WaitLimit) -> Result<Option<ZkPath>
 /// Fails if Kazoo has used the path.
 async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<()> {
     let Some(mutex) = kazoo_mutex(conn, wait).await? else { return Ok(()) };
-    let why = format!("{mutex} exists, so {}", SemaphoreLayout::Kazoo.refusal());
+    let why = format!("{mutex} exists, so {}", Layout::Kazoo.refusal());
     Err(wait.error(ErrorKind::BadArguments).with_detail(why))
 }
 
 impl Semaphore {
     /// Acquires one permit as Curator does.
     pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
-        let layout = SemaphoreLayout::Curator;
+        let layout = Layout::Curator;
         let found = self.checked_directory(&self.queue.conn, wait, layout).await?;
         if found.is_some_and(|found| found.names.is_empty()) {
             refuse_idle_kazoo(&self.queue.conn, wait).await?;
         }
-        let mutex = self.acquire_mutex(wait, layout, LockNames::Curator).await?;
+        let mutex = self.acquire_mutex(wait, layout, Layout::Curator).await?;
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
         if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
@@ -270,7 +236,7 @@ impl Semaphore {
             return Err(err);
         }
         let (leases, in_leases) =
-            self.queue_in(wait.path.child(CURATOR_LEASES), LockNames::Curator, wait);
+            self.queue_in(wait.path.child(CURATOR_LEASES), Layout::Curator, wait);
         let dir = &in_leases.path;
         let stem = |id: &str| Ok(format!("_c_{id}-lease-"));
         let (mut waiter, first) =
@@ -314,10 +280,10 @@ impl Semaphore {
 
     /// Acquires one permit as Kazoo does.
     pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
-        let layout = SemaphoreLayout::Kazoo;
+        let layout = Layout::Kazoo;
         let dir = &wait.path;
         self.kazoo_directory(&self.queue.conn, wait).await?;
-        let mutex = self.acquire_mutex(wait, layout, LockNames::Kazoo).await?;
+        let mutex = self.acquire_mutex(wait, layout, Layout::Kazoo).await?;
         let conn = mutex.conn.clone();
         let session = mutex.session().clone();
         let mut is_watching = false;
@@ -378,7 +344,7 @@ impl Semaphore {
 
     /// Reads the directory of Kazoo's leases. Creates it and stores the limit if necessary.
     async fn kazoo_directory(&self, conn: &dyn Conn, wait: &WaitLimit) -> Result<Directory> {
-        let layout = SemaphoreLayout::Kazoo;
+        let layout = Layout::Kazoo;
         loop {
             let Some(found) = self.checked_directory(conn, wait, layout).await? else {
                 let limit = self.limit.to_string();
@@ -409,7 +375,7 @@ impl Semaphore {
         &self,
         conn: &dyn Conn,
         wait: &WaitLimit,
-        layout: SemaphoreLayout,
+        layout: Layout,
     ) -> Result<Option<Directory>> {
         let found = if_exists(Directory::read(conn, &wait.path).await)?;
         match found.as_ref().and_then(|found| layout.conflict(found)) {
@@ -423,8 +389,8 @@ impl Semaphore {
     async fn acquire_mutex(
         &self,
         wait: &WaitLimit,
-        layout: SemaphoreLayout,
-        names: LockNames,
+        layout: Layout,
+        names: Layout,
     ) -> Result<Guard> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
         let (queue, in_queue) = self.queue_in(dir, names, wait);
@@ -432,7 +398,7 @@ impl Semaphore {
             return queue.acquire(&in_queue).await;
         }
         let leases = match layout {
-            SemaphoreLayout::Curator => wait.path.child(CURATOR_LEASES),
+            Layout::Curator => wait.path.child(CURATOR_LEASES),
             _ => wait.path.clone(),
         };
         let deadline = Moment::after(MUTEX_PATIENCE);
@@ -458,7 +424,7 @@ impl Semaphore {
     fn queue_in(
         &self,
         dir: ZkPath,
-        names: LockNames,
+        names: Layout,
         wait: &WaitLimit,
     ) -> (ContenderQueue, WaitLimit) {
         let mut wait = wait.clone();

@@ -8,8 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{
-    Group, GroupLayout, LiveMembers, Lock, Member, PidLoss, PidState, Released, Semaphore,
-    SemaphoreLayout,
+    Group, Layout, LiveMembers, Lock, Member, PidLoss, PidState, Released, Semaphore,
 };
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, MetaConn, Mode,
@@ -75,7 +74,7 @@ async fn members_are_listed_and_followed(backend: Backend) {
 }
 
 async fn a_second_member_with_the_same_id_is_refused(backend: Backend) {
-    for (layout, data) in [(GroupLayout::Curator, "secret"), (GroupLayout::Kazoo, "")] {
+    for (layout, data) in [(Layout::Curator, "secret"), (Layout::Kazoo, "")] {
         let path = backend.at(&format!("{layout:?}"));
         let first = Group::new(backend.conn().await, &path).with_layout(layout);
         let second = Group::new(backend.conn().await, &path).with_layout(layout);
@@ -165,10 +164,10 @@ async fn a_create_in_doubt_does_not_claim_the_node_of_a_twin() {
 async fn a_path_with_another_layout_is_refused_by_name() {
     let hex = "0123456789abcdef0123456789abcdef";
     for (layout, name, mode, named) in [
-        (GroupLayout::Curator, format!("{hex}__party__"), Mode::Ephemeral, "Kazoo's Party"),
-        (GroupLayout::Curator, format!("{hex}-web"), Mode::Ephemeral, "Kazoo's ShallowParty"),
-        (GroupLayout::Curator, "leases".into(), Mode::Persistent, "a persistent node"),
-        (GroupLayout::Kazoo, "web".into(), Mode::Ephemeral, "Curator's GroupMember"),
+        (Layout::Curator, format!("{hex}__party__"), Mode::Ephemeral, "Kazoo's Party"),
+        (Layout::Curator, format!("{hex}-web"), Mode::Ephemeral, "Kazoo's ShallowParty"),
+        (Layout::Curator, "leases".into(), Mode::Persistent, "a persistent node"),
+        (Layout::Kazoo, "web".into(), Mode::Ephemeral, "Curator's GroupMember"),
     ] {
         let conn = Arc::new(MemoryConn::new());
         tree::create_all(&conn, format!("/g/{name}"), "", mode).await.unwrap();
@@ -189,7 +188,7 @@ async fn a_path_with_another_layout_is_refused_by_name() {
 
 #[tokio::test]
 async fn groups_and_semaphores_refuse_each_other() {
-    for layout in [SemaphoreLayout::Native, SemaphoreLayout::Curator, SemaphoreLayout::Kazoo] {
+    for layout in [Layout::Native, Layout::Curator, Layout::Kazoo] {
         let conn = Arc::new(MemoryConn::new());
         let semaphore = |path| Semaphore::new(conn.clone(), path, 2).with_layout(layout);
         let _member = group(&conn).join("a", "").await.unwrap();
@@ -199,7 +198,7 @@ async fn groups_and_semaphores_refuse_each_other() {
         let group = Group::new(conn.clone(), "/s");
         assert_eq!(group.join("a", "").await.unwrap_err().kind(), ErrorKind::BadArguments);
         // The name of a Kazoo lease is also a valid id.
-        assert_eq!(group.members().await.is_err(), layout != SemaphoreLayout::Kazoo);
+        assert_eq!(group.members().await.is_err(), layout != Layout::Kazoo);
     }
 }
 
@@ -207,7 +206,7 @@ async fn groups_and_semaphores_refuse_each_other() {
 async fn what_a_layout_cannot_store_is_refused() {
     let conn = Arc::new(MemoryConn::new());
     let curator = group(&conn);
-    let kazoo = group(&conn).with_layout(GroupLayout::Kazoo);
+    let kazoo = group(&conn).with_layout(Layout::Kazoo);
     let everywhere = Group::new(conn.clone(), "/zk/*/g");
     let ids = ["", "a/b", "..", "a\0", "a__party__", "lock-0000000001"];
     let joins = ids.into_iter().map(|id| curator.join(id, ""));
@@ -279,7 +278,7 @@ async fn zk_who_shows_the_members() {
     let group = |name: &str| Group::new(conn.clone(), format!("{root}/{name}"));
     // Elsewhere, this name is the leader of HBase.
     let _master = group("a").join("master", "10.0.0.7:80").await.unwrap();
-    let _party = group("b").with_layout(GroupLayout::Kazoo).join("web-8", "").await.unwrap();
+    let _party = group("b").with_layout(Layout::Kazoo).join("web-8", "").await.unwrap();
     let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
     let (code, output, _) = workdir.run(&["who", &root]);
     let lines: Vec<&str> = output.lines().collect();
@@ -316,7 +315,7 @@ async fn a_party_of_kazoo_2_11_shares_the_group() {
     let line = format!("env 'PYTHONPATH={}' python3 '{DATA}/kazoo_party.py' {path}", package());
     let mut kazoo = Side::start(&line, &nyc());
     let curator = Group::new(connect(&nyc(), PATIENT).await, &path);
-    let group = curator.clone().with_layout(GroupLayout::Kazoo);
+    let group = curator.clone().with_layout(Layout::Kazoo);
     let mut live = group.follow().unwrap();
     let ours = group.join("rust-é", "").await.unwrap();
     assert_eq!(ask(&mut kazoo, "join python").await, json!(["python", "rust-é"]));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::inspect::SemaphoreState;
-use zkcells::recipes::{Election, Lock, LockNames, RwLock, Semaphore, contenders};
+use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, contenders};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath, tree,
 };
@@ -105,7 +105,7 @@ async fn a_contender_is_refused_if_no_name_is_visible_to_all_others() {
 async fn chosen_names_are_kept() {
     let conn = Arc::new(MemoryConn::new());
     foreign(&conn, "a__rlock__").await;
-    let lock = RwLock::new(conn, "/l").with_names(LockNames::Zksync);
+    let lock = RwLock::new(conn, "/l").with_layout(Layout::Zksync);
     assert!(lock.read().await.unwrap().path().name().contains("-read-"));
 }
 
@@ -113,11 +113,11 @@ async fn chosen_names_are_kept() {
 async fn an_election_has_no_second_leader_in_the_other_layout() {
     let conn = Arc::new(MemoryConn::new());
     let default = Election::new(conn.clone(), "/e");
-    let kazoo = default.clone().with_names(LockNames::Kazoo);
+    let kazoo = default.clone().with_layout(Layout::Kazoo);
     for (first, second, advice) in [(&default, &kazoo, "vitess"), (&kazoo, &default, "kazoo")] {
         let leader = first.campaign().await.unwrap();
         let err = second.campaign().await.unwrap_err();
-        assert!(err.to_string().contains(&format!("`with_names` for {advice}")), "{err}");
+        assert!(err.to_string().contains(&format!("`with_layout` for {advice}")), "{err}");
         assert_eq!(second.contenders().await.unwrap(), []);
         leader.release().await;
     }
@@ -133,7 +133,7 @@ async fn try_once(conn: &Arc<MemoryConn>, recipe: &str) -> zkcells::Result<()> {
         "semaphore" => Semaphore::new(conn, "/l", 5).acquire().within(Duration::ZERO).await?,
         "election" => Election::new(conn, "/l").campaign().within(Duration::ZERO).await?,
         _ => {
-            let election = Election::new(conn, "/l").with_names(LockNames::Kazoo);
+            let election = Election::new(conn, "/l").with_layout(Layout::Kazoo);
             election.campaign().within(Duration::ZERO).await?
         }
     };
@@ -232,7 +232,7 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
 #[tokio::test]
 async fn a_later_contender_of_zk2topo_waits_and_finds_no_directory_afterwards() {
     let conn = Arc::new(MemoryConn::new());
-    let lock = Lock::new(conn.clone(), "/shard/locks").with_names(LockNames::VitessTopo);
+    let lock = Lock::new(conn.clone(), "/shard/locks").with_layout(Layout::VitessTopo);
     tree::ensure_path(&conn, "/shard/locks").await.unwrap();
     conn.swallow_reply(zkcells::fault::OpKind::Create);
     let guard = lock.acquire().await.unwrap();

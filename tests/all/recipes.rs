@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::recipes::{
-    DoubleBarrier, FencedRegister, Lock, LockNames, PidNode, PidState, QueueLock, Released,
+    DoubleBarrier, FencedRegister, Layout, Lock, PidNode, PidState, QueueLock, Released,
 };
 use zkcells::{
     ConnExt as _, Error, ErrorKind, Intercept, Loss, Mode, Pending, SessionOptions, Version,
@@ -94,20 +94,20 @@ async fn a_register_on_another_quorum_refuses_old_tokens(backend: Backend) {
 
 async fn locks_with_names_of_all_libraries_exclude_each_other(backend: Backend) {
     let systems = [
-        LockNames::Vitess,
-        LockNames::Curator,
-        LockNames::CuratorLatch,
-        LockNames::Kazoo,
-        LockNames::Zksync,
-        LockNames::VitessTopo,
+        Layout::Vitess,
+        Layout::Curator,
+        Layout::CuratorLatch,
+        Layout::Kazoo,
+        Layout::Zksync,
+        Layout::VitessTopo,
     ];
     let path = backend.at("lock");
     let conn = backend.conn().await;
     let other = backend.conn().await;
     for names in systems {
-        let guard = Lock::new(conn.clone(), &*path).with_names(names).acquire().await.unwrap();
+        let guard = Lock::new(conn.clone(), &*path).with_layout(names).acquire().await.unwrap();
         for theirs in systems {
-            let lock = Lock::new(other.clone(), &*path).with_names(theirs);
+            let lock = Lock::new(other.clone(), &*path).with_layout(theirs);
             assert!(lock.try_acquire().await.unwrap().is_none(), "{theirs:?} beside {names:?}");
         }
         assert_eq!(guard.release().await, Released::Released);

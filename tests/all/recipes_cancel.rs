@@ -9,10 +9,8 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{Counter, Queue, QueueLayout, SemaphoreLayout};
-use zkcells::{
-    ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions, ZkConn, ZkPath,
-};
+use zkcells::recipes::{Counter, Layout, Queue};
+use zkcells::{ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -37,8 +35,8 @@ fn each() -> Vec<Arc<dyn Recipe>> {
     let mut each = all();
     each.push(Arc::new(TheDowngraded));
     each.push(Arc::new(TheMember));
-    each.push(Arc::new(TheSemaphore(SemaphoreLayout::Curator)));
-    each.push(Arc::new(TheSemaphore(SemaphoreLayout::Kazoo)));
+    each.push(Arc::new(TheSemaphore(Layout::Curator)));
+    each.push(Arc::new(TheSemaphore(Layout::Kazoo)));
     each
 }
 
@@ -242,16 +240,16 @@ async fn until_no_nodes(conn: &MemoryConn) {
 
 #[tokio::test]
 async fn a_dropped_call_of_a_queue_leaves_no_claim_and_applies_all_or_nothing() {
-    let curator = QueueLayout::Curator { lock_path: ZkPath::new("/app/locks").unwrap() };
     let calls = ["put_all", "take_batch", "ack_with", "ack_all", "set_aside"];
-    for layout in [QueueLayout::Native, QueueLayout::Kazoo, curator] {
+    for layout in [Layout::Native, Layout::Kazoo, Layout::Curator] {
         for call in calls {
             let what = format!("{layout:?}, {call}");
             let case = async |polls| {
                 let ensemble = MemoryEnsemble::new();
                 let conn = connect(&ensemble);
                 let other = connect(&ensemble);
-                let open = |conn| Queue::new(conn, PATH).with_layout(layout.clone());
+                let open =
+                    |conn| Queue::new(conn, PATH).with_layout(layout).with_lock_path("/app/locks");
                 let queue = open(conn.clone());
                 let next = open(other.clone());
                 next.put_all(["a", "b"]).await.unwrap();

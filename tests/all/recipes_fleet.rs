@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::recipes::{LockNames, Released};
+use zkcells::recipes::{Layout, Released};
 use zkcells::{ConnExt as _, Mode, ZkConn};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
@@ -100,9 +100,9 @@ mod real_time {
 
     #[tokio::test]
     async fn locks_exclude_clients_of_other_libraries() {
-        mixed("kazoo", LockNames::Kazoo, "").await;
+        mixed("kazoo", Layout::Kazoo, "").await;
         if libraries().contains(&"curator") {
-            mixed("curator", LockNames::Curator, "").await;
+            mixed("curator", Layout::Curator, "").await;
             // Spark and Flink elect their leaders with latches.
             mixed_latches().await;
         }
@@ -110,14 +110,14 @@ mod real_time {
 
     #[tokio::test]
     async fn default_names_exclude_kazoo_clients_with_extra_lock_patterns() {
-        mixed("kazoo", LockNames::Vitess, "lock-").await;
+        mixed("kazoo", Layout::Vitess, "lock-").await;
     }
 
     #[tokio::test]
     async fn read_write_locks_exclude_clients_of_other_libraries() {
-        mixed_sides("kazoo", LockNames::Kazoo).await;
+        mixed_sides("kazoo", Layout::Kazoo).await;
         if libraries().contains(&"curator") {
-            mixed_sides("curator", LockNames::Curator).await;
+            mixed_sides("curator", Layout::Curator).await;
         }
     }
 }

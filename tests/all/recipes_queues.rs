@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use zkcells::recipes::{Counter, CounterEncoding, NewItem, Queue, QueueLayout, Released};
-use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn, ZkPath};
+use zkcells::recipes::{Counter, Layout, NewItem, Queue, Released};
+use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::{PATIENT, connect};
@@ -15,15 +15,14 @@ use crate::support::fleet::{Side, install, libraries};
 use crate::support::intercept::count_requests;
 use crate::support::{soon, until};
 
-/// The layout of `library`, with the lock path that its test client uses.
-fn layout(library: &str, path: &str) -> QueueLayout {
-    match library {
-        "kazoo" => QueueLayout::Kazoo,
-        "curator" => {
-            QueueLayout::Curator { lock_path: ZkPath::new(format!("{path}-locks")).unwrap() }
-        }
-        _ => QueueLayout::Native,
-    }
+/// Returns a queue in the layout of `library`, with the lock path that its test client uses.
+fn queue_of(library: &str, conn: impl zkcells::Conn, path: &str) -> Queue {
+    let layout = match library {
+        "kazoo" => Layout::Kazoo,
+        "curator" => Layout::Curator,
+        _ => Layout::Native,
+    };
+    Queue::new(conn, path).with_layout(layout).with_lock_path(format!("{path}-locks"))
 }
 
 /// Takes and acknowledges `count` items.
@@ -45,7 +44,7 @@ fn item(data: &str, priority: u16) -> NewItem {
 #[tokio::test]
 async fn an_item_that_is_given_back_keeps_its_priority() {
     for library in ["zkcells", "kazoo", "curator"] {
-        let queue = Queue::new(MemoryConn::new(), "/q").with_layout(layout(library, "/q"));
+        let queue = queue_of(library, MemoryConn::new(), "/q");
         queue.put(item("failed", 5)).await.unwrap();
         let claim = queue.take().await.unwrap();
         queue.put_all([item("later", 9), item("urgent", 1)]).await.unwrap();
@@ -59,8 +58,8 @@ async fn an_item_that_is_given_back_keeps_its_priority() {
 async fn a_worker_continues_after_losing_a_claim() {
     for library in ["zkcells", "kazoo", "curator"] {
         let conn = Arc::new(MemoryConn::new());
-        let queue = Queue::new(conn.clone(), "/q").with_layout(layout(library, "/q"));
-        let other = Queue::new(conn.ensemble().connect(), "/q").with_layout(layout(library, "/q"));
+        let queue = queue_of(library, conn.clone(), "/q");
+        let other = queue_of(library, conn.ensemble().connect(), "/q");
         queue.put_all(["a", "b"]).await.unwrap();
         let claim = queue.take().await.unwrap();
         conn.expire();
@@ -115,7 +114,7 @@ impl Peers {
 
     fn queue(&self, name: &str) -> (String, Queue) {
         let path = format!("{}/{name}", self.root);
-        let queue = Queue::new(self.conn.clone(), &path).with_layout(layout(self.library, &path));
+        let queue = queue_of(self.library, self.conn.clone(), &path);
         (path, queue)
     }
 
@@ -252,10 +251,10 @@ impl Peers {
     }
 
     /// Both add 1 at the same time, on a counter that one of them has created.
-    async fn both_count(&mut self, kind: &str, encoding: CounterEncoding) {
+    async fn both_count(&mut self, kind: &str, layout: Layout) {
         for creator in ["ours", "theirs"] {
             let path = format!("{}/{kind}-{creator}", self.root);
-            let counter = Counter::new(self.conn.clone(), &path).with_encoding(encoding);
+            let counter = Counter::new(self.conn.clone(), &path).with_layout(layout);
             if creator == "ours" {
                 assert_eq!(counter.add(1).await.unwrap(), 1);
             } else {
@@ -298,15 +297,14 @@ mod real_time {
 
     #[tokio::test]
     async fn other_libraries_and_zkcells_share_a_counter() {
-        use CounterEncoding::{Int32, Int64, Text};
         for library in libraries() {
             let mut peers = Peers::start(library).await;
-            peers.both_count("integer", Int32).await;
+            peers.both_count("integer", Layout::CuratorInteger).await;
             if *library == "curator" {
-                peers.both_count("long", Int64).await;
-                peers.both_count("shared", Int32).await;
+                peers.both_count("long", Layout::Curator).await;
+                peers.both_count("shared", Layout::CuratorInteger).await;
             } else {
-                peers.both_count("text", Text).await;
+                peers.both_count("text", Layout::Kazoo).await;
             }
         }
     }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::fault::OpKind;
-use zkcells::recipes::{LockMode, LockNames, Released, RwLock, contenders};
+use zkcells::recipes::{Layout, LockMode, Released, RwLock, contenders};
 use zkcells::{
     Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryEnsemble, Mode, Pending,
     SessionOptions, Version, ZkConn, tree,
@@ -262,22 +262,22 @@ async fn a_downgrade_keeps_number_token_and_position(b: Backend) {
 
 async fn locks_with_names_of_all_libraries_exclude_each_other(b: Backend) {
     let dir = b.at("lock");
-    let systems = [LockNames::Zksync, LockNames::Curator, LockNames::Kazoo];
+    let systems = [Layout::Zksync, Layout::Curator, Layout::Kazoo];
     for names in systems {
         let conn = b.conn().await;
-        let writes = RwLock::new(conn.clone(), &dir).with_names(names).write().await.unwrap();
+        let writes = RwLock::new(conn.clone(), &dir).with_layout(names).write().await.unwrap();
         for others in systems {
-            let lock = RwLock::new(conn.clone(), &dir).with_names(others);
+            let lock = RwLock::new(conn.clone(), &dir).with_layout(others);
             assert!(lock.try_read().await.unwrap().is_none(), "{others:?} beside {names:?}");
         }
         let reads = writes.downgrade().await.unwrap();
         for others in systems {
-            let lock = RwLock::new(conn.clone(), &dir).with_names(others);
+            let lock = RwLock::new(conn.clone(), &dir).with_layout(others);
             assert!(lock.try_write().await.unwrap().is_none(), "{others:?} beside {names:?}");
             lock.try_read().await.unwrap().unwrap().release().await;
         }
         let line = contenders(&conn, &dir).await.unwrap();
-        assert_eq!((line[0].names, line[0].mode), (Some(names), LockMode::Shared));
+        assert_eq!((line[0].layout, line[0].mode), (Some(names), LockMode::Shared));
         reads.release().await;
     }
 }

@@ -8,8 +8,8 @@ use futures::future::join_all;
 use futures::poll;
 use tokio::task::{JoinHandle, yield_now};
 use zkcells::fault::OpKind;
-use zkcells::recipes::SemaphoreLayout::{Curator, Kazoo, Native};
-use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
+use zkcells::recipes::Layout::{Curator, Kazoo, Native};
+use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
 use zkcells::{
     Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryEnsemble, Mode, Multi, Perms,
     SessionOptions, Version, tree,
@@ -24,7 +24,7 @@ use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;
 use crate::support::{LIMIT, all_answered, soon, until, within};
 
-const LAYOUTS: [SemaphoreLayout; 3] = [Native, Curator, Kazoo];
+const LAYOUTS: [Layout; 3] = [Native, Curator, Kazoo];
 /// The session timeout on real servers.
 const LONG: Duration = Duration::from_secs(30);
 /// The session timeout in memory. The first waiter never reads again without an event while a test runs.
@@ -255,8 +255,8 @@ async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
         let conn = session(&MemoryEnsemble::new());
         let semaphore = Semaphore::new(conn.clone(), "/s", 2).with_layout(layout);
         let _first = semaphore.acquire().await.unwrap();
-        let names = if layout == Kazoo { LockNames::Kazoo } else { LockNames::Curator };
-        let mutex = Lock::new(conn, mutex).with_names(names).acquire().await.unwrap();
+        let names = if layout == Kazoo { Layout::Kazoo } else { Layout::Curator };
+        let mutex = Lock::new(conn, mutex).with_layout(names).acquire().await.unwrap();
         let err = semaphore.acquire().within(Duration::ZERO).await.unwrap_err();
         assert_eq!(err.to_string(), "acquire /s: timed out: another client is still acquiring");
         let mut second = Box::pin(semaphore.try_acquire());
@@ -280,7 +280,7 @@ async fn deleting_the_directory_revokes_a_waiter_in_kazoos_layout() {
 #[tokio::test]
 async fn curators_layout_gives_way_to_a_layout_that_arrived_after_its_first_check() {
     let conn = session(&MemoryEnsemble::new());
-    let mutex = Lock::new(conn.clone(), "/s/locks").with_names(LockNames::Curator);
+    let mutex = Lock::new(conn.clone(), "/s/locks").with_layout(Layout::Curator);
     let mutex = mutex.acquire().await.unwrap();
     let native = Semaphore::new(conn.clone(), "/s", 1);
     let curator = waiter(native.clone().with_layout(Curator), 1).await;
@@ -354,7 +354,7 @@ struct Ledger {
 }
 
 /// Lets one worker for each of `limits` contend under lost replies, partitions, expiries and kills.
-async fn contend(layout: SemaphoreLayout, limits: [u32; 8]) -> Ledger {
+async fn contend(layout: Layout, limits: [u32; 8]) -> Ledger {
     let ensemble = MemoryEnsemble::new();
     let mut rng = random("permits");
     let conns = limits.map(|_| session(&ensemble));
@@ -545,7 +545,7 @@ async fn zk_lock_takes_a_permit_and_zk_who_shows_the_contenders() {
 }
 
 /// Shares a semaphore with a limit of 2 with two clients of `library`.
-async fn share_with(library: &str, layout: SemaphoreLayout) {
+async fn share_with(library: &str, layout: Layout) {
     let line = install(library);
     let conn = connect(&nyc(), LONG).await;
     let mut sides = [(); 2].map(|()| Side::start(&line, &nyc()));

@@ -21,8 +21,8 @@ pub(super) fn wording(remedy: Remedy<'_>) -> Option<String> {
         Remedy::IgnoreCounters => "--no-counters of zk sync, diff or restore".into(),
         Remedy::Init(cell) => format!("`zk global init {cell}`"),
         Remedy::LocalCell => "--local-cell".into(),
-        Remedy::LockNames(None) | Remedy::SemaphoreLayout(None) => "`--names`".into(),
-        Remedy::LockNames(Some(name)) | Remedy::SemaphoreLayout(Some(name)) => {
+        Remedy::Layout(None) => "`--names`".into(),
+        Remedy::Layout(Some(name)) => {
             format!("`--names {name}`")
         }
         Remedy::MaxRequest => "--max-request".into(),

@@ -29,8 +29,9 @@ use super::delay;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
+use super::layout::Layout;
 use super::name_choice::{NameChoice, Verdict};
-use super::node_names::{self, ContenderName, LockNames, LockRole, QueuePosition, queue_position};
+use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::is_semaphore;
 use super::primary_ack::PrimaryAckConn;
@@ -80,7 +81,7 @@ impl ContenderQueue {
     pub(crate) fn new(
         conn: PrimaryAckConn,
         dir: Result<ZkPath>,
-        names: LockNames,
+        names: Layout,
         role: LockRole,
         op: &'static str,
     ) -> Self {
@@ -163,14 +164,13 @@ impl ContenderQueue {
         };
         let unknown = unknown::contenders_beside(waiter, dir, &children).await?;
         remove_non_contenders(&mut children, &unknown, "");
-        let Some(name) = rival_names(self.names.configured(), &children).map(LockNames::name)
-        else {
+        let Some(name) = rival_names(self.names.configured(), &children).map(Layout::name) else {
             return Ok(Rivals::Unknown(unknown));
         };
         Ok(Rivals::Known(format!(
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
              them with {remedy}",
-            remedy = Remedy::LockNames(Some(name))
+            remedy = Remedy::Layout(Some(name))
         )))
     }
 
@@ -278,7 +278,7 @@ impl ContenderQueue {
     /// Creates the directory. It is persistent where clients of another system rely on that.
     async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<()> {
         let mode = match self.names.current() {
-            LockNames::Kazoo => Mode::Persistent,
+            Layout::Kazoo => Mode::Persistent,
             // Its data records the last grant.
             _ if self.delay.is_some() => Mode::Persistent,
             _ => Mode::Container,
@@ -476,9 +476,9 @@ fn remove_non_contenders(names: &mut Vec<String>, unknown: &[UnknownContender], 
 }
 
 /// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.
-fn rival_names(own: LockNames, children: &[String]) -> Option<LockNames> {
+fn rival_names(own: Layout, children: &[String]) -> Option<Layout> {
     // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
-    let is_vitess = |names| names == LockNames::Vitess;
+    let is_vitess = |names| names == Layout::Vitess;
     let mut found =
         children.iter().filter_map(|name| Some(ContenderName::of_contender(name)?.names));
     found.find(|names| is_vitess(*names) != is_vitess(own))
@@ -495,13 +495,13 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
 
-    fn name(names: LockNames, sequence: u32) -> String {
+    fn name(names: Layout, sequence: u32) -> String {
         let stem = node_names::stem(names, LockRole::Lock, &node_names::random_id_for(names));
         format!("{}{sequence:010}", stem.unwrap())
     }
 
     fn vitess(sequence: u32) -> String {
-        name(LockNames::Vitess, sequence)
+        name(Layout::Vitess, sequence)
     }
 
     fn no_limit() -> WaitLimit {
@@ -512,7 +512,7 @@ mod tests {
     fn step(limit: &WaitLimit, children: &[String]) -> NextAction {
         let conn = PrimaryAckConn::new(MemoryConn::new());
         let queue =
-            ContenderQueue::new(conn, Ok(ZkPath::root()), LockNames::Vitess, LockRole::Lock, "");
+            ContenderQueue::new(conn, Ok(ZkPath::root()), Layout::Vitess, LockRole::Lock, "");
         queue.next_step(limit, &vitess(5), children)
     }
 
@@ -528,23 +528,23 @@ mod tests {
 
     #[test]
     fn a_first_node_that_others_cannot_see_gets_no_turn() {
-        let mut children = vec![vitess(5), name(LockNames::Kazoo, 6)];
+        let mut children = vec![vitess(5), name(Layout::Kazoo, 6)];
         assert_eq!(step(&no_limit(), &children), NextAction::QueueAgain);
-        children.push(name(LockNames::Curator, 7));
+        children.push(name(Layout::Curator, 7));
         assert!(matches!(step(&no_limit(), &children), NextAction::Refuse(_)));
     }
 
     #[test]
     fn a_removed_contender_does_not_queue_again() {
-        assert_eq!(step(&no_limit(), &[name(LockNames::Kazoo, 6)]), NextAction::Missing);
+        assert_eq!(step(&no_limit(), &[name(Layout::Kazoo, 6)]), NextAction::Missing);
     }
 
     #[test]
     fn only_candidates_of_the_other_layout_are_rivals() {
-        let kazoo = [name(LockNames::Kazoo, 1)];
-        assert_eq!(rival_names(LockNames::Vitess, &kazoo), Some(LockNames::Kazoo));
-        assert_eq!(rival_names(LockNames::Curator, &kazoo), None);
-        assert_eq!(rival_names(LockNames::Vitess, &[vitess(1), "leader".into()]), None);
+        let kazoo = [name(Layout::Kazoo, 1)];
+        assert_eq!(rival_names(Layout::Vitess, &kazoo), Some(Layout::Kazoo));
+        assert_eq!(rival_names(Layout::Curator, &kazoo), None);
+        assert_eq!(rival_names(Layout::Vitess, &[vitess(1), "leader".into()]), None);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::node_names::{ContenderName, LockMode, LockNames};
+use super::layout::Layout;
+use super::node_names::{ContenderName, LockMode};
 use super::owner::Owner;
 use super::read_nodes::{NodeRead, read_nodes};
 use super::sequence_reset::is_ordered;
@@ -17,8 +18,8 @@ use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
 pub struct Contender {
     /// Its node.
     pub path: ZkPath,
-    /// The system whose node names it uses; `None` for an unknown name.
-    pub names: Option<LockNames>,
+    /// The library whose node names it uses; `None` for an unknown name.
+    pub layout: Option<Layout>,
     /// Whether it wants the lock exclusively or shared.
     pub mode: LockMode,
     /// Whether it holds the lock, according to the list.
@@ -35,7 +36,7 @@ pub struct Contender {
 
 /// Lists the holders and waiters of the lock at `path`, in queue order.
 ///
-/// Recognizes all [`LockNames`], including their read-write locks. An ephemeral child with another name that ends
+/// Recognizes every [`Layout`], including read-write locks. An ephemeral child with another name that ends
 /// in ten digits is an exclusive contender, in the order of its creation. Other children are ignored.
 ///
 /// ```
@@ -106,7 +107,7 @@ pub(crate) async fn contenders_among(
     let mut writer_ahead = false;
     for (path, found) in queue {
         let parsed = ContenderName::of_contender(path.name());
-        let names = parsed.map(|parsed| parsed.names);
+        let layout = parsed.map(|parsed| parsed.names);
         let mode = parsed.map_or(LockMode::Exclusive, |parsed| parsed.mode);
         if found == NodeRead::Gone {
             continue;
@@ -121,7 +122,7 @@ pub(crate) async fn contenders_among(
         let owner = Owner::parse(&data);
         contenders.push(Contender {
             path,
-            names,
+            layout,
             mode,
             holds,
             token: Token::of(&session, mode, grant_zxid(owner.as_ref(), &stat)),

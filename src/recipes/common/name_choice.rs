@@ -11,14 +11,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::node_names::{self, ContenderName, LockNames, LockRole, distance};
+use super::layout::Layout;
+use super::node_names::{self, ContenderName, LockRole, distance};
 use super::sequence_reset::is_ordered;
 use crate::model::{Remedy, ZkPath};
 
 /// The names of one kind of lock in one library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
-    Of(LockNames),
+    Of(Layout),
     /// Curator's read-write lock, which ignores the nodes of its mutex.
     CuratorReadWrite,
 }
@@ -26,7 +27,7 @@ enum Style {
 impl Style {
     fn of(name: &ContenderName<'_>) -> Style {
         match (name.names, name.role) {
-            (LockNames::Curator, LockRole::Reader | LockRole::Writer) => Style::CuratorReadWrite,
+            (Layout::Curator, LockRole::Reader | LockRole::Writer) => Style::CuratorReadWrite,
             (names, _) => Style::Of(names),
         }
     }
@@ -43,10 +44,10 @@ impl Style {
         styles
     }
 
-    fn names(self) -> LockNames {
+    fn names(self) -> Layout {
         match self {
             Style::Of(names) => names,
-            Style::CuratorReadWrite => LockNames::Curator,
+            Style::CuratorReadWrite => Layout::Curator,
         }
     }
 
@@ -55,8 +56,8 @@ impl Style {
     /// The names of Vitess and zksync are the defaults of this crate, so they count as seeing all others.
     fn sees(self, other: Style) -> bool {
         match self {
-            Style::Of(LockNames::Vitess | LockNames::Zksync) => true,
-            Style::Of(LockNames::Curator) => other == self || other == Style::Of(LockNames::Vitess),
+            Style::Of(Layout::Vitess | Layout::Zksync) => true,
+            Style::Of(Layout::Curator) => other == self || other == Style::Of(Layout::Vitess),
             _ => other == self,
         }
     }
@@ -64,7 +65,7 @@ impl Style {
     /// The name of a node without its number. `None` if this kind of lock has no such `role`.
     fn stem(self, role: LockRole, id: &str) -> Option<String> {
         let role = match (self, role) {
-            (Style::Of(LockNames::Curator), LockRole::Reader | LockRole::Writer) => return None,
+            (Style::Of(Layout::Curator), LockRole::Reader | LockRole::Writer) => return None,
             (Style::CuratorReadWrite, LockRole::Lock) => LockRole::Writer,
             _ => role,
         };
@@ -133,7 +134,7 @@ pub(crate) enum Verdict {
 /// The names that a lock uses for its nodes. Clones share adopted names.
 #[derive(Clone, Debug)]
 pub(crate) struct NameChoice {
-    configured: LockNames,
+    configured: Layout,
     may_adopt: bool,
     state: Arc<Mutex<NameChoiceState>>,
 }
@@ -148,22 +149,22 @@ struct NameChoiceState {
 
 impl NameChoice {
     /// Uses `names` until the queue shows contenders that cannot see them.
-    pub(crate) fn by_default(names: LockNames) -> Self {
+    pub(crate) fn by_default(names: Layout) -> Self {
         NameChoice { configured: names, may_adopt: true, state: Arc::default() }
     }
 
     /// Always uses `names`.
-    pub(crate) fn fixed(names: LockNames) -> Self {
+    pub(crate) fn fixed(names: Layout) -> Self {
         NameChoice { may_adopt: false, ..NameChoice::by_default(names) }
     }
 
     /// The names that were given to the constructor.
-    pub(crate) fn configured(&self) -> LockNames {
+    pub(crate) fn configured(&self) -> Layout {
         self.configured
     }
 
     /// The names of the next node.
-    pub(crate) fn current(&self) -> LockNames {
+    pub(crate) fn current(&self) -> Layout {
         self.state.lock().adopted.map_or(self.configured, Style::names)
     }
 
@@ -198,9 +199,9 @@ impl NameChoice {
             let mut warning = format!(
                 "using the names of {name}, as other contenders do; an empty queue does not show them, so \
                  choose them with {remedy}",
-                remedy = Remedy::LockNames(Some(name))
+                remedy = Remedy::Layout(Some(name))
             );
-            if role == LockRole::Reader && style.names() == LockNames::Kazoo {
+            if role == LockRole::Reader && style.names() == Layout::Kazoo {
                 warning
                     .push_str("; Kazoo's `WriteLock` waits for readers, but its `Lock` does not");
             }
@@ -210,9 +211,9 @@ impl NameChoice {
         }
         // Clients of zksync need their own names, too. But a later contender with these names is usually an
         // `RwLock` of this crate, to which a waiter must not lose its turn.
-        let zksync = Style::Of(LockNames::Zksync);
+        let zksync = Style::Of(Layout::Zksync);
         let is_zksync_ahead = others.iter().any(|other| {
-            other.names == LockNames::Zksync && distance(other.sequence, mine.sequence) > 0
+            other.names == Layout::Zksync && distance(other.sequence, mine.sequence) > 0
         });
         if self.may_adopt && own_style != zksync && is_zksync_ahead && is_seen_by_all(zksync) {
             self.state.lock().adopted = Some(zksync);
@@ -253,7 +254,7 @@ fn refusal(styles: &[Style], role: LockRole) -> String {
         "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} \
          with {remedy}",
         listed(styles),
-        remedy = Remedy::LockNames(None)
+        remedy = Remedy::Layout(None)
     )
 }
 

@@ -1,8 +1,10 @@
 //! Builds, parses and orders the names of lock nodes, in the formats of Vitess, Curator, Kazoo and zksync.
 //!
-//! `LockNames` selects a format. `queue_position` finds the node that a contender must wait for.
+//! `Layout` selects a format. `queue_position` finds the node that a contender must wait for.
 
 use std::fmt;
+
+use super::layout::Layout;
 
 /// Whether a lock has one holder or several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -23,66 +25,21 @@ impl fmt::Display for LockMode {
     }
 }
 
-/// The system whose node names a lock uses.
-///
-/// Clients of that system and of this crate are mutually exclusive on a shared path. A contender waits for
-/// nodes with any of these names, whichever it uses itself. Kazoo and Curator do not: they acquire the lock
-/// despite a holder whose name they do not recognize.
-///
-/// Without `with_names`, a contender therefore adopts the names of the contenders that it finds, keeps them for
-/// later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
-/// empty queue does not show who else uses it, so always call `with_names` for a shared path.** Explicitly
-/// chosen names are never changed; mixed names are then only logged.
-///
-/// An ephemeral child with any other name that ends in ten digits counts as an exclusive holder, if it is older than
-/// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
-/// trip, even if they are persistent. A child whose stat this session may not read is assumed to be ephemeral, and
-/// its number gives its age. So an unreadable persistent child can block the lock until it is deleted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum LockNames {
-    /// `lock-0000000007`, as in Vitess's old package `go/zk`, and in menagerie. If clients of that package use the
-    /// directory, it must not have other children: they wait for any name that sorts before their own. Today's Vitess
-    /// does not wait for these names; see [`VitessTopo`](Self::VitessTopo).
-    #[default]
-    Vitess,
-    /// `_c_2f0c…-lock-0000000007`, as in Curator's `InterProcessMutex` and `LeaderSelector`, and in
-    /// go-zookeeper's lock.
-    Curator,
-    /// `_c_2f0c…-latch-0000000007`, as in Curator's `LeaderLatch`, with which Spark and Flink elect their
-    /// leaders. It has no readers. Keep other children out of the directory: Curator waits for any child whose
-    /// name sorts before a digit.
-    CuratorLatch,
-    /// `2f0c…__lock__0000000007`, as in Kazoo's `Lock` and `Election`. Kazoo's clients do not create a
-    /// deleted directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the
-    /// readers of an [`RwLock`](crate::recipes::RwLock), and `WriteLock` waits for them.
-    Kazoo,
-    /// `_c_2f0c…-write-0000000007`, as in the write side of zksync's `RWMutex`. If its clients use the
-    /// directory, it must not have other children: they fail on them.
-    Zksync,
-    /// `0000000007`, as in `zk2topo`, the topology server of today's Vitess. The path of its lock is the child `locks`
-    /// of a keyspace or a shard. Its `TryLock` fails while that directory exists, so the last contender to leave
-    /// deletes a directory of that name, if its data version is 0, even if it was created with data. Only
-    /// ephemeral nodes count as contenders.
-    VitessTopo,
-}
+/// The layouts that a lock or an election can have.
+pub(crate) const LOCK_LAYOUTS: [Layout; 6] = [
+    Layout::Vitess,
+    Layout::VitessTopo,
+    Layout::Curator,
+    Layout::CuratorLatch,
+    Layout::Kazoo,
+    Layout::Zksync,
+];
 
-impl LockNames {
-    /// The name of the system in lower case, such as `curator-latch`.
-    pub fn name(self) -> &'static str {
-        match self {
-            LockNames::Vitess => "vitess",
-            LockNames::Curator => "curator",
-            LockNames::CuratorLatch => "curator-latch",
-            LockNames::Kazoo => "kazoo",
-            LockNames::Zksync => "zksync",
-            LockNames::VitessTopo => "vitess-topo",
-        }
-    }
-
-    /// Whether a name has a random id. Otherwise the data needs one, so that the node is found after a lost reply.
+impl Layout {
+    /// Whether the name of a lock's node has a random id. Otherwise the data needs one, so that the node is found after
+    /// a lost reply.
     pub(crate) fn has_id(self) -> bool {
-        !matches!(self, LockNames::Vitess | LockNames::VitessTopo)
+        !matches!(self, Layout::Vitess | Layout::VitessTopo)
     }
 }
 
@@ -108,23 +65,23 @@ impl LockRole {
 
 /// All name formats: system, role, the text before the id (`None` without an id), and the text before the
 /// number. A system without a `Writer` row uses its `Lock` row for writers.
-const FORMATS: &[(LockNames, LockRole, Option<&str>, &str)] = &[
-    (LockNames::Vitess, LockRole::Lock, None, "lock-"),
-    (LockNames::Curator, LockRole::Lock, Some("_c_"), "-lock-"),
-    (LockNames::CuratorLatch, LockRole::Lock, Some("_c_"), "-latch-"),
-    (LockNames::Kazoo, LockRole::Lock, Some(""), "__lock__"),
-    (LockNames::Zksync, LockRole::Lock, Some("_c_"), "-write-"),
-    (LockNames::Zksync, LockRole::Reader, Some("_c_"), "-read-"),
-    (LockNames::Kazoo, LockRole::Reader, Some(""), "__rlock__"),
-    (LockNames::Curator, LockRole::Writer, Some("_c_"), "-__WRIT__"),
-    (LockNames::Curator, LockRole::Reader, Some("_c_"), "-__READ__"),
-    (LockNames::VitessTopo, LockRole::Lock, None, ""),
+const FORMATS: &[(Layout, LockRole, Option<&str>, &str)] = &[
+    (Layout::Vitess, LockRole::Lock, None, "lock-"),
+    (Layout::Curator, LockRole::Lock, Some("_c_"), "-lock-"),
+    (Layout::CuratorLatch, LockRole::Lock, Some("_c_"), "-latch-"),
+    (Layout::Kazoo, LockRole::Lock, Some(""), "__lock__"),
+    (Layout::Zksync, LockRole::Lock, Some("_c_"), "-write-"),
+    (Layout::Zksync, LockRole::Reader, Some("_c_"), "-read-"),
+    (Layout::Kazoo, LockRole::Reader, Some(""), "__rlock__"),
+    (Layout::Curator, LockRole::Writer, Some("_c_"), "-__WRIT__"),
+    (Layout::Curator, LockRole::Reader, Some("_c_"), "-__READ__"),
+    (Layout::VitessTopo, LockRole::Lock, None, ""),
 ];
 
 /// The parts of the name of a contender's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContenderName<'a> {
-    pub(crate) names: LockNames,
+    pub(crate) names: Layout,
     pub(crate) role: LockRole,
     pub(crate) mode: LockMode,
     /// The random id in the name, if the system uses one.
@@ -135,7 +92,7 @@ pub(crate) struct ContenderName<'a> {
 impl<'a> ContenderName<'a> {
     /// Parses the name of any node; `None` unless the name alone shows a contender, which a bare number does not.
     pub(crate) fn parse(name: &'a str) -> Option<Self> {
-        Self::of_contender(name).filter(|name| name.names != LockNames::VitessTopo)
+        Self::of_contender(name).filter(|name| name.names != Layout::VitessTopo)
     }
 
     /// Parses the name of a node that is known to be a contender; `None` if the name is in no known format.
@@ -162,7 +119,7 @@ pub(crate) fn sequence_of(text: &str) -> Option<i32> {
 
 /// The name of a contender's node without its number, with `id` if the system uses one. `None` if `role` is
 /// `Reader` or `Writer`, and the system has no read-write lock.
-pub(crate) fn stem(names: LockNames, role: LockRole, id: &str) -> Option<String> {
+pub(crate) fn stem(names: Layout, role: LockRole, id: &str) -> Option<String> {
     let form = |role| FORMATS.iter().find(|form| (form.0, form.1) == (names, role));
     let (.., head, stem) = match role {
         LockRole::Writer => {
@@ -174,9 +131,9 @@ pub(crate) fn stem(names: LockNames, role: LockRole, id: &str) -> Option<String>
 }
 
 /// A random id in the format of `names`. Curator expects a UUID of 36 characters.
-pub(crate) fn random_id_for(names: LockNames) -> String {
+pub(crate) fn random_id_for(names: Layout) -> String {
     match names {
-        LockNames::Curator | LockNames::CuratorLatch => uuid::Uuid::new_v4().to_string(),
+        Layout::Curator | Layout::CuratorLatch => uuid::Uuid::new_v4().to_string(),
         _ => random_id(),
     }
 }
@@ -229,40 +186,40 @@ mod tests {
     #[test]
     fn the_names_of_all_systems_are_read() {
         for (name, names, mode) in [
-            ("lock-0000000007", LockNames::Vitess, LockMode::Exclusive),
+            ("lock-0000000007", Layout::Vitess, LockMode::Exclusive),
             (
                 "_c_01234567-89ab-cdef-0123-456789abcdef-lock-0000000007",
-                LockNames::Curator,
+                Layout::Curator,
                 LockMode::Exclusive,
             ),
             (
                 "_c_01234567-89ab-cdef-0123-456789abcdef-latch-0000000007",
-                LockNames::CuratorLatch,
+                Layout::CuratorLatch,
                 LockMode::Exclusive,
             ),
             (
                 "_c_01234567-89ab-cdef-0123-456789abcdef-__READ__0000000007",
-                LockNames::Curator,
+                Layout::Curator,
                 LockMode::Shared,
             ),
             (
                 "0123456789abcdef0123456789abcdef__lock__0000000007",
-                LockNames::Kazoo,
+                Layout::Kazoo,
                 LockMode::Exclusive,
             ),
             (
                 "0123456789abcdef0123456789abcdef__rlock__0000000007",
-                LockNames::Kazoo,
+                Layout::Kazoo,
                 LockMode::Shared,
             ),
             (
                 "_c_0123456789abcdef0123456789abcdef-write-0000000007",
-                LockNames::Zksync,
+                Layout::Zksync,
                 LockMode::Exclusive,
             ),
             (
                 "_c_0123456789abcdef0123456789abcdef-read-0000000007",
-                LockNames::Zksync,
+                Layout::Zksync,
                 LockMode::Shared,
             ),
         ] {
@@ -273,18 +230,14 @@ mod tests {
 
     #[test]
     fn own_names_are_parsed() {
-        for names in [
-            LockNames::Vitess,
-            LockNames::Curator,
-            LockNames::CuratorLatch,
-            LockNames::Kazoo,
-            LockNames::Zksync,
-        ] {
+        for names in
+            [Layout::Vitess, Layout::Curator, Layout::CuratorLatch, Layout::Kazoo, Layout::Zksync]
+        {
             for role in [LockRole::Lock, LockRole::Reader, LockRole::Writer] {
                 let id = random_id_for(names);
                 let Some(stem) = stem(names, role, &id) else {
                     assert_ne!(role, LockRole::Lock);
-                    assert!(matches!(names, LockNames::Vitess | LockNames::CuratorLatch));
+                    assert!(matches!(names, Layout::Vitess | Layout::CuratorLatch));
                     continue;
                 };
                 let name = format!("{stem}0000000012");

@@ -11,7 +11,7 @@
 //! ends like a lock: when its session ends, its node is deleted, or its lease expires. Candidates of Vitess's
 //! `ZElector` can take part.
 //!
-//! Elections of other systems ([`LockNames`]) have their candidates directly below the path, and no other
+//! Elections of other systems ([`Layout`]) have their candidates directly below the path, and no other
 //! node: the first candidate leads, and its own data describes it.
 //!
 //! Based on Vitess's `ZElector`, with the lock of this crate.
@@ -32,8 +32,8 @@ use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Contender, ContenderQueue, Guard, Json, LONG_PAUSE, LockNames, LockRole, NameChoice, Owner,
-    PrimaryAckConn, RETRY_PAUSE, Token, Wait, contenders,
+    Contender, ContenderQueue, Guard, Json, LOCK_LAYOUTS, LONG_PAUSE, Layout, LockRole, NameChoice,
+    Owner, PrimaryAckConn, RETRY_PAUSE, Token, Wait, contenders,
 };
 use crate::runtime::background::sleep;
 
@@ -99,23 +99,23 @@ impl Election {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
         let conn = PrimaryAckConn::new(conn);
-        let queue = ContenderQueue::new(conn, path.clone(), LockNames::Vitess, LockRole::Lock, OP);
-        Election { queue, path }.with_layout_of_names()
+        let queue = ContenderQueue::new(conn, path.clone(), Layout::Vitess, LockRole::Lock, OP);
+        Election { queue, path }.with_directories()
     }
 
-    /// Uses the node names of another system, for elections with its clients: [`LockNames::CuratorLatch`] for
-    /// a `LeaderLatch`, as in Spark and Flink.
+    /// Uses the node names of another system, for elections with its clients: [`Layout::CuratorLatch`] for
+    /// a `LeaderLatch`, as in Spark and Flink. The rules of [`Lock::with_layout`](super::Lock::with_layout) apply.
     ///
     /// Then `path` is the directory of the candidates, and the [info](Self::with_info) is the data of this
-    /// client's node: Curator clients read it as the participant id. With [`LockNames::VitessTopo`], the info is not
+    /// client's node: Curator clients read it as the participant id. With [`Layout::VitessTopo`], the info is not
     /// published, because the data must identify the node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::MemoryConn;
-    /// use zkcells::recipes::{Election, LockNames};
+    /// use zkcells::recipes::{Election, Layout};
     /// let election = Election::new(MemoryConn::new(), "/spark/leader_election")
-    ///     .with_names(LockNames::CuratorLatch)
+    ///     .with_layout(Layout::CuratorLatch)
     ///     .with_info("standby-3");
     /// let leader = election.campaign().await?;
     /// assert!(leader.path().name().contains("-latch-"));
@@ -123,13 +123,14 @@ impl Election {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn with_names(mut self, names: LockNames) -> Self {
-        self.queue.names = NameChoice::fixed(names);
-        self.with_layout_of_names()
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.path = layout.checked("election", &LOCK_LAYOUTS, self.path);
+        self.queue.names = NameChoice::fixed(layout.or(Layout::Vitess));
+        self.with_directories()
     }
 
-    /// Sets the directory of the candidates, which depends on the names.
-    fn with_layout_of_names(mut self) -> Self {
+    /// Sets the directory of the candidates, which depends on the layout.
+    fn with_directories(mut self) -> Self {
         let top = self.path.clone();
         let below = self.path.clone().map(|it| it.child("candidates"));
         let (own, rival) = if self.has_leader_node() { (below, top) } else { (top, below) };
@@ -140,7 +141,7 @@ impl Election {
 
     /// Whether the election has the node `leader`. Only Vitess's layout has one.
     fn has_leader_node(&self) -> bool {
-        self.queue.names.configured() == LockNames::Vitess
+        self.queue.names.configured() == Layout::Vitess
     }
 
     /// Publishes `info` while this process leads, such as its address.
@@ -163,7 +164,7 @@ impl Election {
     ///
     /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`. `BadArguments` if, at its
     /// turn, the path has candidates in another layout, such as Kazoo's: join them with
-    /// [`with_names`](Self::with_names). Candidates of other libraries that arrive later are not detected.
+    /// [`with_layout`](Self::with_layout). Candidates of other libraries that arrive later are not detected.
     ///
     /// # Cancel safety
     ///

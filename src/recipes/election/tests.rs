@@ -89,7 +89,7 @@ async fn curator_participants_and_our_candidates_lead_in_turn() {
     let conn = Arc::new(ensemble.connect());
     let theirs = curator_participant(&conn, dir, "10.0.0.7:7077").await;
     let election = Election::new(ensemble.connect(), dir).with_info("ours");
-    let election = election.with_names(LockNames::CuratorLatch);
+    let election = election.with_layout(Layout::CuratorLatch);
     let mut leaders = election.observe();
     let first = next_leader(&mut leaders).await.unwrap();
     assert_eq!((first.owner, first.info.as_deref()), (None, Some("10.0.0.7:7077")));
@@ -113,8 +113,8 @@ async fn curator_participants_and_our_candidates_lead_in_turn() {
 async fn an_observer_of_an_empty_election_sees_the_first_candidate() {
     let ensemble = MemoryEnsemble::new();
     let conn = ensemble.connect();
-    let names = LockNames::CuratorLatch;
-    let election = Election::new(ensemble.connect(), "/latch").with_names(names);
+    let names = Layout::CuratorLatch;
+    let election = Election::new(ensemble.connect(), "/latch").with_layout(names);
     let mut leaders = election.observe();
     assert_eq!(next_leader(&mut leaders).await, None);
     let participant = curator_participant(&conn, "/latch", "").await;

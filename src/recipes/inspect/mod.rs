@@ -26,12 +26,12 @@ pub use self::semaphores::{PermitContender, SemaphoreState};
 use super::barrier::parse_barrier_owner;
 pub use super::common::PartyInfo;
 use super::common::{
-    Contender, ContenderName, GrantRecord, Json as _, LockMode, LockNames, contenders_among,
+    Contender, ContenderName, GrantRecord, Json as _, Layout, LockMode, contenders_among,
     mixed_names_warning,
 };
 pub use super::cyclic_barrier::CyclicSnapshot;
 pub use super::double_barrier::DoubleSnapshot;
-use super::group::{GROUP_MARKER, GroupLayout};
+use super::group::{GROUP_MARKER, layout_of};
 use super::semaphore_layout::curator_lease_number;
 use super::shard_lock::is_shard_group;
 use crate::conn::{Conn, ConnExt as _};
@@ -57,14 +57,14 @@ impl NodeData {
     }
 }
 
-/// Whether `path` is named like a contender of a lock or an election, by any of the [`LockNames`] but the bare
-/// numbers of [`LockNames::VitessTopo`].
+/// Whether `path` is named like a contender of a lock or an election, by any of the [`Layout`] but the bare
+/// numbers of [`Layout::VitessTopo`].
 pub fn is_contender(path: &ZkPath) -> bool {
     ContenderName::parse(path.name()).is_some()
 }
 
 /// Like [`contenders`](super::contenders), for a path that may not be a lock: the list is empty unless a contender has
-/// one of the [`LockNames`].
+/// one of the [`Layout`].
 ///
 /// # Errors
 ///
@@ -76,7 +76,7 @@ pub async fn contenders_if_lock(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Co
         return Ok(Vec::new());
     }
     let found = contenders_among(conn, path, &names).await?;
-    Ok(if found.iter().any(|one| one.names.is_some()) { found } else { Vec::new() })
+    Ok(if found.iter().any(|one| one.layout.is_some()) { found } else { Vec::new() })
 }
 
 /// Returns the path of the recipe that the node of a participant belongs to; `None` for the root.
@@ -97,7 +97,7 @@ pub fn unseen_contenders(contenders: &[Contender]) -> Option<String> {
 /// it waits for them.
 fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
     let next = contenders.iter().position(|one| one.mode == LockMode::Exclusive)?;
-    (next > 0 && contenders.get(next)?.names == Some(LockNames::Kazoo)).then(|| {
+    (next > 0 && contenders.get(next)?.layout == Some(Layout::Kazoo)).then(|| {
         "Kazoo's Lock ignores readers, so the first waiter holds, too, unless it uses WriteLock"
             .into()
     })
@@ -109,7 +109,7 @@ fn kazoo_reader_warning(contenders: &[Contender]) -> Option<String> {
 ///
 /// The errors of `get`. The node is only read if its size fits a group.
 pub async fn is_group(conn: &dyn Conn, path: &ZkPath, children: &Children) -> Result<bool> {
-    let is_party = |name: &String| GroupLayout::of(name) == Ok(GroupLayout::Kazoo);
+    let is_party = |name: &String| layout_of(name) == Ok(Layout::Kazoo);
     if !children.names.is_empty() && children.names.iter().all(is_party) {
         return Ok(true);
     }
@@ -119,8 +119,8 @@ pub async fn is_group(conn: &dyn Conn, path: &ZkPath, children: &Children) -> Re
 
 /// Returns the id of the member of a group that has this node.
 pub fn member_id(path: &ZkPath, data: &[u8]) -> String {
-    match GroupLayout::of(path.name()) {
-        Ok(GroupLayout::Kazoo) => String::from_utf8_lossy(data).into_owned(),
+    match layout_of(path.name()) {
+        Ok(Layout::Kazoo) => String::from_utf8_lossy(data).into_owned(),
         _ => path.name().to_owned(),
     }
 }

@@ -7,9 +7,7 @@ use crate::recipes::common::contenders;
 use crate::recipes::common::permits::PermitName;
 use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
 use crate::recipes::semaphore::PermitRecord;
-use crate::recipes::semaphore_layout::{
-    CURATOR_LEASES, Directory, SemaphoreLayout, curator_lease_number,
-};
+use crate::recipes::semaphore_layout::{CURATOR_LEASES, Directory, curator_lease_number};
 use crate::tree::read::read_batch;
 
 /// The state of a semaphore.
@@ -17,7 +15,7 @@ use crate::tree::read::read_batch;
 #[non_exhaustive]
 pub struct SemaphoreState {
     /// The library whose nodes it has.
-    pub layout: SemaphoreLayout,
+    pub layout: Layout,
     /// The stored limit. Curator stores none.
     pub limit: Option<u32>,
     /// In the order of arrival.
@@ -57,10 +55,10 @@ impl SemaphoreState {
 
     async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         let Directory { names, node } = Directory::read(conn, path).await?;
-        let has_signs_of = |layout: SemaphoreLayout| {
+        let has_signs_of = |layout: Layout| {
             layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
         };
-        let layouts = [SemaphoreLayout::Native, SemaphoreLayout::Kazoo, SemaphoreLayout::Curator];
+        let layouts = [Layout::Native, Layout::Kazoo, Layout::Curator];
         let Some(layout) = layouts.into_iter().find(|layout| has_signs_of(*layout)) else {
             return Ok(None);
         };
@@ -81,7 +79,7 @@ impl SemaphoreState {
             state.add_unknown(conn, &unknown_contenders(conn, path, &names).await?).await?;
             return Ok(Some(state));
         };
-        let mut all = if layout == SemaphoreLayout::Kazoo {
+        let mut all = if layout == Layout::Kazoo {
             // A counter has a number too, and Kazoo's barriers have such children.
             if conn.exists(&mutex).await?.is_none() {
                 return Ok(None);
@@ -107,7 +105,7 @@ impl SemaphoreState {
                     && stat.czxid > waiter.stat.czxid
             };
             match all.last_mut().filter(|_| waiter.holds).filter(is_its_lease) {
-                Some(lease) => lease.holds = layout == SemaphoreLayout::Kazoo,
+                Some(lease) => lease.holds = layout == Layout::Kazoo,
                 None => {
                     let node = Node { data: waiter.data, stat: waiter.stat };
                     all.push(PermitContender { path: waiter.path, node, permits: 1, holds: false });

@@ -13,7 +13,7 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Result, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::ContenderName;
+use crate::recipes::common::{ContenderName, Layout};
 use crate::tree;
 
 /// The priority of an item that names none. It is Kazoo's default too.
@@ -26,29 +26,6 @@ const DUE_DIGITS: usize = 13;
 const SEQUENCE_DIGITS: usize = 10;
 /// The start of the data of Curator's items. Each message follows as `1`, a length and the bytes; `2` ends them.
 const FRAME_HEADER: [u8; 4] = [0, 1, 0, 1];
-
-/// Which nodes a [`Queue`](super::Queue) uses. All clients of a queue must use the same layout.
-///
-/// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would not
-/// keep them. A path that has the nodes of another layout is refused.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum QueueLayout {
-    /// This crate's layout: items in `<path>/items/<priority>`, claims in `<path>/claims`.
-    #[default]
-    Native,
-    /// Kazoo's `LockingQueue`: items in `<path>/entries`, claims in `<path>/taken`.
-    Kazoo,
-    /// Curator's `DistributedQueue` and `DistributedPriorityQueue`: items in `<path>`, claims in `lock_path`.
-    ///
-    /// An item without a priority is taken before all items with one. The messages of a `putMulti` are taken one
-    /// after another, by one worker at a time.
-    Curator {
-        /// The `lockPath` of Curator's consumers. A consumer without a lock path ignores claims, and this cannot
-        /// be detected. Items that are set aside are in `<lock_path>/failed`.
-        lock_path: ZkPath,
-    },
-}
 
 /// The name of an item. Names sort in taking order: as text, but without the random part `_<id>` of native names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +59,7 @@ impl From<&ZkPath> for ItemName {
 /// The directories of one queue.
 #[derive(Clone, Debug)]
 pub(super) struct Dirs {
-    pub(super) layout: QueueLayout,
+    pub(super) layout: Layout,
     pub(super) root: ZkPath,
     /// The parent of the lanes in the native layout, and the only lane in the others.
     pub(super) items: ZkPath,
@@ -94,16 +71,17 @@ pub(super) struct Dirs {
 }
 
 impl Dirs {
-    pub(super) fn new(root: &ZkPath, layout: &QueueLayout) -> Self {
+    /// Only Curator's layout uses `lock_path`.
+    pub(super) fn new(root: &ZkPath, layout: Layout, lock_path: &ZkPath) -> Self {
         let (items, claims, ours) = match layout {
-            QueueLayout::Native => (root.child("items"), root.child("claims"), root),
-            QueueLayout::Kazoo => (root.child("entries"), root.child("taken"), root),
-            QueueLayout::Curator { lock_path } => (root.clone(), lock_path.clone(), lock_path),
+            Layout::Kazoo => (root.child("entries"), root.child("taken"), root),
+            Layout::Curator => (root.clone(), lock_path.clone(), lock_path),
+            _ => (root.child("items"), root.child("claims"), root),
         };
         let failed = ours.child("failed");
         let receipts = ours.child("receipts");
         Dirs {
-            layout: layout.clone(),
+            layout,
             root: root.clone(),
             items,
             claims,
@@ -114,11 +92,11 @@ impl Dirs {
     }
 
     pub(super) fn is_native(&self) -> bool {
-        self.layout == QueueLayout::Native
+        self.layout == Layout::Native
     }
 
     pub(super) fn is_curator(&self) -> bool {
-        matches!(self.layout, QueueLayout::Curator { .. })
+        self.layout == Layout::Curator
     }
 
     /// Refuses a path whose children, `names`, belong to another layout.
@@ -126,7 +104,7 @@ impl Dirs {
         let found = names.iter().find_map(|name| {
             let what = match name.as_str() {
                 "items" if !self.is_native() => "a queue in the native layout; choose that layout",
-                "entries" | "taken" if self.layout != QueueLayout::Kazoo => {
+                "entries" | "taken" if self.layout != Layout::Kazoo => {
                     "Kazoo's LockingQueue; choose Kazoo's layout"
                 }
                 name if name.starts_with("queue-|") => {
@@ -193,12 +171,12 @@ impl Dirs {
     /// Whether the child `name` of `lane` is an item.
     fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
         match self.layout {
-            QueueLayout::Native => {
+            Layout::Kazoo => name.starts_with("entry-"),
+            Layout::Curator => name.starts_with("queue-"),
+            _ => {
                 lane.name().get(..3) == name.get(..3)
                     && self.due(name).is_some() != self.is_append_only(lane)
             }
-            QueueLayout::Kazoo => name.starts_with("entry-"),
-            QueueLayout::Curator { .. } => name.starts_with("queue-"),
         }
     }
 
@@ -219,18 +197,16 @@ impl Dirs {
         let id = format!("_{:08x}-", fastrand::u32(..));
         let number = format!("{:03}", priority.unwrap_or(DEFAULT_PRIORITY));
         Some(match (&self.layout, priority, due) {
-            (QueueLayout::Native, _, None) => {
-                self.items.child(&number).child(&format!("{number}{id}"))
+            (Layout::Kazoo, ..) => self.items.child(&format!("entry-{number}-")),
+            (Layout::Curator, None, _) => self.items.child("queue-"),
+            (Layout::Curator, Some(priority), _) => {
+                self.items.child(&format!("queue-1{priority:08X}"))
             }
-            (QueueLayout::Native, _, Some(due)) => {
+            (_, _, None) => self.items.child(&number).child(&format!("{number}{id}")),
+            (_, _, Some(due)) => {
                 let due = format!("{:0DUE_DIGITS$}", due.as_nanos().div_ceil(1_000_000));
                 let lane = self.items.child(&format!("{number}{DELAYED}"));
                 is_number(&due, DUE_DIGITS).then(|| lane.child(&format!("{number}-{due}{id}")))?
-            }
-            (QueueLayout::Kazoo, ..) => self.items.child(&format!("entry-{number}-")),
-            (QueueLayout::Curator { .. }, None, _) => self.items.child("queue-"),
-            (QueueLayout::Curator { .. }, Some(priority), _) => {
-                self.items.child(&format!("queue-1{priority:08X}"))
             }
         })
     }
@@ -265,13 +241,13 @@ impl Dirs {
     /// Returns the priority in the item's `name`.
     pub(super) fn priority(&self, name: &str) -> Option<i64> {
         match self.layout {
-            QueueLayout::Native => name.get(..3)?.parse().ok(),
-            QueueLayout::Kazoo => name.split('-').nth(1)?.parse().ok(),
-            QueueLayout::Curator { .. } => {
+            Layout::Kazoo => name.split('-').nth(1)?.parse().ok(),
+            Layout::Curator => {
                 let rest = name.strip_prefix("queue-")?.split('-').next()?;
                 let bits = rest.get(1..9).filter(|_| rest.len() == 9 + SEQUENCE_DIGITS)?;
                 Some(u32::from_str_radix(bits, 16).ok()?.cast_signed().into())
             }
+            _ => name.get(..3)?.parse().ok(),
         }
     }
 
@@ -354,7 +330,7 @@ mod tests {
 
     fn curator() -> Dirs {
         let lock_path = ZkPath::new("/locks").unwrap();
-        Dirs::new(&ZkPath::new("/q").unwrap(), &QueueLayout::Curator { lock_path })
+        Dirs::new(&ZkPath::new("/q").unwrap(), Layout::Curator, &lock_path)
     }
 
     #[test]

@@ -41,9 +41,9 @@ use self::backlog::{Backlog, Choice, Local};
 pub use self::claim::Claim;
 use self::idle::IdlePlace;
 use self::layout::Dirs;
-pub use self::layout::QueueLayout;
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
+use super::common::Layout;
 use super::common::{PrimaryAckConn, Wait, WaitLimit, pause_or_reopen, wait_for_session};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Result, Session, ZkPath};
@@ -102,7 +102,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// The servers keep all items in memory: a queue suits
 /// thousands of small jobs, not a stream of events.
 ///
-/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`QueueLayout`] for sharing a queue with Kazoo
+/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`Layout`] for sharing a queue with Kazoo
 /// or Curator.
 #[derive(Clone)]
 #[doc(alias = "LockingQueue", alias = "DistributedQueue")]
@@ -111,7 +111,8 @@ pub struct Queue {
     conn: Arc<dyn Conn>,
     primary: PrimaryAckConn,
     path: Result<ZkPath>,
-    layout: QueueLayout,
+    layout: Layout,
+    lock_path: Option<Result<ZkPath>>,
     max_len: Option<usize>,
     max_attempts: Option<u32>,
     acl: Vec<Acl>,
@@ -139,7 +140,8 @@ impl Queue {
             primary: PrimaryAckConn::new(conn.clone()),
             conn,
             path: path.into_path(),
-            layout: QueueLayout::default(),
+            layout: Layout::Native,
+            lock_path: None,
             max_len: None,
             max_attempts: None,
             acl: Vec::new(),
@@ -147,10 +149,32 @@ impl Queue {
         }
     }
 
-    /// Uses the nodes of another library's queue.
+    /// Uses the nodes of another library's queue. A path that has the nodes of another layout is refused.
+    ///
+    /// | layout | items | claims | shared with |
+    /// |---|---|---|---|
+    /// | `Native` | `<path>/items/<priority>` | `<path>/claims` | |
+    /// | `Kazoo` | `<path>/entries` | `<path>/taken` | `LockingQueue` |
+    /// | `Curator` | `<path>` | [the lock path](Self::with_lock_path) | `DistributedQueue`, `DistributedPriorityQueue` |
+    ///
+    /// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would not
+    /// keep them. In Curator's layout, an item without a priority is taken before all items with one, and the messages
+    /// of a `putMulti` are taken one after another, by one worker at a time.
     #[must_use]
-    pub fn with_layout(mut self, layout: QueueLayout) -> Self {
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.path = layout.checked("queue", &[Layout::Curator, Layout::Kazoo], self.path);
         self.layout = layout;
+        self.shared = Arc::default();
+        self
+    }
+
+    /// Sets the `lockPath` of Curator's consumers. [`Layout::Curator`] needs it, and other layouts ignore it.
+    ///
+    /// A consumer without a lock path ignores claims, and this cannot be detected. Items that are set aside are in
+    /// `<lock_path>/failed`.
+    #[must_use]
+    pub fn with_lock_path(mut self, lock_path: impl IntoPath) -> Self {
+        self.lock_path = Some(lock_path.into_path());
         self.shared = Arc::default();
         self
     }
@@ -363,8 +387,13 @@ impl Queue {
 
     /// Returns the directories, if the settings are valid.
     fn dirs(&self) -> Result<Dirs> {
-        let dirs = Dirs::new(&self.path.clone()?, &self.layout);
+        let path = self.path.clone()?;
+        let lock_path = self.lock_path.clone().transpose()?;
+        let dirs = Dirs::new(&path, self.layout, lock_path.as_ref().unwrap_or(&path));
         let why = match (self.max_len, self.max_attempts) {
+            _ if dirs.is_curator() && lock_path.is_none() => {
+                "Curator's layout needs the lock path of its consumers; set it with `with_lock_path`"
+            }
             (Some(0), _) | (_, Some(0)) => "a limit must be at least 1",
             (Some(_), _) if !dirs.is_native() => {
                 "a length limit needs the native layout; other libraries' producers would ignore it"

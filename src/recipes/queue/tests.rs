@@ -10,15 +10,14 @@ use crate::recipes::Released;
 use crate::spy::{Spy, refuse};
 use crate::tree;
 
-fn layouts() -> [QueueLayout; 3] {
-    let lock_path = ZkPath::new("/locks").unwrap();
-    [QueueLayout::Native, QueueLayout::Kazoo, QueueLayout::Curator { lock_path }]
+fn layouts() -> [Layout; 3] {
+    [Layout::Native, Layout::Kazoo, Layout::Curator]
 }
 
-fn pair(layout: &QueueLayout) -> (Arc<MemoryConn>, Queue, Queue) {
+fn pair(layout: &Layout) -> (Arc<MemoryConn>, Queue, Queue) {
     let conn = Arc::new(MemoryConn::new());
-    let queue = Queue::new(conn.clone(), "/q").with_layout(layout.clone());
-    (conn.clone(), queue, Queue::new(conn.ensemble().connect(), "/q").with_layout(layout.clone()))
+    let queue = |conn| Queue::new(conn, "/q").with_layout(*layout).with_lock_path("/locks");
+    (conn.clone(), queue(conn.clone()), queue(Arc::new(conn.ensemble().connect())))
 }
 
 async fn drain(queue: &Queue) -> Vec<String> {
@@ -104,7 +103,7 @@ async fn lost_requests_and_replies_of_claims_and_acks_change_nothing() {
 
 #[tokio::test]
 async fn a_claim_survives_rejected_writes_and_is_acknowledged_once() {
-    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let (conn, queue, _) = pair(&Layout::Native);
     queue.put("a").await.unwrap();
     let mut claim = queue.take().await.unwrap();
     let create = |path| Multi::new().create(path, "", Mode::Persistent);
@@ -117,7 +116,7 @@ async fn a_claim_survives_rejected_writes_and_is_acknowledged_once() {
 
 #[tokio::test]
 async fn an_item_is_set_aside_after_its_attempts_even_if_its_workers_died() {
-    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let (conn, queue, _) = pair(&Layout::Native);
     let queue = queue.with_max_attempts(2);
     queue.put_all(["poison", "good"]).await.unwrap();
     let first = queue.take().await.unwrap();
@@ -133,7 +132,7 @@ async fn an_item_is_set_aside_after_its_attempts_even_if_its_workers_died() {
 
 #[tokio::test]
 async fn a_delayed_item_is_taken_when_it_is_due_and_not_before() {
-    let (_, queue, _) = pair(&QueueLayout::Native);
+    let (_, queue, _) = pair(&Layout::Native);
     let delay = Duration::from_millis(30);
     let start = std::time::Instant::now();
     let later = NewItem::new("later").with_delay(Duration::from_secs(3600));
@@ -272,7 +271,7 @@ async fn writes_that_were_lost_are_not_reported_as_applied_when_the_item_is_gone
 
 #[tokio::test]
 async fn an_item_that_cannot_be_set_aside_does_not_stop_the_others() {
-    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let (conn, queue, _) = pair(&Layout::Native);
     let queue = queue.with_max_attempts(1);
     queue.put_all(["stuck", "good"]).await.unwrap();
     let item = queue.list().await.unwrap().remove(0).path;
@@ -304,7 +303,7 @@ async fn a_batch_that_is_too_large_for_one_request_shrinks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_postponed_item_keeps_its_name_and_attempts_and_lets_others_pass() {
-    let (conn, queue, _) = pair(&QueueLayout::Native);
+    let (conn, queue, _) = pair(&Layout::Native);
     let queue = queue.with_max_attempts(2);
     queue.put_all(["a", "b"]).await.unwrap();
     let first = queue.take().await.unwrap();
@@ -343,7 +342,7 @@ async fn an_item_is_requeued_once_with_its_priority() {
 
 #[tokio::test(start_paused = true)]
 async fn a_put_wakes_few_of_many_idle_workers_and_a_backlog_wakes_all() {
-    let (conn, producer, _) = pair(&QueueLayout::Native);
+    let (conn, producer, _) = pair(&Layout::Native);
     let spies: Vec<_> = (0..20).map(|_| Arc::new(Spy::new(conn.ensemble().connect()))).collect();
     for spy in &spies {
         let queue = Queue::new(spy.clone(), "/q");
@@ -378,7 +377,7 @@ async fn a_put_wakes_few_of_many_idle_workers_and_a_backlog_wakes_all() {
 
 #[tokio::test(start_paused = true)]
 async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
-    let (conn, rival, worker) = pair(&QueueLayout::Native);
+    let (conn, rival, worker) = pair(&Layout::Native);
     for _ in 0..2 {
         tree::create_all(&conn, "/q/idle/frozen-", "", Mode::EphemeralSequential).await.unwrap();
     }
@@ -395,7 +394,7 @@ async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
 
 #[tokio::test(start_paused = true)]
 async fn items_that_are_postponed_again_and_again_do_not_starve_others() {
-    let (_, queue, _) = pair(&QueueLayout::Native);
+    let (_, queue, _) = pair(&Layout::Native);
     queue.put_all(["bad", "bad", "good"]).await.unwrap();
     for _ in 0..6 {
         let claim = queue.take().await.unwrap();

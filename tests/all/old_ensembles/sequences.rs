@@ -7,9 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{
-    Lock, LockNames, Queue, QueueLayout, QueueLock, RwLock, Semaphore, SemaphoreLayout,
-};
+use zkcells::recipes::{Layout, Lock, Queue, QueueLock, RwLock, Semaphore};
 use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
 use zkcells_testkit::cells::{aged_ensemble, next_age};
 use zkcells_testkit::servers::Ensemble;
@@ -82,8 +80,8 @@ async fn each_recipe_has_one_holder_across_the_last_number_of_a_real_server() {
 
 #[tokio::test]
 async fn a_second_writer_is_not_admitted_with_any_names() {
-    for names in [LockNames::Zksync, LockNames::Curator, LockNames::Kazoo] {
-        let lock = RwLock::new(exhausted().await, "/d").with_names(names);
+    for names in [Layout::Zksync, Layout::Curator, Layout::Kazoo] {
+        let lock = RwLock::new(exhausted().await, "/d").with_layout(names);
         let _held = lock.write().await.unwrap();
         assert!(lock.write().now_or_never().is_none(), "{names:?}");
     }
@@ -91,7 +89,7 @@ async fn a_second_writer_is_not_admitted_with_any_names() {
 
 #[tokio::test]
 async fn semaphores_of_other_libraries_keep_their_limit() {
-    for layout in [SemaphoreLayout::Curator, SemaphoreLayout::Kazoo] {
+    for layout in [Layout::Curator, Layout::Kazoo] {
         let conn = Arc::new(aged_ensemble().connect());
         let semaphore = Semaphore::new(conn.clone(), "/app/s", 1).with_layout(layout);
         semaphore.acquire().await.unwrap().release().await;
@@ -141,7 +139,7 @@ async fn a_directory_that_cannot_be_replaced_is_refused_with_advice() {
 async fn a_holder_of_kazoo_2_11_with_the_last_number_is_waited_for() {
     let conn = exhausted().await;
     let (theirs, _) = conn.create("/d/ff__lock__", "", Mode::EphemeralSequential).await.unwrap();
-    let lock = Lock::new(conn.clone(), "/d").with_names(LockNames::Kazoo);
+    let lock = Lock::new(conn.clone(), "/d").with_layout(Layout::Kazoo);
     let err = lock.acquire().within(Duration::from_secs(5)).await.unwrap_err();
     assert!(err.to_string().contains("sequence numbers"), "{err}");
     conn.delete(theirs, Version::Any).await.unwrap();
@@ -158,9 +156,7 @@ async fn a_queue_lock_refuses_a_node_with_the_last_number() {
 
 #[tokio::test]
 async fn a_queue_refuses_puts_until_it_is_empty_and_then_keeps_its_order() {
-    for (layout, lane) in
-        [(QueueLayout::Native, "/q/items/100"), (QueueLayout::Kazoo, "/q/entries")]
-    {
+    for (layout, lane) in [(Layout::Native, "/q/items/100"), (Layout::Kazoo, "/q/entries")] {
         let conn = Arc::new(aged_ensemble().connect());
         let open = || Queue::new(conn.clone(), "/q").with_layout(layout.clone());
         open().put("old").await.unwrap();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Counter, ItemState, Queue, QueueLayout};
-use zkcells::{ConnExt as _, Mode, Multi, ZkConn, ZkPath};
+use zkcells::recipes::{Counter, ItemState, Layout, Queue};
+use zkcells::{ConnExt as _, Mode, Multi, ZkConn};
 
 use crate::support::clients::{Clients, PATIENT};
 use crate::support::matrix::{Entry, REPLY_LOST, REQUEST_LOST, RequestFault, entries};
@@ -18,13 +18,15 @@ struct Rig {
     healthy: Queue,
 }
 
-type Layout = fn(&str) -> QueueLayout;
-
 impl Rig {
     async fn new(layout: Layout, server: String, healthy: String, timeout: Duration) -> Rig {
         let clients = Clients::new("queue", &server, &healthy, timeout).await;
         let path = &clients.path;
-        let queue = |conn: &Arc<ZkConn>| Queue::new(conn.clone(), path).with_layout(layout(path));
+        let queue = |conn: &Arc<ZkConn>| {
+            Queue::new(conn.clone(), path)
+                .with_layout(layout)
+                .with_lock_path(format!("{path}-locks"))
+        };
         let faulty = queue(&clients.faulty);
         let healthy = queue(&clients.healthy);
         // Later writes create no directories.
@@ -148,11 +150,9 @@ async fn add(clients: Clients, fault: RequestFault, rivals: i64) {
 
 pub(super) fn matrix() -> Vec<Entry> {
     let layouts: [(&str, Layout); 3] = [
-        ("work queue", |_| QueueLayout::Native),
-        ("Kazoo's queue", |_| QueueLayout::Kazoo),
-        ("Curator's queue", |path| QueueLayout::Curator {
-            lock_path: ZkPath::new(format!("{path}-locks")).unwrap(),
-        }),
+        ("work queue", Layout::Native),
+        ("Kazoo's queue", Layout::Kazoo),
+        ("Curator's queue", Layout::Curator),
     ];
     let mut matrix = Vec::new();
     for (name, layout) in layouts {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{Election, Grant, Lock, LockNames, RwLock};
+use zkcells::recipes::{Election, Grant, Layout, Lock, RwLock};
 use zkcells::{CellName, Cells, ConnExt as _, Mode, ZkConn};
 use zkcells_server::Gateway;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -235,12 +235,12 @@ async fn meet(library: &str, args: [&str; 2]) -> Contest {
 }
 
 /// Two clients of another library and two of this crate contend for a lock.
-pub async fn mixed(library: &str, names: LockNames, patterns: &str) {
+pub async fn mixed(library: &str, names: Layout, patterns: &str) {
     let args = format!("lock {patterns}");
     let Contest { conns, path, counter, mut sides, _gateway } = meet(library, [&args, &args]).await;
     let ours = conns.iter().zip(["first", "second"]).map(|(conn, client)| {
         let counter = &counter;
-        let lock = Lock::new(conn.clone(), &*path).with_names(names);
+        let lock = Lock::new(conn.clone(), &*path).with_layout(names);
         async move { counter.contend(client, &lock, TIMES).await }
     });
     let theirs = sides.iter_mut().map(Side::receive);
@@ -259,9 +259,9 @@ pub async fn mixed(library: &str, names: LockNames, patterns: &str) {
 pub async fn mixed_latches() {
     let Contest { conns, path, counter, mut sides, _gateway } =
         meet("curator", ["latch", "latch"]).await;
-    let names = LockNames::CuratorLatch;
-    let lock = Lock::new(conns[0].clone(), &*path).with_names(names);
-    let election = Election::new(conns[1].clone(), &*path).with_names(names).with_info("ours");
+    let names = Layout::CuratorLatch;
+    let lock = Lock::new(conns[0].clone(), &*path).with_layout(names);
+    let election = Election::new(conns[1].clone(), &*path).with_layout(names).with_info("ours");
     let theirs = join_all(sides.iter_mut().map(Side::receive));
     let leads = async {
         for _ in 0..TIMES {
@@ -279,10 +279,10 @@ pub async fn mixed_latches() {
 }
 
 /// A reader and a writer of another library, and of this crate, share a read-write lock.
-pub async fn mixed_sides(library: &str, names: LockNames) {
+pub async fn mixed_sides(library: &str, names: Layout) {
     let Contest { conns, path, counter, mut sides, _gateway } =
         meet(library, ["read", "write"]).await;
-    let lock = |n: usize| RwLock::new(conns[n].clone(), &*path).with_names(names);
+    let lock = |n: usize| RwLock::new(conns[n].clone(), &*path).with_layout(names);
     let reads = lock(0);
     let writes = lock(1);
     let theirs = join_all(sides.iter_mut().map(Side::receive));

@@ -156,7 +156,7 @@ pub fn all() -> Vec<Arc<dyn Recipe>> {
         Arc::new(TheLock),
         Arc::new(TheLockWithDelay),
         Arc::new(TheWriter),
-        Arc::new(TheSemaphore(zkcells::recipes::SemaphoreLayout::Native)),
+        Arc::new(TheSemaphore(zkcells::recipes::Layout::Native)),
         Arc::new(TheQueue),
         Arc::new(TheClaim),
         Arc::new(TheElection),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use zkcells::recipes::{Election, LockNames};
+use zkcells::recipes::{Election, Layout};
 
 use crate::child::guarded;
 use crate::context::Context;
@@ -35,7 +35,7 @@ pub(crate) struct ElectArgs {
     info: Option<String>,
     /// Name the nodes as SYSTEM does, to share the election with its clients [default: vitess]
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
-    names: Option<LockNames>,
+    names: Option<Layout>,
 }
 
 pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), Stop> {
@@ -46,7 +46,7 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
         election = election.with_info(info);
     }
     if let Some(names) = names {
-        election = election.with_names(names);
+        election = election.with_layout(names);
     }
     guarded::run(context, &path, &run, with_timeout(election.campaign(), timeout)).await
 }

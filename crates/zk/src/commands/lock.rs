@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::recipes::{Guard, Lock, LockNames, RwLock, Semaphore, SemaphoreLayout};
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
+use zkcells::{Conn, Error, ZkPath};
 
 use crate::child::{guarded, once_per};
 use crate::context::Context;
@@ -94,7 +94,7 @@ pub(crate) struct LockArgs {
     /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
     /// contenders do, or else vitess; zksync for read-write locks]
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
-    names: Option<LockNames>,
+    names: Option<Layout>,
 }
 
 pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Stop> {
@@ -108,23 +108,15 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
 
 async fn acquire(conn: Arc<dyn Conn>, path: &ZkPath, args: &LockArgs) -> Result<Guard, Error> {
     if let Some(limit) = args.permits {
-        let layout = match args.names {
-            None => SemaphoreLayout::Native,
-            Some(LockNames::Curator) => SemaphoreLayout::Curator,
-            Some(LockNames::Kazoo) => SemaphoreLayout::Kazoo,
-            Some(names) => {
-                let why = format!("{} has no semaphore; use curator or kazoo", names.name());
-                return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
-            }
-        };
+        let layout = args.names.unwrap_or_default();
         let semaphore = Semaphore::new(conn, path, limit).with_layout(layout);
         return with_timeout(semaphore.acquire(), args.timeout).await;
     }
     if !args.shared && !args.write {
-        let lock = args.names.into_iter().fold(Lock::new(conn, path), Lock::with_names);
+        let lock = args.names.into_iter().fold(Lock::new(conn, path), Lock::with_layout);
         return with_timeout(lock.acquire(), args.timeout).await;
     }
-    let lock = args.names.into_iter().fold(RwLock::new(conn, path), RwLock::with_names);
+    let lock = args.names.into_iter().fold(RwLock::new(conn, path), RwLock::with_layout);
     if args.shared {
         with_timeout(lock.read(), args.timeout).await
     } else {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
-use zkcells::recipes::{Claim, ItemState, NewItem, Queue, QueueItem, QueueLayout};
+use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
 
@@ -225,12 +225,14 @@ impl QueueCommand {
 
 impl LayoutArgs {
     fn open(&self, context: &Context, path: &ZkPath) -> Result<Queue, Stop> {
-        let layout = match &self.curator {
-            Some(lock_path) => QueueLayout::Curator { lock_path: target::literal(lock_path)? },
-            None if self.kazoo => QueueLayout::Kazoo,
-            None => QueueLayout::Native,
-        };
-        Ok(Queue::new(context.conn.clone(), path).with_layout(layout))
+        let queue = Queue::new(context.conn.clone(), path);
+        Ok(match &self.curator {
+            Some(lock_path) => {
+                queue.with_layout(Layout::Curator).with_lock_path(target::literal(lock_path)?)
+            }
+            None if self.kazoo => queue.with_layout(Layout::Kazoo),
+            None => queue,
+        })
     }
 }
 

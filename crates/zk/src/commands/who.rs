@@ -184,7 +184,7 @@ fn row(list: &ContenderList, contender: &Contender) -> Vec<String> {
         pid,
         since(&contender.stat),
         if contender.holds { contender.token.to_string() } else { "-".into() },
-        contender.names.map_or("unknown", |names| names.name()).to_owned(),
+        contender.layout.map_or("unknown", |names| names.name()).to_owned(),
         display_name(contender.path.name()),
     ];
     // A persistent contender, such as one created by hand, blocks the queue until it is deleted.

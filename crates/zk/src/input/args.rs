@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use zkcells::recipes::{LockNames, Wait};
+use zkcells::recipes::{Layout, Wait};
 use zkcells_change::plans::Secrets;
 
 /// The nodes that a subcommand reads or deletes.
@@ -58,10 +58,10 @@ pub(crate) struct RunArgs {
 }
 
 /// Returns the parser of `--names`.
-pub(crate) fn lock_names() -> impl TypedValueParser<Value = LockNames> {
-    use LockNames::{Curator, CuratorLatch, Kazoo, Vitess, VitessTopo, Zksync};
-    const ALL: [LockNames; 6] = [Vitess, VitessTopo, Curator, CuratorLatch, Kazoo, Zksync];
-    PossibleValuesParser::new(ALL.map(LockNames::name))
+pub(crate) fn lock_names() -> impl TypedValueParser<Value = Layout> {
+    use Layout::{Curator, CuratorLatch, Kazoo, Vitess, VitessTopo, Zksync};
+    const ALL: [Layout; 6] = [Vitess, VitessTopo, Curator, CuratorLatch, Kazoo, Zksync];
+    PossibleValuesParser::new(ALL.map(Layout::name))
         .try_map(|name| ALL.into_iter().find(|names| names.name() == name).ok_or("unknown names"))
 }
 

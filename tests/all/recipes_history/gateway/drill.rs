@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
-use zkcells::recipes::{Lock, LockNames};
+use zkcells::recipes::{Layout, Lock};
 use zkcells::{Error, Version, tree};
 
 use super::clients::{Aspect, BACKOFF, Client, Prize, SESSION_TIMEOUT, command_of};
@@ -209,9 +209,9 @@ impl Drill {
             prizes.push(Prize::new(path, move |conn, path| recipe.acquire(conn, path)));
         }
         for library in libraries() {
-            let names = if *library == "kazoo" { LockNames::Kazoo } else { LockNames::Curator };
+            let names = if *library == "kazoo" { Layout::Kazoo } else { Layout::Curator };
             let lock = Prize::new(format!("{root}/{library}"), move |conn, path| {
-                let lock = Lock::new(conn, path).with_names(names);
+                let lock = Lock::new(conn, path).with_layout(names);
                 async move { lock.acquire().await.map(boxed) }.boxed()
             });
             create(&lock.path).await;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Guard, LockMode, Released, Semaphore, SemaphoreLayout, Token};
+use zkcells::recipes::{Guard, Layout, LockMode, Released, Semaphore, Token};
 use zkcells::{Conn, Loss, Moment, ZkPath};
 
 use super::{Acquire, AnyGuard, Recipe, TryAcquire, boxed};
 
 /// A [`Semaphore`]. With the layout of another library it has one permit.
-pub struct TheSemaphore(pub SemaphoreLayout);
+pub struct TheSemaphore(pub Layout);
 
 /// A guard whose token is exclusive, so that the checks of histories report overlapping holders.
 struct SolePermit(Guard, Token);
@@ -48,7 +48,7 @@ impl AnyGuard for SolePermit {
 
 impl TheSemaphore {
     fn is_native(&self) -> bool {
-        self.0 == SemaphoreLayout::Native
+        self.0 == Layout::Native
     }
 
     /// The semaphore, and how many permits a contender takes.
@@ -61,8 +61,8 @@ impl TheSemaphore {
 impl Recipe for TheSemaphore {
     fn name(&self) -> &'static str {
         match self.0 {
-            SemaphoreLayout::Curator => "curator-semaphore",
-            SemaphoreLayout::Kazoo => "kazoo-semaphore",
+            Layout::Curator => "curator-semaphore",
+            Layout::Kazoo => "kazoo-semaphore",
             _ => "semaphore",
         }
     }

@@ -12,9 +12,7 @@ use std::collections::HashMap;
 
 use futures::future::try_join_all;
 use zkcells::recipes::inspect::{BarrierState, SemaphoreState, contenders_if_lock};
-use zkcells::recipes::{
-    Contender, LockNames, ShardContender, contenders, inspect, shard_contenders,
-};
+use zkcells::recipes::{Contender, Layout, ShardContender, contenders, inspect, shard_contenders};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};
@@ -62,7 +60,7 @@ impl ContenderList {
     async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
         let is_election = contenders.iter().any(|one| {
             let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
-            is_candidate || one.names == Some(LockNames::CuratorLatch)
+            is_candidate || one.layout == Some(Layout::CuratorLatch)
         });
         let contenders = with_unknown_leaders(conn, contenders).await;
         let warning = inspect::unseen_contenders(&contenders);
@@ -90,7 +88,7 @@ impl ContenderList {
             .with("kind", if self.is_election { "election" } else { "lock" })
             .with("holds", contender.holds)
             .with("mode", contender.mode.to_string())
-            .with("names", contender.names.map_or("unknown", LockNames::name))
+            .with("names", contender.layout.map_or("unknown", Layout::name))
             .with_owner_or_data(contender.owner.as_ref(), &contender.data)
             .with("who", self.process(contender))
             .with("token", contender.holds.then(|| contender.token.to_string()))
@@ -106,7 +104,7 @@ async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec
     let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
     // Candidates, too, ignore a directory that they may not read.
     let mut older = contenders(conn, election).await.unwrap_or_default();
-    older.retain(|one| one.names.is_none() && one.stat.czxid < first.stat.czxid);
+    older.retain(|one| one.layout.is_none() && one.stat.czxid < first.stat.czxid);
     first.holds &= older.is_empty();
     older.extend(queue);
     older

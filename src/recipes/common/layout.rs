@@ -1,0 +1,149 @@
+//! `Layout`: the library whose nodes a recipe uses.
+
+use std::fmt;
+
+use crate::model::{Error, ErrorKind, Result, ZkPath};
+
+/// The library whose nodes a recipe uses, so that clients of that library can share its path.
+///
+/// All clients of a path must use the same layout. Each recipe's `with_layout` describes the nodes and their limits.
+/// A recipe that has no such layout fails with `BadArguments` when it is used.
+///
+/// | recipe | `Native` is | other layouts |
+/// |---|---|---|
+/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess` | all but `CuratorInteger` |
+/// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync` | `Curator`, `Kazoo` |
+/// | [`Semaphore`](crate::recipes::Semaphore::with_layout), [`Queue`](crate::recipes::Queue::with_layout) | this crate's own | `Curator`, `Kazoo` |
+/// | [`Group`](crate::recipes::Group::with_layout) | `Curator` | `Kazoo` |
+/// | [`Counter`](crate::recipes::Counter::with_layout) | `Kazoo` | `Curator`, `CuratorInteger` |
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::MemoryConn;
+/// use zkcells::recipes::{Layout, Lock};
+/// let guard = Lock::new(MemoryConn::new(), "/app/lock").with_layout(Layout::Kazoo).acquire().await?;
+/// assert!(guard.path().name().contains("__lock__"));
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Layout {
+    /// The recipe's default layout.
+    #[default]
+    Native,
+    /// Vitess's old package `go/zk`, and menagerie.
+    Vitess,
+    /// `zk2topo`, the topology server of today's Vitess.
+    VitessTopo,
+    /// Apache Curator.
+    Curator,
+    /// Curator's `LeaderLatch`, with which Spark and Flink elect their leaders.
+    CuratorLatch,
+    /// Curator's counters of 4 bytes: `DistributedAtomicInteger` and `SharedCount`.
+    CuratorInteger,
+    /// Kazoo, for Python.
+    Kazoo,
+    /// zksync, for Go.
+    Zksync,
+}
+
+impl Layout {
+    /// Returns the name in lower case, such as `curator-latch`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Layout::Native => "native",
+            Layout::Vitess => "vitess",
+            Layout::VitessTopo => "vitess-topo",
+            Layout::Curator => "curator",
+            Layout::CuratorLatch => "curator-latch",
+            Layout::CuratorInteger => "curator-integer",
+            Layout::Kazoo => "kazoo",
+            Layout::Zksync => "zksync",
+        }
+    }
+
+    /// Replaces `Native` by the layout that it means for a recipe.
+    pub(crate) fn or(self, native: Layout) -> Layout {
+        if self == Layout::Native { native } else { self }
+    }
+
+    /// Fails unless this layout is `Native`, or one of the layouts that the `recipe` at `path` supports.
+    pub(crate) fn check(self, recipe: &str, supported: &[Layout], path: &str) -> Result<()> {
+        if self == Layout::Native || supported.contains(&self) {
+            return Ok(());
+        }
+        let names: Vec<_> = supported.iter().map(|layout| layout.name()).collect();
+        let why = format!("{self} has no {recipe}; use {}", names.join(" or "));
+        Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
+    }
+
+    /// Like [`check`](Self::check), for a recipe that reports the error of its `path` when it is used.
+    pub(crate) fn checked(
+        self,
+        recipe: &str,
+        supported: &[Layout],
+        path: Result<ZkPath>,
+    ) -> Result<ZkPath> {
+        let path = path?;
+        self.check(recipe, supported, path.as_str()).map(|()| path)
+    }
+}
+
+impl fmt::Display for Layout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::conn::{ConnExt as _, MemoryConn};
+    use crate::recipes::{Counter, Election, Group, Lock, Queue, RwLock, Semaphore};
+
+    #[tokio::test]
+    async fn a_layout_that_a_recipe_lacks_is_refused_before_any_write() {
+        let conn = Arc::new(MemoryConn::new());
+        let conn = || conn.clone();
+        let integer = Layout::CuratorInteger;
+        let refusals = [
+            Lock::new(conn(), "/a").with_layout(integer).acquire().await.map(drop),
+            RwLock::new(conn(), "/a").with_layout(integer).read().await.map(drop),
+            Election::new(conn(), "/a").with_layout(integer).campaign().await.map(drop),
+            Semaphore::new(conn(), "/a", 1).with_layout(integer).acquire().await.map(drop),
+            Queue::new(conn(), "/a").with_layout(integer).put("job").await.map(drop),
+            Group::new(conn(), "/a").with_layout(integer).join("web", "").await.map(drop),
+            Counter::new(conn(), "/a").with_layout(Layout::Zksync).add(1).await.map(drop),
+        ];
+        for refusal in refusals {
+            let err = refusal.unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
+            assert!(err.to_string().contains("has no"), "{err}");
+        }
+        assert_eq!(conn().exists("/a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn native_means_the_default_of_each_recipe() {
+        let conn = Arc::new(MemoryConn::new());
+        let lock = Lock::new(conn.clone(), "/lock").with_layout(Layout::Native);
+        assert_eq!(lock.acquire().await.unwrap().path().name(), "lock-0000000000");
+        let shared = RwLock::new(conn.clone(), "/shared").with_layout(Layout::Native);
+        assert!(shared.read().await.unwrap().path().name().contains("-read-"));
+        let election = Election::new(conn.clone(), "/election").with_layout(Layout::Native);
+        let _leader = election.campaign().await.unwrap();
+        assert!(conn.exists("/election/leader").await.unwrap().is_some());
+        let group = Group::new(conn.clone(), "/group").with_layout(Layout::Native);
+        assert_eq!(group.join("web", "").await.unwrap().path().name(), "web");
+    }
+
+    #[tokio::test]
+    async fn the_queue_of_curator_needs_a_lock_path() {
+        let queue = Queue::new(MemoryConn::new(), "/q").with_layout(Layout::Curator);
+        let err = queue.put("job").await.unwrap_err();
+        assert!(err.to_string().contains("with_lock_path"), "{err}");
+        queue.with_lock_path("/locks").put("job").await.unwrap();
+    }
+}
