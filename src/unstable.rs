@@ -13,8 +13,6 @@ pub use crate::conn::meta::moved_to;
 pub use crate::conn::rebase::call as call_rebased;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
-pub use crate::recipes::common::mixed_names_warning;
-pub use crate::recipes::common::unknown::may_be_unknown_contender;
 pub use crate::runtime::background::sleep;
 pub use crate::runtime::backoff::Backoff;
 pub use crate::spy::Spy;

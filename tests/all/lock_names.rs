@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::recipes::inspect::SemaphoreState;
-use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, contenders};
+use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, SemaphoreState, contenders};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath, tree,
 };

@@ -66,7 +66,7 @@ pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Cont
 }
 
 /// Returns the contenders among the children `names` of `dir`.
-pub(crate) async fn contenders_among(
+async fn contenders_among(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: &[String],

@@ -27,7 +27,6 @@ pub(super) mod watched_read;
 pub use blocking_call::Wait;
 pub(crate) use blocking_call::WaitLimit;
 pub(crate) use contender_queue::ContenderQueue;
-pub(crate) use contenders::contenders_among;
 pub use contenders::{Contender, contenders};
 pub(crate) use grant::loss_error;
 pub use grant::{Grant, GuardState};

@@ -18,7 +18,7 @@ use crate::tree::stats::stats;
 const DIGITS: usize = 10;
 
 /// Whether a child called `name` is a contender only if it is ephemeral. That includes the bare numbers of zk2topo.
-pub fn may_be_unknown_contender(name: &str) -> bool {
+pub(crate) fn may_be_unknown_contender(name: &str) -> bool {
     let last_part = name.rsplit('-').next().unwrap_or_default();
     // The nodes of other recipes are named by such ids, which can end in ten digits by chance.
     let is_random_id = last_part.len() == 32 && last_part.bytes().all(|it| it.is_ascii_hexdigit());

@@ -1,4 +1,4 @@
-//! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining, for `inspect`.
+//! Reads a snapshot of a `CyclicBarrier` and its waiting parties without joining.
 
 use super::state::CyclicState;
 use crate::conn::Conn;

@@ -1,4 +1,4 @@
-//! Reads a snapshot of a `DoubleBarrier` and its members without joining, for `inspect`.
+//! Reads a snapshot of a `DoubleBarrier` and its members without joining.
 
 use super::READY;
 use super::round::{MemberData, Ready};

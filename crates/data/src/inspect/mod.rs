@@ -2,4 +2,5 @@
 
 pub mod item;
 
+pub mod recipes;
 pub mod who;

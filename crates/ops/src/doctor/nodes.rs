@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::recipes::inspect::is_contender;
+use zkcells::recipes::{NodeKind, mixed_names_warning};
 use zkcells::tree::Entry;
 use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::unstable::{may_be_unknown_contender, mixed_names_warning, wall_clock};
+use zkcells::unstable::wall_clock;
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
+use zkcells_data::inspect::recipes::is_contender;
 
 use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
 use super::orphans::{Suspect, suspect};
@@ -129,7 +130,7 @@ impl<'a> NodeChecks<'a> {
         self.measure(&path, Gauge::Sequence, stat.next_sequence().into(), MAX_COUNTER);
         self.measure(&path, Gauge::Data, stat.data_length.unsigned_abs().into(), self.max_request);
         let is_contender = path.name().len() > 10 && is_contender(&path);
-        if (is_contender || (stat.is_ephemeral() && may_be_unknown_contender(path.name())))
+        if (is_contender || (stat.is_ephemeral() && NodeKind::may_block_lock(path.name())))
             && let Some(lock) =
                 self.ancestors.last_mut().filter(|it| it.contenders.len() < MAX_CONTENDERS)
         {

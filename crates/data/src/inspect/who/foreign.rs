@@ -1,7 +1,7 @@
 //! The fallback of `zk who`: describes a path that has no known recipe.
 
-use zkcells::recipes::Owner;
-use zkcells::recipes::inspect::{NodeData, is_group, member_id};
+use crate::inspect::recipes::{is_group, member_id};
+use zkcells::recipes::{NodeKind, Owner};
 use zkcells::unstable::tree::{read_batch, stats};
 use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
 
@@ -49,7 +49,7 @@ impl Foreign {
             let node = conn.get(path).await?;
             // A free lock with a delay stores its last holder.
             let is_blank =
-                node.data.is_empty() || NodeData::parse(&node.data) == Some(NodeData::LastHolder);
+                node.data.is_empty() || NodeKind::of_data(&node.data) == Some(NodeKind::LastHolder);
             return Ok(if node.stat.is_ephemeral() || systems::is_hive_lock(path) {
                 Foreign::Held(vec![Holder::new(path.clone(), node)])
             } else if is_blank {

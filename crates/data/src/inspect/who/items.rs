@@ -1,8 +1,7 @@
 //! Barriers and semaphores as JSON.
 
 use zkcells::ZkPath;
-use zkcells::recipes::Owner;
-use zkcells::recipes::inspect::{BarrierState, PartyInfo, PermitContender, SemaphoreState};
+use zkcells::recipes::{BarrierState, Owner, PartyInfo, PermitContender, SemaphoreState};
 
 use crate::inspect::item::{Item, session};
 

@@ -10,9 +10,11 @@ mod work_queue;
 
 use std::collections::HashMap;
 
+use crate::inspect::recipes::{contenders_if_lock, unseen_contenders};
 use futures::future::try_join_all;
-use zkcells::recipes::inspect::{BarrierState, SemaphoreState, contenders_if_lock};
-use zkcells::recipes::{Contender, Layout, ShardContender, contenders, inspect, shard_contenders};
+use zkcells::recipes::{
+    BarrierState, Contender, Layout, SemaphoreState, ShardContender, contenders, shard_contenders,
+};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};
@@ -63,7 +65,7 @@ impl ContenderList {
             is_candidate || one.layout == Some(Layout::CuratorLatch)
         });
         let contenders = with_unknown_leaders(conn, contenders).await;
-        let warning = inspect::unseen_contenders(&contenders);
+        let warning = unseen_contenders(&contenders);
         let processes = match contenders.iter().find(|one| one.data.is_empty()) {
             Some(unnamed) => systems::processes(conn, &unnamed.path).await,
             None => HashMap::new(),

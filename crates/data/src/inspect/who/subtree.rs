@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::inspect::recipes::{is_contender, recipe_of};
 use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::recipes::inspect::{NodeData, is_contender, recipe_of};
+use zkcells::recipes::NodeKind;
 use zkcells::unstable::tree::{read_batch, stats};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
@@ -250,7 +251,7 @@ impl Search {
         for (path, reply) in self.read(conn, requests).await {
             match reply {
                 ReadReply::Node(node)
-                    if NodeData::parse(&node.data) == Some(NodeData::ClosedBarrier) =>
+                    if NodeKind::of_data(&node.data) == Some(NodeKind::ClosedBarrier) =>
                 {
                     self.paths.insert(path);
                 }

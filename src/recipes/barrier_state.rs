@@ -1,7 +1,6 @@
 //! Reads the state and the members of a barrier of any kind.
 
 use crate::conn::{Conn, ConnExt as _};
-
 use crate::model::{ErrorKind, Result, Stat, ZkPath};
 use crate::recipes::barrier::parse_barrier_owner;
 use crate::recipes::common::{Owner, PartyInfo};

@@ -1,6 +1,8 @@
 //! Reads the limit, the holders and the waiters of a semaphore in any layout.
 
 use crate::conn::{Conn, ConnExt as _};
+use crate::recipes::common::Layout;
+use crate::recipes::semaphore_layout::LAYOUTS;
 
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::common::contenders;
@@ -10,7 +12,18 @@ use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::{CURATOR_LEASES, Directory, curator_lease_number};
 use crate::tree::read::read_batch;
 
-/// The state of a semaphore.
+/// The limit, the holders and the waiters of a semaphore. It takes several reads, so it is no snapshot of one moment.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::recipes::{Semaphore, SemaphoreState};
+/// let conn = std::sync::Arc::new(zkcells::MemoryConn::new());
+/// let path = zkcells::ZkPath::new("/uploads")?;
+/// let _permits = Semaphore::new(conn.clone(), &path, 5).acquire_many(2).await?;
+/// let state = SemaphoreState::find(&conn, &path).await?.expect("a semaphore");
+/// assert_eq!((state.held(), state.limit), (2, Some(5)));
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct SemaphoreState {
@@ -58,8 +71,7 @@ impl SemaphoreState {
         let has_signs_of = |layout: Layout| {
             layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
         };
-        let layouts = [Layout::Native, Layout::Kazoo, Layout::Curator];
-        let Some(layout) = layouts.into_iter().find(|layout| has_signs_of(*layout)) else {
+        let Some(layout) = LAYOUTS.into_iter().find(|layout| has_signs_of(*layout)) else {
             return Ok(None);
         };
         let limit = layout.stored_limit(&node.data);
