@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use faulty_cell::{CellFault, FaultyCells};
-use zkcells::{Conn, ConnExt as _, Version, WithTimeout};
+use zkcells::{Conn, ConnExt as _, ScopedConn, Version};
 
 const ROUNDS: usize = 24;
 const ROUND: Duration = Duration::from_millis(500);
@@ -87,7 +87,7 @@ async fn main() -> Result<(), Failure> {
 async fn measure(conn: &Arc<dyn Conn>, cells: &FaultyCells) -> Result<(Vec<f64>, usize), Failure> {
     let end = Instant::now() + ROUND;
     let third = {
-        let conn = WithTimeout::new(conn.clone(), ROUND);
+        let conn = ScopedConn::new(conn.clone()).with_timeout(ROUND);
         let path = cells.at("bad", "/a");
         tokio::spawn(async move {
             let mut calls = Vec::new();

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, sleep, timeout};
 use tracing::{info, warn};
 use zkcells::recipes::{Election, FencedRegister, Leadership, Lock, PidNode, PidPolicy};
-use zkcells::{Cells, Conn as _, ErrorKind, MetaConn, WithTimeout, wildcard};
+use zkcells::{Cells, Conn as _, ErrorKind, MetaConn, ScopedConn, wildcard};
 
 /// The time limit for a clean stop. The process manager must wait longer before it kills the process.
 const GRACE: Duration = Duration::from_secs(8);
@@ -117,7 +117,7 @@ async fn lead(leadership: Leadership) -> ControlFlow<()> {
 
 /// Prints the number of instances in all cells.
 async fn report(conn: &Arc<MetaConn>) -> zkcells::Result<()> {
-    let conn = WithTimeout::new(conn.clone(), 2 * PAUSE);
+    let conn = ScopedConn::new(conn.clone()).with_timeout(2 * PAUSE);
     let found = wildcard::resolve(&conn, "/zk/*/service/instances/*").await?;
     let missing: Vec<_> = found.failed.iter().map(|cell| cell.prefix.as_str()).collect();
     info!(instances = found.found.len(), ?missing, "status");

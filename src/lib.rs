@@ -66,7 +66,7 @@
 //! | topic | items |
 //! |---|---|
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
-//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`WithTimeout`], [`ConnCache`] |
+//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`ScopedConn`] (timeouts), [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
 //! | many nodes | [`tree`], [`wildcard`], [`view`] |
 //! | copies, renames, and changes of many cells by a plan | the crate `zkcells-change` |
@@ -143,8 +143,7 @@ pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;
 pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
-pub use conn::order::Reorderable;
-pub use conn::timeout::WithTimeout;
+pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
 pub use conn::{
     Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, Pending,

@@ -28,7 +28,7 @@ macro_rules! expect {
 ///
 /// Each method queues its request before it returns. The returned future borrows nothing, so
 /// several requests can run at once: make all calls, then await. Each has a deadline of 10 s; wrap
-/// the connection in [`WithTimeout`](crate::WithTimeout) to change that.
+/// the connection in a [`ScopedConn`](crate::ScopedConn::with_timeout) to change that.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -1,10 +1,9 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
 //!
 //! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
-//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `BoundConn`, `MountedConn` and
-//! `WithTimeout` wrap another connection. Callers use the methods of `ConnExt`.
+//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `MountedConn` and
+//! `ScopedConn` wrap another connection. Callers use the methods of `ConnExt`.
 
-pub(crate) mod bound;
 #[cfg(feature = "cache")]
 pub(crate) mod cached;
 pub(crate) mod change;
@@ -20,14 +19,13 @@ pub(crate) mod order;
 mod pending;
 pub(crate) mod rebase;
 pub(crate) mod receipt;
-pub(crate) mod timeout;
+pub(crate) mod scoped;
 pub(crate) mod zk;
 
 /// Types for implementations of [`Conn`]: requests, replies, and the senders of watches and sessions.
 ///
 /// Programs that only use connections do not need them.
 pub mod plumbing {
-    pub use super::bound::BoundConn;
     pub use super::meta::dialer::{CellConnection, Dialer};
     pub use super::pending::Responder;
     pub use crate::model::{
@@ -67,7 +65,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes of its
 ///   cell that are queued behind it are not sent or resent. They fail with `NotSent`, or with `OutcomeUnknown` if
 ///   they may have been applied. So do new writes of their tasks, until a task has awaited one of these errors, or has
-///   awaited or dropped all its stopped writes. Reads and [`Reorderable`](crate::Reorderable) writes are exempt.
+///   awaited or dropped all its stopped writes. Reads and [reorderable](crate::ScopedConn::with_reordering) writes are exempt.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its

@@ -1,8 +1,6 @@
-//! The order of writes: how a connection applies a `WriteOrder`, and the wrapper `Reorderable`, which opts out of it.
+//! The order of writes: how a connection applies a `WriteOrder`.
 
-use std::fmt;
-
-use super::{Conn, Pending};
+use super::Pending;
 use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};
 
 impl WriteOrder {
@@ -65,45 +63,6 @@ impl UnfinishedWrite {
 impl Drop for UnfinishedWrite {
     fn drop(&mut self) {
         self.turn.finish(self.seen);
-    }
-}
-
-/// A connection whose writes are independent of each other, and of all other writes.
-///
-/// By default, the queued writes of a cell take effect as a prefix: when one fails with `OutcomeUnknown` or `NotSent`,
-/// the writes behind it fail, too. Writes through this wrapper are not stopped by a lost write, and stop no other
-/// write. If a server throttles them, they are sent again even after later writes. Use it if unrelated tasks share a
-/// connection, and each task awaits a write before it makes the next.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{ConnExt, MemoryConn, Mode, Reorderable, fault::OpKind};
-/// let conn = Reorderable(MemoryConn::new());
-/// conn.0.swallow_reply(OpKind::Create);
-/// let lost = conn.create("/a", "", Mode::Persistent);
-/// conn.create("/b", "", Mode::Persistent).await?;
-/// assert!(lost.await.is_err());
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-pub struct Reorderable<C>(
-    /// The wrapped connection.
-    pub C,
-);
-
-impl<C: Conn> Conn for Reorderable<C> {
-    fn call(&self, request: Request) -> Pending<Reply> {
-        self.0.call(request.reorderable())
-    }
-
-    fn close(&self) -> Pending<()> {
-        self.0.close()
-    }
-}
-
-impl<C: Conn> fmt::Display for Reorderable<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
     }
 }
 

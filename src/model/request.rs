@@ -465,7 +465,7 @@ impl Request {
         limit.map_or(deadline, |limit| limit.min(deadline))
     }
 
-    /// Sets the deadline. [`WithTimeout`](crate::WithTimeout) does not change it afterwards.
+    /// Sets the deadline. [`ScopedConn::with_timeout`](crate::ScopedConn::with_timeout) does not change it afterwards.
     #[must_use]
     pub fn with_deadline(mut self, deadline: impl IntoDeadline) -> Self {
         let deadline = deadline.into_deadline();

@@ -23,9 +23,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, PrimaryAckConn, Wait, WaitLimit, node_names, pause_or_reopen, retry_pause,
-    wait_for_session, watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, node_names, pause_or_reopen, retry_pause, wait_for_session,
+    watched_read,
 };
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Session, Stat, Version, ZkPath,
@@ -54,7 +55,7 @@ use crate::tree;
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedBarrier")]
 pub struct Barrier {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
     mode: Mode,
     acl: Vec<Acl>,
@@ -102,7 +103,7 @@ impl Barrier {
     /// A barrier at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         Barrier {
-            conn: PrimaryAckConn::new(conn),
+            conn: ScopedConn::for_recipe(conn),
             path: path.into_path(),
             mode: Mode::Persistent,
             acl: Vec::new(),

@@ -31,12 +31,13 @@ pub(crate) use super::common::directory::GROUP_MARKER;
 use super::common::permits::PermitName;
 use super::pid_node::{PidGuard, PidNode};
 use super::semaphore_layout::Directory;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, Error, ErrorKind, Failed, Mode, Partial, Read, ReadReply, Result, Stat, ZkPath, if_exists,
 };
 use crate::recipes::common::{
-    ContenderName, Latest, PrimaryAckConn, Released, Wait, directory, json, retry_after_expiry,
+    ContenderName, Latest, Released, Wait, directory, json, retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
@@ -162,7 +163,7 @@ impl Members {
 #[doc(alias = "GroupMember")]
 #[doc(alias = "Party")]
 pub struct Group {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     dirs: Result<Pattern>,
     layout: Layout,
     jitter: Option<Duration>,
@@ -172,7 +173,7 @@ pub struct Group {
 impl Group {
     /// The group at `path`, which may have wildcards, as in `/zk/*/svc/web`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPattern) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let dirs = path.into_pattern();
         Group { conn, dirs, layout: Layout::Curator, jitter: None, acl: Vec::new() }
     }

@@ -12,10 +12,10 @@
 use std::time::Duration;
 
 use super::common::{
-    Contender, ContenderQueue, Guard, LOCK_LAYOUTS, Layout, LockRole, NameChoice, PrimaryAckConn,
-    Wait, contenders,
+    Contender, ContenderQueue, Guard, LOCK_LAYOUTS, Layout, LockRole, NameChoice, Wait, contenders,
 };
 use crate::conn::Conn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Acl, IntoPath, Result};
 
 /// A lock at a path. At most one [`Guard`] of it is valid at a time.
@@ -51,7 +51,7 @@ impl Lock {
     /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     #[doc(alias = "CreateMutex")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         Lock { queue: ContenderQueue::new(conn, path, Layout::Vitess, LockRole::Lock, "acquire") }
     }

@@ -20,10 +20,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::common::sequence_reset::used_up;
 use super::common::{
-    GrantRecord, Guard, Json, LockMode, PrimaryAckConn, Token, Wait, WaitLimit, Waiter,
-    retry_after_expiry, wait_for_session,
+    GrantRecord, Guard, Json, LockMode, Token, Wait, WaitLimit, Waiter, retry_after_expiry,
+    wait_for_session,
 };
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Ack, ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
@@ -61,7 +61,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 #[derive(Clone, Debug)]
 #[doc(alias = "ObtainQueueLock")]
 pub struct QueueLock {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
 }
 
@@ -74,7 +74,7 @@ struct LookupCleanup<'a> {
 impl QueueLock {
     /// A lock for the existing node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        QueueLock { conn: PrimaryAckConn::new(conn), path: path.into_path() }
+        QueueLock { conn: ScopedConn::for_recipe(conn), path: path.into_path() }
     }
 
     /// Waits for the turn of this client's node. Use [`Wait`] to set a timeout.
@@ -175,7 +175,7 @@ impl QueueLock {
                 .with_detail("expected a node in a queue"));
         };
         let session = wait_for_session(&self.conn, limit).await?;
-        let conn = BoundConn::new(self.conn.clone(), &session);
+        let conn = self.conn.clone().with_session(&session);
         let Some(stat) = conn.exists(&limit.path).await? else {
             return Err(limit.error(ErrorKind::NoNode));
         };

@@ -31,11 +31,12 @@ use std::ops::Deref;
 
 use super::common::{
     Contender, ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NameChoice,
-    Owner, PrimaryAckConn, Released, Token, Wait, WaitLimit, Waiter, contenders, loss_error,
-    node_names, with_long_timeout,
+    Owner, Released, Token, Wait, WaitLimit, Waiter, contenders, loss_error, node_names,
+    with_long_timeout,
 };
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Loss, Mode, Multi, Result, Version,
 };
@@ -77,7 +78,7 @@ pub struct RwLock {
 impl RwLock {
     /// A lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         RwLock { queue: ContenderQueue::new(conn, path, Layout::Zksync, LockRole::Writer, "write") }
     }

@@ -23,11 +23,12 @@ use super::common::permits::{LimitRecord, PermitName};
 use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
-    ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, Owner, PrimaryAckConn,
-    Token, Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
+    ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, Owner, Token, Wait,
+    WaitLimit, Waiter, directory, node_names, retry_after_expiry,
 };
 use super::semaphore_layout::{Directory, store_first_limit};
 use crate::conn::change::retry_change;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Result, Stat, Version, ZkPath, if_exists,
@@ -109,7 +110,7 @@ impl Semaphore {
     ///
     /// No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath, limit: u32) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         Semaphore {
             queue: ContenderQueue::new(conn, path, Layout::Kazoo, LockRole::Lock, "acquire"),

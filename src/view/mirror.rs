@@ -16,7 +16,7 @@ use super::filter::NodeFilter;
 use super::nodes::{NodeStore, has};
 use super::options::ViewOptions;
 use super::read::{FetchedNodes, check_size, read_all, read_some};
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Error, ErrorKind, Moment, Result, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
@@ -132,7 +132,7 @@ impl Mirror {
         tree.deliver_to(move |event| events.add(event, &filter, max_changed));
         pending.add(TreeEvent::Gap, &self.filter, max_changed);
         // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
-        let conn = BoundConn::new(self.conn.clone(), &session);
+        let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
         let epoch = session.epoch();
         let mut next_reread = None;
         loop {

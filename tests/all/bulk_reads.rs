@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, MetaConn, Mode, Perms, Read, SessionOptions, Version,
-    WithTimeout, ZkConn, ZkPath, tree,
+    Acl, Cells, ConnExt as _, CreateOptions, MetaConn, Mode, Perms, Read, ScopedConn,
+    SessionOptions, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_server::{Gateway, Server};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -60,7 +60,7 @@ fn requests(proxy: &FaultProxy, op: OpCode) -> usize {
 #[tokio::test]
 async fn nodes_that_are_larger_than_all_before_them_stay_within_the_bound() {
     let (_server, proxy, paths) = serve(200, 70).await;
-    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, LIMIT * 3);
+    let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT * 3);
     // Requests reach the proxy long before their replies.
     proxy.round_trip(Duration::from_millis(40));
     for read in [Read::Get, Read::Exists] {
@@ -74,7 +74,7 @@ async fn nodes_that_are_larger_than_all_before_them_stay_within_the_bound() {
 #[tokio::test]
 async fn all_readers_of_a_session_share_the_bound() {
     let (_server, proxy, paths) = serve(0, 12).await;
-    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, LIMIT * 3);
+    let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT * 3);
     proxy.round_trip(Duration::from_millis(40));
     // Large replies do not make a server look distant, so the plain reads are bounded, too.
     let bulk: Vec<_> =
@@ -89,7 +89,8 @@ async fn all_readers_of_a_session_share_the_bound() {
 #[tokio::test]
 async fn a_scan_of_a_distant_cell_may_take_longer_than_one_deadline() {
     let (_server, proxy, _) = serve(3000, 0).await;
-    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, Duration::from_secs(6));
+    let conn =
+        ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(Duration::from_secs(6));
     // The last round of the scan has 2,048 nodes, and so takes 64 round trips.
     proxy.round_trip(Duration::from_millis(120));
     let mut entries = tree::scan(&conn, "/d", tree::ScanOptions::default());
@@ -105,7 +106,7 @@ async fn a_scan_of_a_distant_cell_may_take_longer_than_one_deadline() {
 async fn plain_reads_of_a_distant_cell_do_not_wait_for_the_bound() {
     let (_server, proxy, paths) = serve(200, 0).await;
     proxy.round_trip(Duration::from_millis(20));
-    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, LIMIT);
+    let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT);
     conn.exists("/d").await.unwrap();
     proxy.black_hole(Direction::ToClient);
     proxy.clear_log();
@@ -175,8 +176,8 @@ async fn reads_are_not_merged_across_a_write_or_a_watch() {
 #[tokio::test]
 async fn each_merged_read_keeps_its_deadline() {
     let (proxy, conn) = real().await;
-    let patient = WithTimeout::new(conn.clone(), LIMIT);
-    let hasty = WithTimeout::new(conn, Duration::from_millis(200));
+    let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
+    let hasty = ScopedConn::new(conn).with_timeout(Duration::from_millis(200));
     // Chance decides whether the calls wait together.
     until("a merged read", || async {
         proxy.black_hole(Direction::ToClient);
@@ -228,7 +229,7 @@ async fn the_configuration_sets_the_bound() {
     let (_server, proxy, paths) = serve(0, 12).await;
     let cell = json!({"addrs": proxy.addr(), "root": "/", "max_read_bytes": 4 * MIB});
     let cells = Cells::builder().config_json(json!({"nyc": cell}).to_string()).local_cell("nyc");
-    let conn = WithTimeout::new(MetaConn::new(cells.build().unwrap()), LIMIT);
+    let conn = ScopedConn::new(MetaConn::new(cells.build().unwrap())).with_timeout(LIMIT);
     proxy.round_trip(Duration::from_millis(40));
     let reads = paths.iter().map(|path| Read::Get(ZkPath::new(format!("/zk/nyc{path}")).unwrap()));
     assert!(conn.read_many(reads).await.unwrap().iter().all(Result::is_ok));

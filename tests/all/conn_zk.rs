@@ -6,8 +6,8 @@ use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zkcells::conn::plumbing::{LeaveWatch, Op, Request};
 use zkcells::{
-    Auth, Conn as _, ConnExt as _, ErrorKind, EventKind, Loss, Mode, Multi, SessionOptions,
-    SessionState, TreeEvent, TreeWatch, Version, WithTimeout, ZkConn, ZkPath,
+    Auth, Conn as _, ConnExt as _, ErrorKind, EventKind, Loss, Mode, Multi, ScopedConn,
+    SessionOptions, SessionState, TreeEvent, TreeWatch, Version, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -20,7 +20,7 @@ use crate::support::{disconnect, servers, soon, within};
 /// On a busy machine, a session on three servers can take longer than the default deadline.
 async fn connect(addrs: &str) -> ZkConn {
     let conn = ZkConn::new(addrs, SessionOptions::default()).unwrap();
-    WithTimeout::new(conn.clone(), crate::support::LIMIT).session("/").await.unwrap();
+    ScopedConn::new(conn.clone()).with_timeout(crate::support::LIMIT).session("/").await.unwrap();
     conn
 }
 
@@ -192,7 +192,7 @@ async fn a_silent_host_is_skipped_without_four_letter_words() {
 async fn a_call_can_have_no_deadline() {
     // No timer reaches the deadlines of its calls.
     let conn = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
-    let conn = WithTimeout::new(conn, Duration::MAX);
+    let conn = ScopedConn::new(conn).with_timeout(Duration::MAX);
     conn.exists("/").await.unwrap();
     conn.exists("/").await.unwrap();
     conn.close().await.unwrap();
@@ -277,7 +277,7 @@ async fn close_is_short_without_a_server() {
     relay.black_hole(Direction::Both);
     let start = Instant::now();
     // Close returns early, and the request continues in the background.
-    WithTimeout::new(conn.clone(), Duration::from_millis(100)).close().await.unwrap();
+    ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100)).close().await.unwrap();
     let mut close = conn.close();
     assert!((&mut close).now_or_never().is_none(), "the session still exists");
     close.await.unwrap();
@@ -320,7 +320,7 @@ async fn a_sent_write_has_an_unknown_outcome_after_close() {
     let patient = SessionOptions::default().with_session_timeout(Duration::from_secs(60));
     let conn = ZkConn::connect(&relay.addr(), patient).await.unwrap();
     conn.session("/").await.unwrap();
-    let conn = WithTimeout::new(conn, Duration::from_secs(60));
+    let conn = ScopedConn::new(conn).with_timeout(Duration::from_secs(60));
     relay.black_hole(Direction::Both);
     let write = conn.set("/zk-no-such-node", "x", Version::Any);
     let read = conn.get("/");
@@ -345,7 +345,7 @@ async fn an_empty_multi_proves_nothing() {
 async fn deadlines_apply_to_a_silent_server() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
-    let conn = WithTimeout::new(conn, Duration::from_millis(1500));
+    let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
     let start = Instant::now();
     let read = conn.get(&root);
     let write = conn.set(&root, "x", Version::Any);

@@ -222,7 +222,7 @@ async fn compare_after_restart(servers: &Ensemble) -> usize {
     let session = SessionOptions::default().with_null_data();
     let conn = ZkConn::connect(servers.addr(*leader), session).await.unwrap();
     conn.until_ready("/", Duration::from_secs(60)).await.unwrap();
-    let conn = zkcells::WithTimeout::new(conn, Duration::from_secs(60));
+    let conn = zkcells::ScopedConn::new(conn).with_timeout(Duration::from_secs(60));
     assert_same(&read, &nodes(scan(&conn, "/", options())).await, "served");
     conn.close().await.unwrap();
     read.len()

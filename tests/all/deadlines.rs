@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
 use zkcells::{
-    Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Mode, Reorderable, SessionOptions,
-    Version, ZkConn, ZkPath,
+    Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Mode, ScopedConn, SessionOptions, Version,
+    ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, LogEntry, OpKind};
@@ -73,7 +73,11 @@ async fn late_and_cancelled_requests_are_never_sent() {
             let wait = Duration::from_millis(rng.u64(1..200));
             match kind {
                 // Otherwise a late write would stop those behind it.
-                0 => late.push(Reorderable(conn.clone()).call(create(path).with_timeout(wait))),
+                0 => late.push(
+                    ScopedConn::new(conn.clone())
+                        .with_reordering()
+                        .call(create(path).with_timeout(wait)),
+                ),
                 1 => drop(conn.call(create(path))),
                 _ => wanted.push(conn.call(create(path))),
             }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use zkcells::unstable::servers::Servers;
 use zkcells::{
-    Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Secret, SessionOptions, WithTimeout,
+    Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, ScopedConn, Secret, SessionOptions,
     ZkConn,
 };
 use zkcells_server::{Server, ServerBuilder};
@@ -101,10 +101,10 @@ async fn misspell_user(mut client: TcpStream, server: SocketAddr) -> std::io::Re
     }
 }
 
-fn alice(hosts: &str, password: &str) -> WithTimeout<ZkConn> {
+fn alice(hosts: &str, password: &str) -> ScopedConn<ZkConn> {
     let auth = Auth::new("sasl", Secret::new(format!("alice:{password}")));
     let options = SessionOptions::default().with_session_timeout(LIMIT).with_auth(auth);
-    WithTimeout::new(ZkConn::new(hosts, options).unwrap(), LIMIT)
+    ScopedConn::new(ZkConn::new(hosts, options).unwrap()).with_timeout(LIMIT)
 }
 
 /// Accepts four connections without a reply, and checks that each was opened after the end of the one before it.
@@ -146,7 +146,8 @@ async fn a_slow_handshake_is_awaited_on_one_connection() {
     let check = async |options: SessionOptions, empty: u64| {
         let server = bind(Server::memory()).await;
         let front = Front::start(&server, Duration::from_secs(2)).await;
-        let conn = WithTimeout::new(ZkConn::new(&front.address, options).unwrap(), LIMIT);
+        let conn =
+            ScopedConn::new(ZkConn::new(&front.address, options).unwrap()).with_timeout(LIMIT);
         for expected in [1, 1 + empty] {
             let start = Instant::now();
             server.cut();
@@ -233,13 +234,13 @@ async fn a_wrong_password_is_named_although_a_member_is_down() {
 }
 
 /// Returns a connection to `front` whose credentials are in the file `secret` of the directory.
-fn with_file(front: &Front, scheme: &str, content: &str) -> (Workdir, WithTimeout<MetaConn>) {
+fn with_file(front: &Front, scheme: &str, content: &str) -> (Workdir, ScopedConn<MetaConn>) {
     let auth = json!([{"scheme": scheme, "file": "secret"}]);
     let config = json!({"nyc": {"addrs": front.address, "root": "/", "auth": auth}});
     let files = Workdir::new(&config.to_string());
     std::fs::write(files.dir.join("secret"), content).unwrap();
     let cells = Cells::load(files.dir.join("cells.json")).unwrap();
-    (files, WithTimeout::new(MetaConn::new(cells), LIMIT))
+    (files, ScopedConn::new(MetaConn::new(cells)).with_timeout(LIMIT))
 }
 
 #[tokio::test]

@@ -121,8 +121,8 @@ async fn certificates_must_have_the_names_of_the_targets() {
     names.publish("localhost", &server.address.to_string()).await;
     ZkConn::connect(&names.address(), options.clone()).await.unwrap();
     names.publish("db.example", &server.address.to_string()).await;
-    let conn =
-        zkcells::WithTimeout::new(ZkConn::new(&names.address(), options).unwrap(), LIMIT / 60);
+    let conn = zkcells::ScopedConn::new(ZkConn::new(&names.address(), options).unwrap())
+        .with_timeout(LIMIT / 60);
     let names_the_certificate = || async {
         let err = conn.session("/").await.unwrap_err().to_string();
         err.contains("db.example") && err.contains("certificate")

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use zkcells::recipes::Lock;
 use zkcells::{
     CellName, Cells, ConnExt as _, Error, ErrorKind, Hosts, MetaConn, Mode, Multi, Read,
-    SessionOptions, WithTimeout, ZkConn, ZkPath, tree, wildcard,
+    ScopedConn, SessionOptions, ZkConn, ZkPath, tree, wildcard,
 };
 use zkcells_server::{Gateway, Limits, Server};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -144,7 +144,7 @@ async fn a_gateway_serves_a_cell_only_once_its_root_exists() {
         let ports = [(gateway.address(), "/zk/prod/a"), (cell_port, "/b")];
         for (port, path) in ports {
             let conn = ZkConn::new(&port.to_string(), SessionOptions::default()).unwrap();
-            let conn = WithTimeout::new(conn, Duration::from_millis(200));
+            let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(200));
             conn.exists(path).await.unwrap_err();
         }
         assert_eq!(top_level(&server).await, ["kafka", "zookeeper"]);

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
-use zkcells::{ConnExt as _, Mode, Pending, SessionOptions, Stat, Version, WithTimeout, ZkConn};
+use zkcells::{ConnExt as _, Mode, Pending, ScopedConn, SessionOptions, Stat, Version, ZkConn};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
@@ -30,7 +30,7 @@ async fn a_call_on_a_silent_connection_is_answered_by_another_server() {
         tokio::try_join!(FaultProxy::start(&address), FaultProxy::start(&address)).unwrap();
     let options = SessionOptions::default().with_session_timeout(LONG);
     let hosts = format!("{},{}", first.addr(), second.addr());
-    let conn = WithTimeout::new(ZkConn::connect(&hosts, options).await.unwrap(), LIMIT);
+    let conn = ScopedConn::new(ZkConn::connect(&hosts, options).await.unwrap()).with_timeout(LIMIT);
     let session = conn.session("/").await.unwrap();
     let used = if first.sessions().contains(&session.id()) { &first } else { &second };
     used.black_hole(Direction::Both);
@@ -63,7 +63,7 @@ async fn stalling_proxy(server: String) -> (String, Arc<Notify>) {
 
 /// Sends a call whose deadline is so early that a silent connection is replaced as soon as possible.
 fn impatient_call(conn: &ZkConn) -> Pending<Option<Stat>> {
-    WithTimeout::new(conn.clone(), Duration::from_secs(1)).exists("/")
+    ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1)).exists("/")
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn a_dead_connection_to_a_healthy_server_is_replaced_in_time_for_a_second_
     let options = SessionOptions::default().with_session_timeout(LONG);
     let conn = ZkConn::connect(&address, options).await.unwrap();
     stall.notify_waiters();
-    let conn = WithTimeout::new(conn, Duration::from_secs(20));
+    let conn = ScopedConn::new(conn).with_timeout(Duration::from_secs(20));
     conn.create("/once", "", Mode::Persistent).await.unwrap();
 }
 
@@ -85,7 +85,7 @@ async fn the_connection_to_the_only_server_is_kept_while_that_server_is_frozen()
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let before = proxy.opened();
     proxy.black_hole(Direction::ToClient);
-    let write = WithTimeout::new(conn.clone(), LIMIT).set("/", "x", Version::Any);
+    let write = ScopedConn::new(conn.clone()).with_timeout(LIMIT).set("/", "x", Version::Any);
     let _impatient = impatient_call(&conn);
     until("a second probe", || async { proxy.opened() >= before + 2 }).await;
     proxy.heal();
@@ -106,7 +106,7 @@ async fn a_slow_connection_that_delivers_bytes_is_kept() {
         conn.create(&path, &data, Mode::Persistent).await.unwrap();
         let mut tree = conn.watch_tree("/unused").await.unwrap();
         proxy.throttle(Some(50_000));
-        let slow = WithTimeout::new(conn.clone(), LIMIT);
+        let slow = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
         if is_upload {
             let write = slow.set(&path, &data, Version::Any);
             let _impatient = impatient_call(&conn);
@@ -276,7 +276,7 @@ mod real_time {
         witness.delete(revoked.path(), Version::Any).await.unwrap();
         let start = Instant::now();
         proxy.accept();
-        WithTimeout::new(conn.clone(), LIMIT).sync("/").await.unwrap();
+        ScopedConn::new(conn.clone()).with_timeout(LIMIT).sync("/").await.unwrap();
         println!(
             "{} guards: the first call was answered after {:?}",
             guards.len(),

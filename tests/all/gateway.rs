@@ -533,7 +533,7 @@ async fn a_cell_with_tls_is_not_read_through_a_read_server_without_it() {
         "nyc:_zkocc": gateway.address().to_string(),
     });
     let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
-    let conn = zkcells::WithTimeout::new(conn, Duration::from_secs(2));
+    let conn = zkcells::ScopedConn::new(conn).with_timeout(Duration::from_secs(2));
     conn.get(format!("/zk/nyc{root}")).await.unwrap_err();
 }
 

@@ -12,7 +12,7 @@ use zkcells::recipes::{
 };
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, MetaConn, Mode,
-    Multi, Perms, Version, WithTimeout, tree,
+    Multi, Perms, ScopedConn, Version, tree,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
@@ -253,7 +253,10 @@ async fn an_unreachable_cell_does_not_look_empty() {
     let list = until_list(&mut live, |list| !list.failed.is_empty()).await;
     assert_eq!(list.failed[0].prefix, *format!("/zk/sjc/{root}"));
     assert_eq!(texts(&list.found), ["web=nyc", "web=sjc"]);
-    let hasty = Group::new(WithTimeout::new(conn.clone(), Duration::from_millis(300)), &pattern);
+    let hasty = Group::new(
+        ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(300)),
+        &pattern,
+    );
     assert!(hasty.members().await.is_err());
     until("the rest of the list", || async {
         let list = hasty.available_members().await.unwrap();

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
 use zkcells::{
     CacheOptions, CachedConn, Cells, Conn, Error, ErrorKind, Intercept, MetaConn, Node, Pending,
-    SessionOptions, WithTimeout, ZkConn, ZkPath,
+    ScopedConn, SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::history::{Fault, History, Report, Workload};
@@ -51,7 +51,9 @@ async fn client(addrs: &str, number: usize) -> Result<Arc<dyn Conn>, Error> {
         2 => Arc::new(CachedConn::new(conn, CacheOptions::default())),
         _ => conn,
     };
-    Ok(Arc::new(WithTimeout::new(conn, Duration::from_millis(300 + 400 * number as u64))))
+    Ok(Arc::new(
+        ScopedConn::new(conn).with_timeout(Duration::from_millis(300 + 400 * number as u64)),
+    ))
 }
 
 fn checked(name: &str, history: &History, seed: u64) -> Report {

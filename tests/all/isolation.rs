@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
-use zkcells::{Conn, ConnExt as _, Mode, Pending, Version, WithTimeout, ZkPath, wildcard};
+use zkcells::{Conn, ConnExt as _, Mode, Pending, ScopedConn, Version, ZkPath, wildcard};
 
 use crate::support::faulty_cell::{CellFault, FaultyCells};
 
@@ -72,8 +72,12 @@ async fn other_cells_are_not_affected(fault: CellFault) {
     for (client, conn) in [("warm", warm), ("cold", cold)] {
         let conn = Arc::new(conn);
         let calls = call_bad_cell(&conn, &cells);
-        call_other_cells(&WithTimeout::new(conn.clone(), Duration::from_secs(4)), &cells, client)
-            .await;
+        call_other_cells(
+            &ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(4)),
+            &cells,
+            client,
+        )
+        .await;
         for call in calls {
             let answer = call.now_or_never();
             // If another call had waited for this one, it would have a reply now.
@@ -95,7 +99,7 @@ async fn resolve_reports_the_bad_cell(fault: CellFault) {
         let mut deadline = DEADLINE;
         let found = loop {
             let conn = if is_warm { warm.clone() } else { Arc::new(cells.connect()) };
-            let conn = WithTimeout::new(conn, deadline);
+            let conn = ScopedConn::new(conn).with_timeout(deadline);
             let start = Instant::now();
             let found = wildcard::resolve(&conn, cells.at("*", "/*")).await.unwrap();
             let took = start.elapsed();

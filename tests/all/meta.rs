@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use zkcells::conn::plumbing::{CellConnection, Dialer};
 use zkcells::{
     Acl, CellConfig, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind,
-    Intercept, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, ReadReply, TreeEvent, Version,
-    WithTimeout, ZkPath, tree,
+    Intercept, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, ReadReply, ScopedConn,
+    TreeEvent, Version, ZkPath, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
@@ -226,7 +226,7 @@ async fn a_slow_dial_delays_neither_close_nor_other_cells() {
 async fn read_many_returns_the_nodes_of_reachable_cells() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "127.0.0.1:1");
     let conn = MetaConn::new(cells.local_cell("nyc").build().unwrap());
-    let conn = WithTimeout::new(conn, Duration::from_millis(1500));
+    let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
     conn.create("/zk/nyc/a", "1", Mode::Persistent).await.unwrap();
     let reads = ["/zk/sjc/a", "/zk/nyc/a", "/zk/nowhere/a", "/zk/local/a", "/zk/sjc/b", "/zk"];
     let start = Instant::now();

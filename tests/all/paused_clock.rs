@@ -9,7 +9,7 @@ use zkcells::recipes::{
 };
 use zkcells::{
     Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, GlobalConn, GlobalOptions,
-    MemoryConn, MemoryEnsemble, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
+    MemoryConn, MemoryEnsemble, Mode, Moment, ScopedConn, SessionOptions, ZkConn,
 };
 
 use crate::support::servers::nyc;
@@ -68,7 +68,7 @@ async fn calls_follow_the_paused_clock() {
     let conn = Arc::new(MemoryConn::new());
     conn.delay(3 * SECOND);
     takes(3 * SECOND, conn.get("/")).await.unwrap();
-    times_out(SECOND, WithTimeout::new(conn.clone(), SECOND).get("/")).await;
+    times_out(SECOND, ScopedConn::new(conn.clone()).with_timeout(SECOND).get("/")).await;
     conn.lose_connection();
     let err = takes(DEFAULT_TIMEOUT, conn.get("/")).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent);

@@ -8,7 +8,7 @@ use zkcells::conn::plumbing::{LeaseFrom, Op, Request};
 use zkcells::recipes::Lock;
 use zkcells::{
     CacheOptions, CachedConn, CellName, Cells, Conn as _, ConnExt as _, ErrorKind, Mode,
-    SessionOptions, SessionState, Version, WithTimeout, ZkConn, ZkPath,
+    ScopedConn, SessionOptions, SessionState, Version, ZkConn, ZkPath,
 };
 use zkcells_server::Gateway;
 use zkcells_testkit::servers::Ensemble;
@@ -38,7 +38,8 @@ async fn until_read_only(ensemble: &Ensemble) {
 
 /// Waits until a read from `address` fails with an error that contains `text`.
 async fn until_error(address: &str, options: SessionOptions, text: &str) {
-    let conn = WithTimeout::new(ZkConn::new(address, options).unwrap(), Duration::from_secs(1));
+    let conn = ScopedConn::new(ZkConn::new(address, options).unwrap())
+        .with_timeout(Duration::from_secs(1));
     until(text, || async { conn.get("/a").await.unwrap_err().to_string().contains(text) }).await;
 }
 

@@ -383,7 +383,7 @@ async fn a_sync_fails_if_a_restore_has_undone_its_confirmed_writes() {
 async fn a_lost_write_is_not_sent_again_in_a_later_session() {
     let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let conn = ZkConn::new(&proxy.addr(), SessionOptions::default()).unwrap();
-    let conn = zkcells::WithTimeout::new(conn, crate::support::LIMIT);
+    let conn = zkcells::ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
     let (path, _) = conn.create(format!("/{}", fresh_root()), "", Mode::Persistent).await.unwrap();
     proxy.refuse();
     proxy.drop_request(OpKind::Delete);
@@ -458,7 +458,7 @@ mod real_time {
             &serde_json::json!({"nyc": {"addrs": servers.addrs(), "root": "/"}}).to_string(),
         );
         let conn = ZkConn::new(&servers.addrs(), SessionOptions::default()).unwrap();
-        let conn = zkcells::WithTimeout::new(conn, crate::support::LIMIT);
+        let conn = zkcells::ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
         fill(&conn, "/app/a", NODES, "data").await;
         // With an ephemeral node in its session, a connection resends the fewest writes itself.
         conn.create("/alive", "", Mode::Ephemeral).await.unwrap();

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::Lock;
 use zkcells::{
-    ConnExt as _, EventKind, Lease, Loss, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
+    ConnExt as _, EventKind, Lease, Loss, Mode, Moment, ScopedConn, SessionOptions, ZkConn,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -108,7 +108,7 @@ impl Held {
         })
         .await;
         let conn = Arc::new(conn);
-        let reading = WithTimeout::new(conn.clone(), wait);
+        let reading = ScopedConn::new(conn.clone()).with_timeout(wait);
         let lease = Arc::new(lease);
         assert_eq!(lease.session().timeout(), wait);
         let losing = lease.clone();
@@ -206,7 +206,7 @@ async fn naive(at: &str, witness: &str, wait: Duration) -> impl Future<Output = 
     let conn = connect(at, wait).await;
     let witness = connect(witness, PATIENT).await;
     let (path, mut gone) = watched_node(&conn, &witness).await;
-    let reads = WithTimeout::new(conn, wait);
+    let reads = ScopedConn::new(conn).with_timeout(wait);
     async move {
         let _open = witness;
         let mut believed = Moment::now().plus(wait / 2);

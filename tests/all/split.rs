@@ -11,8 +11,8 @@ use serde_json::json;
 use zkcells::unstable::split::State;
 use zkcells::{
     Acl, Auth, CellConfig, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
-    EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, Secret, SessionOptions, Version,
-    WithTimeout, ZkConn, null, tree,
+    EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, ScopedConn, Secret,
+    SessionOptions, Version, ZkConn, null, tree,
 };
 use zkcells_ops::split::{
     CommittedMove, Gateways, RevertBasis, Split, SplitClaim, SplitError, Steps,
@@ -131,7 +131,7 @@ async fn a_new_connection_never_writes_to_a_subtree_that_has_moved() {
 #[tokio::test]
 async fn a_write_does_not_follow_a_move_without_the_write_before_it() {
     let pair = Pair::start().await;
-    let conn = WithTimeout::new(pair.conn(), LIMIT);
+    let conn = ScopedConn::new(pair.conn()).with_timeout(LIMIT);
     conn.get("/zk/nyc/motd").await.unwrap();
     // The copy lacks this write, and its caller does not look at the reply yet.
     let data = conn.set("/zk/nyc/motd", "data", Version::Any);
@@ -170,7 +170,8 @@ async fn a_write_that_arrives_after_the_pause_is_confirmed_only_if_the_cell_stay
     for moves in [false, true] {
         let pair = Pair::start().await;
         let proxy = FaultProxy::start(&pair.old.connect_string()).await.unwrap();
-        let conn = WithTimeout::new(MetaConn::new(pair.cells(proxy.addr(), json!({}))), LIMIT);
+        let conn =
+            ScopedConn::new(MetaConn::new(pair.cells(proxy.addr(), json!({})))).with_timeout(LIMIT);
         conn.get("/zk/nyc/motd").await.unwrap();
         // The library does not hear of the pause, as if its process were frozen.
         proxy.black_hole(zkcells_testkit::proxy::Direction::ToClient);
@@ -213,12 +214,12 @@ async fn a_cell_follows_only_to_servers_that_its_configuration_names() {
 }
 
 /// Starts a gateway. Returns it with a client of its port for `nyc`.
-async fn through_gateway(cells: Cells) -> (Gateway, WithTimeout<ZkConn>) {
+async fn through_gateway(cells: Cells) -> (Gateway, ScopedConn<ZkConn>) {
     let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
     let options = SessionOptions::default().with_session_timeout(LIMIT);
     let options = options.with_auth(Auth::digest("app", "secret"));
-    (gateway, WithTimeout::new(ZkConn::new(&port.to_string(), options).unwrap(), LIMIT))
+    (gateway, ScopedConn::new(ZkConn::new(&port.to_string(), options).unwrap()).with_timeout(LIMIT))
 }
 
 #[tokio::test]
@@ -302,7 +303,7 @@ async fn probe(new: &Server) -> Result<usize, String> {
         clients.push(RawClient::connect(&port).await);
     }
     let options = SessionOptions::default().with_auth(Auth::new("sasl", Secret::new("ann:pw")));
-    let with_sasl = WithTimeout::new(ZkConn::new(&port, options).unwrap(), LIMIT);
+    let with_sasl = ScopedConn::new(ZkConn::new(&port, options).unwrap()).with_timeout(LIMIT);
     with_sasl.get("/").await.unwrap();
 
     let (claim, _) = claim(&old, config, &to).await;
@@ -473,10 +474,8 @@ fn assert_refused((code, stdout, stderr): Outcome, reason: &str) {
 async fn a_cell_moves_with_its_sessions_and_all_kinds_of_nodes() {
     let split = Move::start().await;
     let connect = |address: &str| {
-        WithTimeout::new(
-            ZkConn::new(address, SessionOptions::default().with_null_data()).unwrap(),
-            LIMIT,
-        )
+        ScopedConn::new(ZkConn::new(address, SessionOptions::default().with_null_data()).unwrap())
+            .with_timeout(LIMIT)
     };
     let neighbour = connect(&split.old.addrs());
     tree::create_all(&neighbour, "/apps/other", "", Mode::Ephemeral).await.unwrap();
@@ -701,7 +700,8 @@ async fn a_revert_brings_clients_back_to_the_old_copy_with_its_acls() {
         for _ in 0..500 {
             on_new.set("/", "", Version::Any).await.unwrap();
         }
-        let first = WithTimeout::new(ZkConn::new(&port, SessionOptions::default()).unwrap(), LIMIT);
+        let first = ScopedConn::new(ZkConn::new(&port, SessionOptions::default()).unwrap())
+            .with_timeout(LIMIT);
         first.get("/motd").await.unwrap();
         let mut client = RawClient::connect(&port).await;
         client.call_all([get("/motd")]).await;
@@ -955,7 +955,9 @@ async fn servers_without_the_copy_are_not_served_and_count_only_as_restored() {
     let (gateway, _) = through_gateway(moved.pair.cells(old.connect_string(), json!({}))).await;
     let port = gateway.cell_ports()[0].1.to_string();
     let client = ZkConn::new(&port, SessionOptions::default()).unwrap();
-    assert!(WithTimeout::new(client, Duration::from_secs(3)).get("/motd").await.is_err());
+    assert!(
+        ScopedConn::new(client).with_timeout(Duration::from_secs(3)).get("/motd").await.is_err()
+    );
 
     assert_refused(moved.run("--delete-old"), "with --restored");
     moved.succeed("--delete-old --restored");

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, Version,
-    WithTimeout, ZkPath, change, tree, wildcard,
+    Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, ScopedConn,
+    Version, ZkPath, change, tree, wildcard,
 };
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
 
@@ -158,7 +158,7 @@ async fn a_wildcard_reports_unreachable_cells() {
         let path = format!("/zk/{}", path.replace("{}", &root));
         tree::create_all(&conn, path, "", Mode::Persistent).await.unwrap();
     }
-    let short = WithTimeout::new(conn, Duration::from_secs(3));
+    let short = ScopedConn::new(conn).with_timeout(Duration::from_secs(3));
     let found = wildcard::resolve(&short, format!("/zk/*/{root}/[a-d]/x")).await.unwrap();
     let expected = ["nyc/{}/a/x", "nyc/{}/b/x", "sjc/{}/c/x"];
     let spelled = |path: &str| ZkPath::new(format!("/zk/{}", path.replace("{}", &root))).unwrap();

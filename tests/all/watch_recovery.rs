@@ -7,8 +7,8 @@ use fastrand::Rng;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use zkcells::{
-    Conn as _, ConnExt as _, EventKind, Mode, Read, ReadReply, SessionOptions, TreeEvent,
-    TreeWatch, Version, Watch, WithTimeout, ZkConn, ZkPath,
+    Conn as _, ConnExt as _, EventKind, Mode, Read, ReadReply, ScopedConn, SessionOptions,
+    TreeEvent, TreeWatch, Version, Watch, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
@@ -243,7 +243,7 @@ async fn watches_survive_a_disconnection(count: usize) {
         witness.create(watch.path(), "", Mode::Persistent).await.unwrap();
     }
     proxy.accept();
-    WithTimeout::new(conn.clone(), LIMIT).sync("/").await.unwrap();
+    ScopedConn::new(conn.clone()).with_timeout(LIMIT).sync("/").await.unwrap();
     let fired = |watch: &mut Watch| tokio::task::unconstrained(watch).now_or_never();
     for mut watch in missed {
         assert!(fired(&mut watch).is_some(), "a reply came before the event for {}", watch.path());

@@ -10,8 +10,7 @@ use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Lock, Released};
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
-    MemoryConn, MetaConn, Mode, Multi, MultiOp, Reorderable, Result, Version, WithTimeout, ZkConn,
-    tree,
+    MemoryConn, MetaConn, Mode, Multi, MultiOp, Result, ScopedConn, Version, ZkConn, tree,
 };
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -83,7 +82,8 @@ async fn writes_that_wait_behind_a_lost_one_are_not_sent_unless_they_are_indepen
     let data = conn.set("/data", "new", Version::Any);
     proxy.until(|counts| counts.refused > 0).await;
     let ready = conn.set("/ready", "new", Version::Any);
-    let independent = Reorderable(conn.clone()).create("/other", "", Mode::Persistent);
+    let independent =
+        ScopedConn::new(conn.clone()).with_reordering().create("/other", "", Mode::Persistent);
     let accept = async { proxy.accept() };
     let (released, ()) = tokio::join!(guard.release(), accept);
     assert_eq!(released, Released::Released);
@@ -97,9 +97,10 @@ async fn writes_that_wait_behind_a_lost_one_are_not_sent_unless_they_are_indepen
 async fn a_write_that_times_out_in_an_outage_stops_those_behind_it() {
     let (proxy, conn) = relayed().await;
     disconnect(&proxy, &conn).await;
-    let impatient = WithTimeout::new(conn.clone(), Duration::from_millis(100));
+    let impatient = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100));
     let data = impatient.set("/data", "new", Version::Any);
-    let ready = WithTimeout::new(conn.clone(), LIMIT).set("/ready", "new", Version::Any);
+    let ready =
+        ScopedConn::new(conn.clone()).with_timeout(LIMIT).set("/ready", "new", Version::Any);
     assert_eq!(failure(data.await), Some(ErrorKind::NotSent));
     proxy.accept();
     assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
@@ -278,7 +279,10 @@ async fn the_history_checker_catches_writes_that_ignore_the_order() {
         history.check().violations.iter().map(|violation| violation.fault).collect::<Vec<_>>()
     };
     assert_eq!(faults(|conn| conn).await, []);
-    assert_eq!(faults(|conn| Arc::new(Reorderable(conn))).await, [Fault::NotAPrefix]);
+    assert_eq!(
+        faults(|conn| Arc::new(ScopedConn::new(conn).with_reordering())).await,
+        [Fault::NotAPrefix]
+    );
 }
 
 #[tokio::test]
@@ -332,7 +336,7 @@ fn reads(proxy: &FaultProxy) -> Vec<usize> {
 #[tokio::test]
 async fn the_nodes_of_a_lost_multi_are_read_in_batches() {
     let (proxy, conn) = relayed().await;
-    let conn = WithTimeout::new(conn, LIMIT);
+    let conn = ScopedConn::new(conn).with_timeout(LIMIT);
     proxy.swallow_reply(OpKind::Multi);
     proxy.clear_log();
     assert_eq!(failure(conn.multi(creates(500)).await), Some(ErrorKind::OutcomeUnknown));
@@ -348,9 +352,10 @@ async fn the_check_of_a_lost_write_ends_at_its_deadline() {
     proxy.round_trip(Duration::from_millis(300));
     proxy.swallow_reply(OpKind::Multi);
     proxy.clear_log();
-    let lost = WithTimeout::new(conn.clone(), Duration::from_secs(5)).multi(creates(3200));
+    let lost =
+        ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(5)).multi(creates(3200));
     assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
-    let patient = WithTimeout::new(conn, LIMIT);
+    let patient = ScopedConn::new(conn).with_timeout(LIMIT);
     soon("the next reply", patient.get("/ready")).await.unwrap();
     let nodes: usize = reads(&proxy).iter().sum();
     assert!(nodes < 1600, "{nodes}");

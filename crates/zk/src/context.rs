@@ -5,12 +5,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::Reorderable;
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::unstable::largest_request;
 use zkcells::unstable::tree::{BatchReader, Window};
 use zkcells::wildcard::Pattern;
-use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, WithTimeout, ZkPath};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::SignalOwner;
@@ -132,7 +131,7 @@ impl Context {
     #[cfg(feature = "servers")]
     pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
         let tree = connect::open(self.cells.clone(), self.is_single_ensemble, self.give_up_after)?;
-        Ok(Arc::new(WithTimeout::new(Reorderable(tree), self.timeout)))
+        Ok(Arc::new(ScopedConn::new(tree).with_reordering().with_timeout(self.timeout)))
     }
 
     /// Returns a connection to `servers`, with the credentials of the command line.
@@ -145,10 +144,9 @@ impl Context {
         {
             return Ok(self.conn.clone());
         }
-        let conn = WithTimeout::new(
-            Reorderable(connect::open(cells, true, self.give_up_after)?),
-            self.timeout,
-        );
+        let conn = ScopedConn::new(connect::open(cells, true, self.give_up_after)?)
+            .with_reordering()
+            .with_timeout(self.timeout);
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 
@@ -168,7 +166,7 @@ impl Context {
         let conn = connect::open(security.apply(&cells)?, is_single_ensemble, self.give_up_after)?;
         Ok(self.close_at_end(
             security.flag,
-            Arc::new(WithTimeout::new(Reorderable(conn), self.timeout)),
+            Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(self.timeout)),
         ))
     }
 
@@ -176,8 +174,10 @@ impl Context {
     pub(super) fn connect_new_cells(&self, cells: Vec<CellName>) -> Result<Arc<dyn Conn>, Error> {
         let cells = self.cells.with_new_cells(cells)?;
         let conn = connect::open(cells, self.is_single_ensemble, self.give_up_after)?;
-        Ok(self
-            .close_at_end("new cells", Arc::new(WithTimeout::new(Reorderable(conn), self.timeout))))
+        Ok(self.close_at_end(
+            "new cells",
+            Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(self.timeout)),
+        ))
     }
 
     /// Registers `conn` to be closed at the end of the command, and returns it.

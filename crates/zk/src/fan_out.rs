@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::wildcard::Pattern;
-use zkcells::{CellName, Cells, Conn, ConnExt as _, Error, Pending, Read, WithTimeout, ZkPath};
+use zkcells::{CellName, Cells, Conn, ConnExt as _, Error, Pending, Read, ScopedConn, ZkPath};
 
 /// A connection on which the cells of a pattern share one deadline for their first reply.
 pub(crate) struct FanOut {
@@ -132,7 +132,7 @@ impl FanOut {
         match self.cells.lock().get_mut(name) {
             Some(Unanswered::Probed(_, deadline)) => {
                 let left = deadline.saturating_duration_since(Instant::now());
-                WithTimeout::new(self.inner.clone(), left).call(request)
+                ScopedConn::new(self.inner.clone()).with_timeout(left).call(request)
             }
             Some(Unanswered::Down(Failure { err, .. }, probe)) => {
                 probe.get_or_insert_with(|| self.probe(name));

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
-use zkcells::Reorderable;
 use zkcells::tree::{Consistency, Source};
 use zkcells::unstable::reports;
-use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, WithTimeout};
+use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::child::{signals, supervisor};
@@ -125,7 +124,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         _ if waits => (tree, DEFAULT_TIMEOUT),
         timeout => {
             let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-            (Arc::new(WithTimeout::new(Reorderable(tree), timeout)), timeout)
+            (Arc::new(ScopedConn::new(tree).with_reordering().with_timeout(timeout)), timeout)
         }
     };
     let owner = SignalOwner::default();

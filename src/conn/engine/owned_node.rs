@@ -14,8 +14,7 @@ use futures::ready;
 use tokio::sync::Notify;
 use tracing::warn;
 
-use crate::conn::order::Reorderable;
-use crate::conn::timeout::WithTimeout;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp,
@@ -309,14 +308,14 @@ impl Owned {
 
     fn send_delete(&self) -> Pending<()> {
         // A lost write of the owner must not keep the node alive.
-        let conn = Reorderable(self.conn.clone());
+        let conn = ScopedConn::new(self.conn.clone()).with_reordering();
         match &self.release_write {
             Some((write, by)) if !by.is_some_and(Moment::is_past) => {
                 let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
                 let write = write.clone().into_ops().unwrap_or_default();
                 let steps: Multi = std::iter::once(delete).chain(write).collect();
                 let timeout = by.map_or(DEFAULT_TIMEOUT, Moment::remaining);
-                WithTimeout::new(conn, timeout).multi(steps).and_then(|_| Ok(()))
+                ScopedConn::new(conn).with_timeout(timeout).multi(steps).and_then(|_| Ok(()))
             }
             _ => conn.delete(&self.path, Version::Any),
         }

@@ -30,7 +30,7 @@ use super::nodes::Term;
 use super::route::Route;
 use super::witness::Purpose;
 use super::{ReplicatedCell, THREAD, reason, until};
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Error, ErrorKind, LeaseLimit, Loss, Mode, Moment, Multi, Op, Remedy, Reply, Request, Result,
@@ -209,7 +209,8 @@ impl ReplicatedCell {
             return Err(self.sealed_error(route.index));
         }
         let grants = &self.grants;
-        let primary = BoundConn::new(self.ensemble(route.index).clone(), &route.session);
+        let primary =
+            ScopedConn::new(self.ensemble(route.index).clone()).with_session(&route.session);
         self.end_grace(&primary, route, since).await?;
         grants.open_term.send_replace(Some(route.identity.term));
         let max_lease = route.identity.max_lease;
@@ -378,7 +379,7 @@ impl ReplicatedCell {
                 && old.identity.sealed.unwrap_or(old.identity.term) == route.identity.term
         });
         let old = old.ok_or(ErrorKind::WrongEnsemble)?;
-        let conn = BoundConn::new(self.ensemble(index).clone(), &old.session);
+        let conn = ScopedConn::new(self.ensemble(index).clone()).with_session(&old.session);
         loop {
             let (holders, changed) = conn.children_watch(self.options.holders(term)).await?;
             if holders.names.is_empty() {
@@ -432,8 +433,11 @@ impl ReplicatedCell {
         };
         let conn = self.ensemble(old.index);
         let marker = self.holder_path(&old, "-stopping");
-        let created =
-            BoundConn::new(conn.clone(), &old.session).create(&marker, "", Mode::Persistent);
+        let created = ScopedConn::new(conn.clone()).with_session(&old.session).create(
+            &marker,
+            "",
+            Mode::Persistent,
+        );
         let has_marker = tokio::select! {
             biased;
             created = created => created.is_ok(),

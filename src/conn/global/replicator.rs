@@ -20,7 +20,7 @@ use super::nodes::{Blocked, Heartbeat, MemberState, json, random};
 use super::round::{Copier, Inbox, Rounds};
 use super::route::Route;
 use super::{Replicate, ReplicatedCell, until};
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Perms, Result, TreeWatch, Version,
@@ -102,8 +102,8 @@ impl ReplicatedCell {
     }
 
     /// Returns the connection to the primary, bound to the session of `route`.
-    fn bound_primary(&self, route: &Route) -> BoundConn<Arc<dyn Conn>> {
-        BoundConn::new(self.ensemble(route.index).clone(), &route.session)
+    fn bound_primary(&self, route: &Route) -> ScopedConn {
+        ScopedConn::new(self.ensemble(route.index).clone()).with_session(&route.session)
     }
 
     /// Rewrites the election node `path` for as long as this process owns it and reaches the replica `index`.

@@ -10,7 +10,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, MemberState, json, parse};
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Error, ErrorKind, Moment, Multi, Remedy, Result, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
@@ -44,7 +44,7 @@ impl ReplicatedCell {
             let why = "ClickHouse Keeper cannot be part of a replicated cell; use ZooKeeper";
             return Err(self.error(ErrorKind::Unsupported, why));
         }
-        let conn = BoundConn::new(self.ensemble(index).clone(), &session);
+        let conn = ScopedConn::new(self.ensemble(index).clone()).with_session(&session);
         let (identity, applied, writes) =
             tokio::join!(conn.get(home), conn.get(options.applied()), conn.get(options.writes()));
         let Some(identity) = if_exists(identity)? else { return Ok(None) };
@@ -83,7 +83,8 @@ impl ReplicatedCell {
     ) -> Result<()> {
         let mut identity = member.identity.clone();
         change(&mut identity);
-        let conn = BoundConn::new(self.ensemble(member.index).clone(), &member.session);
+        let conn =
+            ScopedConn::new(self.ensemble(member.index).clone()).with_session(&member.session);
         let ops = other_ops.set(&self.options.home, json(&identity), member.version);
         conn.multi(ops).await.map(drop)
     }

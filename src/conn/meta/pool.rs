@@ -5,7 +5,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -13,8 +13,9 @@ use super::dialer::{self, CellConnection, Dialer};
 use super::read_server::{ReadServer, ReadTarget};
 use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, Pending};
-use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
+use crate::model::{CellName, Error, ErrorKind, Rebase, Result};
 
 /// A connection pool: one connection per cell, shared by aliases such as `local`.
 ///
@@ -288,7 +289,25 @@ impl Pool {
             }
         };
         let conn = slot.dialled.conn().clone();
-        Ok(Arc::new(PooledConn { cache: Arc::downgrade(self), cell: name, conn }))
+        let pool = Arc::downgrade(self);
+        Ok(Arc::new(ScopedConn::new(conn.clone()).before_close(move || {
+            if let Some(pool) = pool.upgrade() {
+                pool.forget(&name, &conn);
+            }
+        })))
+    }
+
+    /// Removes `conn`, which is being closed, unless `cell` has another connection by now.
+    fn forget(&self, cell: &CellName, conn: &Arc<dyn Conn>) {
+        let state = &mut *self.state.lock();
+        if let Some(slots) = state.slots.as_mut()
+            && slots.get(cell).is_some_and(|slot| {
+                [&slot.first, slot.dialled.conn()].iter().any(|it| Arc::ptr_eq(it, conn))
+            })
+        {
+            slots.remove(cell);
+            state.routes.clear();
+        }
     }
 
     fn dial(&self, config: &CellConfig) -> Result<CellConnection> {
@@ -313,40 +332,5 @@ impl fmt::Display for ConnCache {
 impl fmt::Debug for ConnCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ConnCache({self})")
-    }
-}
-
-/// A connection of a cache. Closing it also removes it from the cache.
-#[derive(Debug)]
-struct PooledConn {
-    cache: Weak<Pool>,
-    cell: CellName,
-    conn: Arc<dyn Conn>,
-}
-
-impl Conn for PooledConn {
-    fn call(&self, request: Request) -> Pending<Reply> {
-        self.conn.call(request)
-    }
-
-    fn close(&self) -> Pending<()> {
-        if let Some(cache) = self.cache.upgrade() {
-            let state = &mut *cache.state.lock();
-            if let Some(slots) = state.slots.as_mut()
-                && slots.get(&self.cell).is_some_and(|slot| {
-                    [&slot.first, slot.dialled.conn()].iter().any(|it| Arc::ptr_eq(it, &self.conn))
-                })
-            {
-                slots.remove(&self.cell);
-                state.routes.clear();
-            }
-        }
-        self.conn.close()
-    }
-}
-
-impl fmt::Display for PooledConn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.conn.fmt(f)
     }
 }

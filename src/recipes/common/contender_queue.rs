@@ -34,13 +34,12 @@ use super::name_choice::{NameChoice, Verdict};
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::is_semaphore;
-use super::primary_ack::PrimaryAckConn;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
 use super::unknown::{self, Older, UnknownContender, may_be_unknown_contender};
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Remedy,
@@ -58,7 +57,7 @@ const TOPO_LOCKS: &str = "locks";
 /// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
 pub(crate) struct ContenderQueue {
-    pub(crate) conn: PrimaryAckConn,
+    pub(crate) conn: ScopedConn,
     pub(crate) dir: Result<ZkPath>,
     pub(crate) names: NameChoice,
     /// For an election: the directory of the candidates in the other layout, which do not see this queue.
@@ -79,7 +78,7 @@ pub(crate) struct ContenderQueue {
 impl ContenderQueue {
     /// The queue in `dir`, with an open ACL.
     pub(crate) fn new(
-        conn: PrimaryAckConn,
+        conn: ScopedConn,
         dir: Result<ZkPath>,
         names: Layout,
         role: LockRole,
@@ -198,7 +197,7 @@ impl ContenderQueue {
         &self,
         limit: &WaitLimit,
         stem: impl Fn(&str) -> Result<String>,
-        read: impl Fn(&BoundConn<PrimaryAckConn>) -> Pending<T>,
+        read: impl Fn(&ScopedConn) -> Pending<T>,
     ) -> Result<(Waiter, Result<T>)> {
         let dir = &limit.path;
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
@@ -215,7 +214,7 @@ impl ContenderQueue {
             let stem = stem(&id)?;
             // Only `VitessTopo` has bare numbers.
             let is_topo = stem.is_empty();
-            let conn = BoundConn::new(self.conn.clone(), &session);
+            let conn = self.conn.clone().with_session(&session);
             let data = match &self.info {
                 Some(info) if self.names.configured().has_id() && !is_topo => {
                     info.clone().into_bytes()
@@ -290,7 +289,7 @@ impl ContenderQueue {
 /// Deletes a directory when dropped, if it is empty and its data was never set.
 #[derive(Debug)]
 struct DirectoryRemoval {
-    conn: BoundConn<PrimaryAckConn>,
+    conn: ScopedConn,
     dir: ZkPath,
 }
 
@@ -510,7 +509,7 @@ mod tests {
 
     /// Returns the step of the contender with the number 5.
     fn step(limit: &WaitLimit, children: &[String]) -> NextAction {
-        let conn = PrimaryAckConn::new(MemoryConn::new());
+        let conn = ScopedConn::for_recipe(MemoryConn::new());
         let queue =
             ContenderQueue::new(conn, Ok(ZkPath::root()), Layout::Vitess, LockRole::Lock, "");
         queue.next_step(limit, &vitess(5), children)

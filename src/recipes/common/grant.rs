@@ -1,9 +1,7 @@
 //! The common part of every guard: a lease on its node, and a fencing token.
 
-use super::primary_ack::PrimaryAckConn;
 use super::token::Token;
-use crate::conn::bound::BoundConn;
-use crate::conn::order::Reorderable;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Ack, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,
@@ -39,7 +37,7 @@ pub enum GuardState {
 /// ```
 #[derive(Debug)]
 pub struct Grant {
-    pub(crate) conn: BoundConn<PrimaryAckConn>,
+    pub(crate) conn: ScopedConn,
     pub(crate) lease: Lease,
     pub(crate) token: Token,
 }
@@ -144,7 +142,7 @@ impl Grant {
 
     /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
     pub(crate) fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
-        self.multi_if_held(Reorderable(self.conn.clone().with_ack(Ack::Replicas)), ops)
+        self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas).with_reordering(), ops)
     }
 
     fn multi_if_held(&self, conn: impl Conn, ops: Multi) -> Pending<Vec<MultiReply>> {

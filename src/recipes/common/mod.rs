@@ -39,7 +39,6 @@ pub use name_choice::mixed_names_warning;
 pub use node_names::LockMode;
 pub(crate) use node_names::{ContenderName, LOCK_LAYOUTS, LockRole, random_id};
 pub use owner::Owner;
-pub(crate) use primary_ack::PrimaryAckConn;
 pub use read_nodes::PartyInfo;
 pub(crate) use read_nodes::read_nodes;
 pub(crate) use record::GrantRecord;

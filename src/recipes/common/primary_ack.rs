@@ -1,22 +1,21 @@
-//! `PrimaryAckConn`: the connection wrapper of recipes, whose writes do not wait for replicas.
+//! The connection of recipes, whose writes do not wait for replicas.
 //!
 //! Most of these writes are about sessions, which a promotion ends. A recipe whose promise rests on a persistent
 //! node confirms its writes before it returns.
 
-use std::fmt;
 use std::sync::Arc;
 
-use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Ack, ErrorKind, Op, Reply, Request, Result, Session, ZkPath};
+use crate::conn::scoped::ScopedConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Ack, ErrorKind, Op, Request, Result, Session, ZkPath};
 
-/// A connection whose writes are confirmed by the primary of a replicated cell. The primary alone decides which
-/// contenders hold or wait, so a recipe needs no replication round. Replicas get the writes later.
-#[derive(Clone, Debug)]
-pub(crate) struct PrimaryAckConn(Arc<dyn Conn>);
-
-impl PrimaryAckConn {
-    pub(crate) fn new(conn: impl Conn) -> Self {
-        PrimaryAckConn(Arc::new(conn))
+impl ScopedConn {
+    /// Returns a connection whose writes are confirmed by the primary of a replicated cell. The primary alone decides
+    /// which contenders hold or wait, so a recipe needs no replication round. Replicas get the writes later.
+    ///
+    /// The writes of `Grant::multi` are its caller's. They have an `ack`, so they keep it, and their order.
+    pub(crate) fn for_recipe(conn: impl Conn) -> Self {
+        ScopedConn::new(Arc::new(conn) as Arc<dyn Conn>).with_default_ack(Ack::Primary)
     }
 
     /// Runs `writes` to the node `path`. On a replicated cell, then waits until replicas have them.
@@ -50,24 +49,5 @@ impl PrimaryAckConn {
             Ok(())
         };
         confirmed.await.map_err(crate::Error::after_write)
-    }
-}
-
-impl Conn for PrimaryAckConn {
-    fn call(&self, mut request: Request) -> Pending<Reply> {
-        // The writes of `Grant::multi` are its caller's. They keep their `ack` and their order.
-        request.is_reorderable |= request.ack.is_none();
-        request.ack.get_or_insert(Ack::Primary);
-        self.0.call(request)
-    }
-
-    fn close(&self) -> Pending<()> {
-        self.0.close()
-    }
-}
-
-impl fmt::Display for PrimaryAckConn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

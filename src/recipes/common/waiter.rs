@@ -10,12 +10,10 @@ use tracing::warn;
 use super::blocking_call::WaitLimit;
 use super::grant::{Grant, loss_error};
 use super::guard::Guard;
-use super::primary_ack::PrimaryAckConn;
 use super::retry::{LONG_PAUSE, is_session_over, retry_pause};
 use super::token::Token;
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
-use crate::conn::timeout::WithTimeout;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Moment, Op, Reply, Request, Result, Session, Stat,
@@ -88,7 +86,7 @@ pub(crate) enum Woken {
 
 /// A contender that has created its node, before its grant. Dropping it deletes the node.
 pub(crate) struct Waiter {
-    pub(crate) conn: BoundConn<PrimaryAckConn>,
+    pub(crate) conn: ScopedConn,
     pub(crate) session: Session,
     pub(crate) limit: WaitLimit,
     pub(crate) path: ZkPath,
@@ -105,7 +103,7 @@ impl Waiter {
     ///
     /// The errors of the create. `SessionExpired` if the node belongs to a later session.
     pub(crate) async fn new(
-        conn: &BoundConn<PrimaryAckConn>,
+        conn: &ScopedConn,
         session: &Session,
         limit: &WaitLimit,
         created: impl Future<Output = Result<Created>>,
@@ -122,7 +120,7 @@ impl Waiter {
 
     /// Returns the waiter for the existing node at `limit.path`, which was read with `stat`.
     pub(crate) fn existing(
-        conn: &BoundConn<PrimaryAckConn>,
+        conn: &ScopedConn,
         session: &Session,
         limit: &WaitLimit,
         stat: Stat,
@@ -291,15 +289,12 @@ impl Waiter {
 }
 
 /// Wraps `conn` with a timeout of two session timeouts, so that it has time to resolve a lost write reply.
-pub(crate) fn with_long_timeout(
-    conn: &BoundConn<PrimaryAckConn>,
-    session: &Session,
-) -> WithTimeout<BoundConn<PrimaryAckConn>> {
-    WithTimeout::new(conn.clone(), session.timeout() * 2)
+pub(crate) fn with_long_timeout(conn: &ScopedConn, session: &Session) -> ScopedConn {
+    conn.clone().with_timeout(session.timeout() * 2)
 }
 
 /// Returns the session that serves `limit.path`, by the deadline of `limit`.
-pub(crate) async fn wait_for_session(conn: &PrimaryAckConn, limit: &WaitLimit) -> Result<Session> {
+pub(crate) async fn wait_for_session(conn: &ScopedConn, limit: &WaitLimit) -> Result<Session> {
     let request = Request::new(Op::Session, limit.path.clone()).no_later_than(limit.deadline);
     match conn.call(request).await? {
         Reply::Session(session) => Ok(session),

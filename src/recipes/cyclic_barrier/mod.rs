@@ -49,11 +49,12 @@ use self::party::Party;
 pub use self::snapshot::CyclicSnapshot;
 pub(super) use self::snapshot::read_cyclic_snapshot;
 use self::state::{Arrival, CyclicState};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Result, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::{Json, Owner, PrimaryAckConn, Wait, directory};
+use crate::recipes::common::{Json, Owner, Wait, directory};
 use crate::runtime::backoff;
 
 /// The operation name in error messages.
@@ -82,7 +83,7 @@ const OP: &str = "wait";
 #[derive(Clone, Debug)]
 #[doc(alias = "ZkCyclicBarrier")]
 pub struct CyclicBarrier {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
     parties: usize,
     tolerant: bool,
@@ -93,7 +94,7 @@ impl CyclicBarrier {
     /// A barrier at `path` for this number of parties. No request is sent; invalid arguments are reported on
     /// first use.
     pub fn new(conn: impl Conn, path: impl IntoPath, parties: usize) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         CyclicBarrier { conn, path, parties, tolerant: false, acl: Vec::new() }
     }

@@ -10,13 +10,11 @@ use tracing::warn;
 use super::state::{Arrival, CyclicState, GenerationOutcome};
 use super::{CyclicBarrier, existing_party_nodes};
 use crate::conn::ConnExt;
-use crate::conn::bound::BoundConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::{
-    Hint, Json, Owner, PrimaryAckConn, WaitLimit, node_names, pause_after, pause_or_reopen,
-    watched_read,
+    Hint, Json, Owner, WaitLimit, node_names, pause_after, pause_or_reopen, watched_read,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -58,7 +56,7 @@ impl Party {
         let conn = if barrier.tolerant {
             barrier.conn.clone()
         } else {
-            PrimaryAckConn::new(BoundConn::new(barrier.conn.clone(), &session))
+            barrier.conn.clone().with_session(&session)
         };
         let own = Arrival { id: node_names::random_id(), who: Owner::here("").to_string() };
         let barrier = CyclicBarrier { conn, ..barrier.clone() };

@@ -11,7 +11,6 @@ use super::round::{
     may_have_missed_foreign_ready, members, read_ready,
 };
 use super::{DoubleBarrier, READY};
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -81,7 +80,7 @@ impl<'a> Entrant<'a> {
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());
         // All attempts use one session: other parties may have counted the node of an expired session.
         let session = barrier.conn.session(dir).await?;
-        let conn = BoundConn::new(barrier.conn.clone(), &session);
+        let conn = barrier.conn.clone().with_session(&session);
         let long_conn = with_long_timeout(&conn, &session);
         let mut waited = false;
         let retry_until = Moment::after(session.timeout());

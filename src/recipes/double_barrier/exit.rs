@@ -12,10 +12,11 @@ use super::round::Round;
 use super::{DoubleBarrier, READY};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Result, Version};
 use crate::recipes::common::{
-    Grant, Guard, PrimaryAckConn, Wait, WaitLimit, is_session_over, loss_error, pause_after,
-    pause_or_reopen, watched_read,
+    Grant, Guard, Wait, WaitLimit, is_session_over, loss_error, pause_after, pause_or_reopen,
+    watched_read,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -41,7 +42,7 @@ pub struct Inside {
 
 /// A member that leaves.
 struct Leaver {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     round: Round,
     /// Children that are not members of this round.
     non_members: HashSet<String>,

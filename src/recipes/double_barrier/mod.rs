@@ -50,8 +50,9 @@ pub(super) use snapshot::read_double_snapshot;
 use self::enter::Entrant;
 use self::round::wait_for_round_end;
 use crate::conn::Conn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Acl, ErrorKind, IntoPath, Result, ZkPath};
-use crate::recipes::common::{PrimaryAckConn, Wait, WaitLimit};
+use crate::recipes::common::{Wait, WaitLimit};
 
 /// The child that exists during a round.
 const READY: &str = "ready";
@@ -83,7 +84,7 @@ const OP: &str = "enter";
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedDoubleBarrier")]
 pub struct DoubleBarrier {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     dir: Result<ZkPath>,
     id: String,
     parties: usize,
@@ -99,7 +100,7 @@ impl DoubleBarrier {
         id: impl Into<String>,
         parties: usize,
     ) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let dir = path.into_path();
         DoubleBarrier { conn, dir, id: id.into(), parties, acl: Vec::new() }
     }

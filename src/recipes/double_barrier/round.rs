@@ -5,11 +5,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::READY;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, ErrorKind, Result, Stat, ZkPath, if_exists};
-use crate::recipes::common::{
-    Hint, Json, Owner, PrimaryAckConn, pause_or_reopen, read_nodes, watched_read,
-};
+use crate::recipes::common::{Hint, Json, Owner, pause_or_reopen, read_nodes, watched_read};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -125,7 +124,7 @@ pub(super) fn may_have_missed_foreign_ready(czxid: i64, first: &Children, now: &
 }
 
 /// Waits until the current round is over: `ready` is deleted, or all members are gone.
-pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> Result<()> {
+pub(super) async fn wait_for_round_end(conn: &ScopedConn, dir: &ZkPath) -> Result<()> {
     let mut round = None;
     loop {
         let watched = async {
@@ -143,7 +142,7 @@ pub(super) async fn wait_for_round_end(conn: &PrimaryAckConn, dir: &ZkPath) -> R
 
 /// Sets watches on `ready` and on one member. Returns `None` if the `round` is over.
 async fn watch_round(
-    conn: &PrimaryAckConn,
+    conn: &ScopedConn,
     dir: &ZkPath,
     round: &mut Option<i64>,
 ) -> Result<Option<[Hint; 2]>> {

@@ -28,12 +28,13 @@ pub use run::Leadership;
 
 use self::observe::Observer;
 use crate::conn::Conn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LOCK_LAYOUTS, LONG_PAUSE, Layout, LockRole, NameChoice,
-    Owner, PrimaryAckConn, RETRY_PAUSE, Token, Wait, contenders,
+    Owner, RETRY_PAUSE, Token, Wait, contenders,
 };
 use crate::runtime::background::sleep;
 
@@ -98,7 +99,7 @@ impl Election {
     #[doc(alias = "CreateElection")]
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let queue = ContenderQueue::new(conn, path.clone(), Layout::Vitess, LockRole::Lock, OP);
         Election { queue, path }.with_directories()
     }

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Result, ZkPath, if_exists};
 use crate::recipes::common::{
-    Contender, Hint, Json, LONG_PAUSE, LockMode, PrimaryAckConn, Token, contenders, watched_read,
+    Contender, Hint, Json, LONG_PAUSE, LockMode, Token, contenders, watched_read,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -16,7 +17,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// An observer of an election.
 #[derive(Debug)]
 pub(super) struct Observer {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     /// The node `leader`; `None` in the layouts of other systems.
     leader: Option<ZkPath>,
     candidates: ZkPath,
@@ -29,7 +30,7 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub(super) fn new(conn: PrimaryAckConn, leader: Option<ZkPath>, candidates: ZkPath) -> Self {
+    pub(super) fn new(conn: ScopedConn, leader: Option<ZkPath>, candidates: ZkPath) -> Self {
         Observer { conn, leader, candidates, last: None, newest: None, failed: false }
     }
 

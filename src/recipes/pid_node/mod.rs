@@ -29,9 +29,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath};
 use crate::recipes::common::{
-    Grant, Json, Owner, PrimaryAckConn, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
+    Grant, Json, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
@@ -103,7 +104,7 @@ enum TaskState {
 #[derive(Clone, Debug)]
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
     contents: Bytes,
     policy: PidPolicy,
@@ -127,7 +128,7 @@ impl PidNode {
     /// A node at `path`, with host and process as JSON. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         PidNode {
-            conn: PrimaryAckConn::new(conn),
+            conn: ScopedConn::for_recipe(conn),
             path: path.into_path(),
             contents: Owner::here(&random_id()).to_json().into(),
             policy: PidPolicy::default(),

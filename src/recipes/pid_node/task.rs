@@ -9,15 +9,15 @@ use tracing::{info, warn};
 
 use super::{OP, PidLoss, PidNode, PidPolicy, TaskState};
 use crate::conn::ConnExt;
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Multi, Node, Result, Session, Version,
     ZkPath, if_exists,
 };
 use crate::recipes::common::{
-    Grant, Guard, Hint, LockMode, Owner, PrimaryAckConn, Released, Token, WaitLimit, Waiter,
-    directory, watched_read, with_long_timeout,
+    Grant, Guard, Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
+    watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -151,7 +151,7 @@ impl PidTask {
     /// Creates the node, or waits until something has changed.
     async fn attempt(&mut self) -> Result<(), PidLoss> {
         let session = self.node.conn.session(&self.path).await?;
-        let conn = BoundConn::new(self.node.conn.clone(), &session);
+        let conn = self.node.conn.clone().with_session(&session);
         let node = if_exists(conn.get(&self.path).await)?;
         // The old guard must not delete the node: the node is either adopted below, or deleted already.
         if let Some(mut guard) = self.guard.take() {
@@ -283,7 +283,7 @@ impl PidTask {
     /// Creates the node. If there is an `other` node, the same transaction deletes that.
     async fn create_node(
         &mut self,
-        conn: &BoundConn<PrimaryAckConn>,
+        conn: &ScopedConn,
         session: &Session,
         other: Option<&Node>,
     ) -> Result<(), PidLoss> {

@@ -17,15 +17,15 @@ use super::backlog::Ticket;
 use super::layout::{Dirs, create_dir, earlier_attempts, first_name};
 use super::removal::{Removal, remove};
 use crate::conn::ConnExt;
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{
     Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
     Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
-    Grant, Guard, Json as _, LockMode, Owner, PrimaryAckConn, Released, Token, is_session_over,
-    pause_after, random_id,
+    Grant, Guard, Json as _, LockMode, Owner, Released, Token, is_session_over, pause_after,
+    random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -67,7 +67,7 @@ pub struct Claim {
 
 /// What all claims of one transaction share.
 pub(super) struct Site {
-    pub(super) conn: PrimaryAckConn,
+    pub(super) conn: ScopedConn,
     pub(super) dirs: Dirs,
     pub(super) acl: Vec<Acl>,
 }
@@ -290,7 +290,7 @@ pub(super) async fn claim(
     is_contended: bool,
 ) -> Result<Vec<Claim>> {
     let site = Site { conn: queue.primary.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
-    let conn = BoundConn::new(queue.primary.clone(), &session);
+    let conn = queue.primary.clone().with_session(&session);
     if session.epoch() > 0 {
         // A claim counts as an attempt, even if its lease then fails because replicas are down.
         conn.clone().with_ack(Ack::CurrentPrimary).sync(&dirs.claims).await?;
@@ -319,7 +319,7 @@ impl Drop for MustFinish {
 /// One transaction that creates claims.
 struct Attempt {
     site: Arc<Site>,
-    conn: BoundConn<PrimaryAckConn>,
+    conn: ScopedConn,
     session: Session,
     /// The data of its claims. Its random id identifies them after a lost reply.
     owner: Vec<u8>,

@@ -21,12 +21,10 @@ use super::Queue;
 use crate::runtime::backoff;
 
 use crate::conn::ConnExt as _;
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{CreateOptions, Error, ErrorKind, Mode, Result, Session, ZkPath};
-use crate::recipes::common::{
-    Json as _, Owner, PrimaryAckConn, directory, random_id, watched_read,
-};
+use crate::recipes::common::{Json as _, Owner, directory, random_id, watched_read};
 use crate::runtime::background::sleep;
 
 /// How many workers of the line watch the queue.
@@ -41,7 +39,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// A worker's place in the line. Dropping it leaves the line.
 pub(super) struct IdlePlace {
-    conn: BoundConn<PrimaryAckConn>,
+    conn: ScopedConn,
     session: Session,
     dir: ZkPath,
     name: String,
@@ -56,7 +54,7 @@ impl IdlePlace {
     /// Joins the line in `dir`.
     pub(super) async fn join(queue: &Queue, dir: &ZkPath) -> Result<Self> {
         let session = queue.primary.session(dir).await?;
-        let conn = BoundConn::new(queue.primary.clone(), &session);
+        let conn = queue.primary.clone().with_session(&session);
         let id = random_id();
         let prefix = dir.child(&format!("{id}-"));
         let options = CreateOptions::from(Mode::EphemeralSequential)

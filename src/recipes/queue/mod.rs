@@ -44,7 +44,8 @@ use self::layout::Dirs;
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::Layout;
-use super::common::{PrimaryAckConn, Wait, WaitLimit, pause_or_reopen, wait_for_session};
+use super::common::{Wait, WaitLimit, pause_or_reopen, wait_for_session};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Result, Session, ZkPath};
 use crate::runtime::background::sleep;
@@ -109,7 +110,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 pub struct Queue {
     /// For puts, which wait for replicas as configured.
     conn: Arc<dyn Conn>,
-    primary: PrimaryAckConn,
+    primary: ScopedConn,
     path: Result<ZkPath>,
     layout: Layout,
     lock_path: Option<Result<ZkPath>>,
@@ -137,7 +138,7 @@ impl Queue {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn: Arc<dyn Conn> = Arc::new(conn);
         Queue {
-            primary: PrimaryAckConn::new(conn.clone()),
+            primary: ScopedConn::for_recipe(conn.clone()),
             conn,
             path: path.into_path(),
             layout: Layout::Native,

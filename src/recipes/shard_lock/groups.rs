@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Children, CreateOptions, ErrorKind, Multi, Node, Read, ReadReply, Result, Stat, Version,
     ZkPath, if_exists,
 };
+use crate::recipes::common::retry_pause;
 use crate::recipes::common::sequence_reset::expect_creations;
-use crate::recipes::common::{PrimaryAckConn, retry_pause};
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
 use crate::tree::read::read_batch;
@@ -262,7 +262,7 @@ impl GroupsView {
 /// fails, as after the end of the session, the next worker does it.
 #[derive(Debug)]
 pub(super) struct GroupCleanup {
-    pub(super) conn: BoundConn<PrimaryAckConn>,
+    pub(super) conn: ScopedConn,
     pub(super) group: ZkPath,
 }
 

@@ -19,16 +19,14 @@ use super::groups::{self, GroupCleanup, GroupsView, ShardGroup};
 use super::member::GroupMember;
 use super::sequence_numbers::NODE;
 use super::{OP, ShardLock};
-use crate::conn::bound::BoundConn;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, Result, Session,
     Version, ZkPath,
 };
-use crate::recipes::common::{
-    Json, Owner, PrimaryAckConn, WaitLimit, Waiter, node_names, wait_for_session,
-};
+use crate::recipes::common::{Json, Owner, WaitLimit, Waiter, node_names, wait_for_session};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff;
 
@@ -48,7 +46,7 @@ struct JoinPlan {
 /// A request for this worker's node. Dropped before the reply, it deletes the node, and then the group if that
 /// is empty.
 struct PendingJoin {
-    conn: BoundConn<PrimaryAckConn>,
+    conn: ScopedConn,
     session: Session,
     group: ZkPath,
     requested: Option<Pending<Created>>,
@@ -100,7 +98,7 @@ impl ShardLock {
                      use ZooKeeper",
                 ));
             }
-            let conn = BoundConn::new(self.conn.clone(), &session);
+            let conn = self.conn.clone().with_session(&session);
             let joined = async {
                 let plan = self.plan_join(&conn, base, &mut tried_count).await?;
                 let mut joining = self.send_join(&conn, &session, &plan);
@@ -139,7 +137,7 @@ impl ShardLock {
     /// Chooses the group to join, and the steps that the join depends on.
     async fn plan_join(
         &self,
-        conn: &BoundConn<PrimaryAckConn>,
+        conn: &ScopedConn,
         base: &ZkPath,
         tried_count: &mut Option<i32>,
     ) -> Result<JoinPlan> {
@@ -171,12 +169,7 @@ impl ShardLock {
     }
 
     /// Requests this worker's node.
-    fn send_join(
-        &self,
-        conn: &BoundConn<PrimaryAckConn>,
-        session: &Session,
-        plan: &JoinPlan,
-    ) -> PendingJoin {
+    fn send_join(&self, conn: &ScopedConn, session: &Session, plan: &JoinPlan) -> PendingJoin {
         let id = node_names::random_id();
         let options = CreateOptions::from(Mode::EphemeralSequential)
             .with_acl(self.acl.clone())

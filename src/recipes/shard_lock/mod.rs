@@ -85,8 +85,9 @@ pub(crate) fn is_shard_group(name: &str) -> bool {
 }
 
 use crate::conn::Conn;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Acl, IntoPath, Result, ZkPath};
-use crate::recipes::common::{PrimaryAckConn, Wait, retry_after_expiry};
+use crate::recipes::common::{Wait, retry_after_expiry};
 
 /// The operation name in error messages.
 const OP: &str = "acquire";
@@ -126,7 +127,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// Based on `shard-lock` (Manuel Valls, 2017).
 #[derive(Clone, Debug)]
 pub struct ShardLock {
-    conn: PrimaryAckConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
     wait_time: Duration,
     acl: Vec<Acl>,
@@ -135,7 +136,7 @@ pub struct ShardLock {
 impl ShardLock {
     /// A shard lock at `path`. No request is sent; an invalid path is reported on first use.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let conn = PrimaryAckConn::new(conn);
+        let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         ShardLock { conn, path, wait_time: DEFAULT_WAIT_TIME, acl: Vec::new() }
     }

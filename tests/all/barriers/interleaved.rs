@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::recipes::{Barrier, CyclicBarrier, DoubleBarrier};
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MultiReply, Pending, Version,
-    WithTimeout,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MultiReply, Pending,
+    ScopedConn, Version,
 };
 
 use crate::barriers::{connect, creates, deletes, end, settled, spawned};
@@ -124,7 +124,7 @@ async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
     let barrier =
         |conn: Arc<dyn Conn>| CyclicBarrier::new(conn, "/phase", 2).with_tolerated_failures();
     let tries = Arc::new(AtomicUsize::new(0));
-    let impatient = WithTimeout::new(conn.clone(), Duration::from_millis(50));
+    let impatient = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(50));
     let ours = barrier(Intercept::new(Arc::new(impatient)).on({
         let tries = tries.clone();
         move |request| {

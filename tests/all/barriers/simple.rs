@@ -7,8 +7,8 @@ use zkcells::conn::plumbing::{LeaveWatch, Op, Reply};
 use zkcells::fault::OpKind;
 use zkcells::recipes::Barrier;
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, SessionOptions,
-    Version, WithTimeout, ZkConn,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, ScopedConn,
+    SessionOptions, Version, ZkConn,
 };
 
 use crate::barriers::{connect, end, settled, spawned};
@@ -115,7 +115,7 @@ async fn a_set_with_a_lost_reply_is_recognized() {
     barrier.set().await.unwrap();
     barrier.unset().await.unwrap();
     // The outcome is resolved by the next call.
-    let hasty = WithTimeout::new(conn.clone(), Duration::from_millis(100));
+    let hasty = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100));
     let barrier = Barrier::new(hasty, "/barrier");
     conn.refuse();
     conn.swallow_reply(OpKind::Create);
@@ -247,7 +247,7 @@ async fn a_wait_of_zero_reads_once() {
 #[tokio::test]
 async fn an_unset_may_have_an_unknown_outcome() {
     let conn = connect(&MemoryEnsemble::new(), MINUTE);
-    let hasty = WithTimeout::new(conn.clone(), Duration::from_millis(100));
+    let hasty = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100));
     let barrier = Barrier::new(hasty, "/barrier");
     barrier.set().await.unwrap();
     conn.refuse();
@@ -361,8 +361,10 @@ async fn a_wait_survives_an_unreachable_cell() {
     });
     watch.reached("its watch").await;
     watch.release();
-    let barrier =
-        Barrier::new(WithTimeout::new(conn.clone(), Duration::from_millis(100)), "/barrier");
+    let barrier = Barrier::new(
+        ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100)),
+        "/barrier",
+    );
     conn.lose_connection();
     crate::support::broken(&session).await;
     // The state is unknown, so the error does not say that the barrier is set.
@@ -393,7 +395,8 @@ async fn a_timeout_reports_the_last_known_state() {
         }
         None
     });
-    let barrier = Barrier::new(WithTimeout::new(seeing, Duration::from_millis(50)), "/barrier");
+    let barrier =
+        Barrier::new(ScopedConn::new(seeing).with_timeout(Duration::from_millis(50)), "/barrier");
     let err = barrier.wait().within(Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Timeout, "{err}");
     let why = err.detail().unwrap();

@@ -22,8 +22,8 @@ use zkcells::replication::{Existing, Promotion, PromotionPlan, Replicate, RiskKi
 use zkcells::tree::Subtree;
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, Intercept,
-    MemoryConn, MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Require, Version,
-    WithTimeout, tree,
+    MemoryConn, MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Require, ScopedConn,
+    Version, tree,
 };
 
 use crate::support::{soon, until};
@@ -110,8 +110,8 @@ impl Client {
     }
 
     /// Returns the connection with a short deadline, for calls that fail at their deadline.
-    fn brief(&self) -> WithTimeout<Arc<GlobalConn>> {
-        WithTimeout::new(self.conn.clone(), Duration::from_millis(1500))
+    fn brief(&self) -> ScopedConn<Arc<GlobalConn>> {
+        ScopedConn::new(self.conn.clone()).with_timeout(Duration::from_millis(1500))
     }
 
     async fn data(&self, index: usize) -> bytes::Bytes {

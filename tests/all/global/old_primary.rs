@@ -36,7 +36,7 @@ async fn a_new_session_waits_for_a_distant_new_primary() {
         let _held = try_lock(&new).await.unwrap().unwrap();
         let client = old.another(requiring(1));
         (1..3).for_each(|index| client.line(index).delay(Duration::from_millis(round_trip)));
-        let patient = WithTimeout::new(client.conn.clone(), 60 * SECOND);
+        let patient = ScopedConn::new(client.conn.clone()).with_timeout(60 * SECOND);
         assert_eq!(patient.get("/a").await.unwrap().data, "new");
         assert!(try_lock(&client).await.unwrap().is_none());
     }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Queue;
 use zkcells::{
-    ConnExt as _, ErrorKind, MemoryConn, Mode, Moment, SessionOptions, WithTimeout, ZkConn,
+    ConnExt as _, ErrorKind, MemoryConn, Mode, Moment, ScopedConn, SessionOptions, ZkConn,
 };
 use zkcells_server::Server;
 
@@ -56,8 +55,9 @@ async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
 async fn a_gateway_gets_past_a_silent_server_behind_a_load_balancer() {
     let (server, _) = serve(Server::memory()).await;
     let (gateway, cell_port) = gateway(half_silent(&server).await).await;
-    let connect =
-        |port: &str| WithTimeout::new(ZkConn::new(port, SessionOptions::default()).unwrap(), LIMIT);
+    let connect = |port: &str| {
+        ScopedConn::new(ZkConn::new(port, SessionOptions::default()).unwrap()).with_timeout(LIMIT)
+    };
     connect(&cell_port).create("/a", "", Mode::Persistent).await.unwrap();
     connect(&gateway.address().to_string()).get("/zk/nyc/a").await.unwrap();
 }
@@ -73,14 +73,18 @@ async fn with_timeout_replaces_only_the_default_deadline() {
     let down = Arc::new(MemoryConn::new());
     let session = down.session("/").await.unwrap();
     down.lose_connection();
-    let conn = WithTimeout::new(down, Duration::from_secs(60));
+    let conn = ScopedConn::new(down).with_timeout(Duration::from_secs(60));
     assert_eq!(seconds(conn.get("/")).await, 60);
     assert_eq!(seconds(conn.until_ready("/", Duration::from_secs(1))).await, 1);
     for (wait, bound) in [(2, 2), (30, 30), (90, 60)] {
         let timeout = Duration::from_secs(wait);
-        assert_eq!(seconds(WithTimeout::new(conn.clone(), timeout).get("/")).await, wait);
-        let limited =
-            BoundConn::new(conn.clone(), &session).with_deadline(Some(Moment::after(timeout)));
+        assert_eq!(
+            seconds(ScopedConn::new(conn.clone()).with_timeout(timeout).get("/")).await,
+            wait
+        );
+        let limited = ScopedConn::new(conn.clone())
+            .with_session(&session)
+            .with_deadline(Some(Moment::after(timeout)));
         assert_eq!(seconds(limited.get("/")).await, bound);
     }
 }

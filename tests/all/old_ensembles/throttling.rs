@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Lock, Queue, Released};
-use zkcells::{ConnExt as _, ErrorKind, Mode, TreeEvent, Version, WithTimeout, tree};
+use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, TreeEvent, Version, tree};
 use zkcells_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
@@ -50,7 +50,8 @@ async fn a_throttled_write_is_never_applied_after_a_later_one() {
 async fn a_server_that_throttles_everything_is_not_flooded() {
     let (server, _) = serve(Server::memory()).await;
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
-    let conn = WithTimeout::new(connect(&proxy.addr(), PATIENT).await, Duration::from_secs(1));
+    let conn =
+        ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(Duration::from_secs(1));
     server.throttle(100);
     let results = join_all((0..100).map(|_| conn.get("/"))).await;
     assert!(results.iter().all(Result::is_err));
@@ -63,10 +64,11 @@ async fn recipes_and_tree_operations_finish_directly_and_through_a_gateway() {
     let (server, direct) = serve(Server::memory()).await;
     let (gateway, cell_port) = gateway(server.connect_string()).await;
     let relayed = connect(&cell_port, PATIENT).await;
-    let reader = WithTimeout::new(connect(&gateway.address().to_string(), PATIENT).await, LIMIT);
+    let reader =
+        ScopedConn::new(connect(&gateway.address().to_string(), PATIENT).await).with_timeout(LIMIT);
     server.throttle(20);
     for conn in [relayed, direct] {
-        let conn = WithTimeout::new(conn, LIMIT);
+        let conn = ScopedConn::new(conn).with_timeout(LIMIT);
         let nodes = (0..2000).map(|number| (format!("/app/tree/{number}"), ""));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         reader.sync("/zk/nyc").await.unwrap();

@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
-use zkcells::{CellName, Cells, SessionOptions, WithTimeout};
+use zkcells::{CellName, Cells, ScopedConn, SessionOptions};
 use zkcells_server::Gateway;
 use zkcells_testkit::history::Workload;
 
@@ -129,7 +129,7 @@ mod real_time {
                     SessionOptions::default().with_session_timeout(Duration::from_secs(2));
                 let conn = ZkConn::new(servers[number % 3], options)?;
                 let wait = Duration::from_millis(500 + 300 * number as u64);
-                Ok(Arc::new(WithTimeout::new(conn, wait)) as Arc<dyn Conn>)
+                Ok(Arc::new(ScopedConn::new(conn).with_timeout(wait)) as Arc<dyn Conn>)
             };
             let faults = async {
                 for fault in 0..6 {

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{FencedRegister, Token};
-use zkcells::{Conn, ErrorKind, Moment, WithTimeout};
+use zkcells::{Conn, ErrorKind, Moment, ScopedConn};
 
 use super::grants::{Grant, Grants, Verdict};
 use super::random::pace;
@@ -68,7 +68,7 @@ impl Contest {
         let long_holder = Arc::<Mutex<_>>::default();
         let wants_long = Arc::new(AtomicBool::new(true));
         let client = |(number, (conn, style)): (usize, &(Arc<dyn Conn>, Style))| {
-            let writes = WithTimeout::new(conn.clone(), Duration::from_secs(1));
+            let writes = ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1));
             let client = Client {
                 number,
                 conn: conn.clone(),

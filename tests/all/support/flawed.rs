@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use zkcells::recipes::{LockMode, Released, Token};
 use zkcells::{
-    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Lease, Loss, Mode, Moment, Multi, Stat,
-    Version, WithTimeout, ZkPath, tree,
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Lease, Loss, Mode, Moment, Multi,
+    ScopedConn, Stat, Version, ZkPath, tree,
 };
 
 use super::recipes::{Acquire, AnyGuard, Recipe, boxed};
@@ -205,7 +205,7 @@ impl FlawedLock {
         let until = Arc::new(Mutex::new(sent.plus(half)));
         let latest = until.clone();
         let path = own.path.clone();
-        let conn = WithTimeout::new(own.conn.clone(), half);
+        let conn = ScopedConn::new(own.conn.clone()).with_timeout(half);
         let reads = tokio::spawn(async move {
             loop {
                 let sent = Moment::now();

@@ -12,7 +12,7 @@ use std::{fmt, fs};
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use serde_json::{Value, json};
 use zkcells::recipes::{FencedRegister, Lock, ShardLock, Token};
-use zkcells::{ConnExt as _, ErrorKind, Mode, SessionOptions, WithTimeout, ZkConn, ZkPath, tree};
+use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, SessionOptions, ZkConn, ZkPath, tree};
 
 /// The session timeout of the writers.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,7 +58,10 @@ async fn connect(servers: &str) -> Arc<ZkConn> {
 
 /// The fenced register for `path`.
 fn register(conn: Arc<ZkConn>, path: &str) -> FencedRegister {
-    FencedRegister::new(WithTimeout::new(conn, Duration::from_secs(1)), format!("{path}-register"))
+    FencedRegister::new(
+        ScopedConn::new(conn).with_timeout(Duration::from_secs(1)),
+        format!("{path}-register"),
+    )
 }
 
 /// Acquires a lock again and again, and writes while it is valid.

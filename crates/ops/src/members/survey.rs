@@ -22,7 +22,7 @@ use zkcells::unstable::servers::{ProbedServer, ServerSession, Servers};
 use zkcells::unstable::split::SPLITS;
 use zkcells::unstable::{dialer, wall_clock};
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions, WithTimeout, ZkPath,
+    Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, ScopedConn, SessionOptions, ZkPath,
 };
 use zkcells_wire::membership::{CONFIG_NODE, Member, is_loopback};
 
@@ -712,6 +712,6 @@ impl Surveyed {
         let root = target.hosts().ok_or(ErrorKind::NotSent)?.on_servers(target.config.mount().to());
         // A connection that reconnects would reach any member.
         let session = self.open(index, &dialer::options(&target.config, None)).await?;
-        Ok((Arc::new(WithTimeout::new(session, options.read_timeout)), root))
+        Ok((Arc::new(ScopedConn::new(session).with_timeout(options.read_timeout)), root))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::unstable::{dialer, largest_request};
-use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, WithTimeout, ZkPath};
+use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, ScopedConn, ZkPath};
 use zkcells_wire::membership::Transport;
 
 use super::finding::Check;
@@ -118,7 +118,7 @@ impl Target {
     /// Connects to the whole tree of the ensemble. Also returns the root of the cell in it.
     pub(crate) fn connect(&self, timeout: Duration) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
         let (conn, root) = dialer::whole_ensemble(&self.config, Some(Duration::ZERO))?;
-        Ok((Arc::new(WithTimeout::new(conn, timeout)), root))
+        Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
     }
 
     /// Like `connect`, but each call waits for servers that refuse connections.
@@ -127,7 +127,7 @@ impl Target {
         timeout: Duration,
     ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
         let (conn, root) = dialer::whole_ensemble(&self.config, None)?;
-        Ok((Arc::new(WithTimeout::new(conn, timeout)), root))
+        Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
     }
 }
 

@@ -24,12 +24,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::unstable::dialer;
 use zkcells::unstable::servers::ServerSession;
 use zkcells::unstable::split::{SplitPaths, State, is_allowed};
 use zkcells::{
-    Address, CellConfig, Cells, Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, Hosts, Moment, ZkPath,
+    Address, CellConfig, Cells, Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, Hosts, Moment,
+    ScopedConn, ZkPath,
 };
 use zkcells_data::offline::{LiveTree, SessionUse, SubtreeCopy, SubtreeWrite};
 
@@ -765,7 +765,7 @@ impl Split {
         let moved = at_servers(&self.config, &self.options.to.to_string())?;
         let (conn, subtree) = dialer::whole_ensemble(&moved, None)?;
         // This session began while the claim was held, so the live copy of a later run does not have it.
-        let bound = BoundConn::new(conn.clone(), &conn.session("/").await?);
+        let bound = ScopedConn::new(conn.clone()).with_session(&conn.session("/").await?);
         self.claim.mark().await?;
         let closed = acls::close(&bound, &subtree, self.claim.owner(), Saving::Nowhere).await;
         // Otherwise the session expires.

@@ -21,13 +21,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Owner;
 use zkcells::unstable::if_exists;
 use zkcells::unstable::split::{SPLITS, SplitPaths, State, read_state};
 use zkcells::{
     Acl, Auth, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Moment,
-    Multi, Perms, Version, ZkPath,
+    Multi, Perms, ScopedConn, Version, ZkPath,
 };
 use zkcells_data::offline::Marker;
 
@@ -121,7 +120,7 @@ impl RunId {
 #[derive(Debug)]
 pub struct SplitClaim {
     conn: Arc<dyn Conn>,
-    bound: BoundConn<Arc<dyn Conn>>,
+    bound: ScopedConn,
     session: i64,
     paths: SplitPaths,
     run_info: RunInfo,
@@ -260,7 +259,7 @@ impl SplitClaim {
         let paths = super::paths_of(config)?;
         let credentials = own_credentials(config)?;
         let session = conn.session("/").await?;
-        let bound = BoundConn::new(conn.clone(), &session);
+        let bound = ScopedConn::new(conn.clone()).with_session(&session);
         let splits = ZkPath::new(SPLITS)?;
         for path in splits.parent().iter().chain([&splits]) {
             create_if_missing(&bound, path, directory_acl(config)).await?;

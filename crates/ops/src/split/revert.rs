@@ -17,11 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::tree::{self, ScanOptions};
 use zkcells::unstable::if_exists;
 use zkcells::unstable::split::State;
-use zkcells::{Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, Stat, ZkPath};
+use zkcells::{
+    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, ScopedConn, Stat, ZkPath,
+};
 
 use super::acls::{self, SavedAcls, Saving};
 use super::new_servers::running_server;
@@ -293,7 +294,7 @@ impl CommittedMove {
     ) -> Result<Vec<ZkPath>, SplitError> {
         // If this run is frozen, the servers may have the live copy of a later move when it wakes up.
         let session = new.session("/").await?;
-        let bound: Arc<dyn Conn> = Arc::new(BoundConn::new(new.clone(), &session));
+        let bound: Arc<dyn Conn> = Arc::new(ScopedConn::new(new.clone()).with_session(&session));
         let reverted = State::Reverted { copy: self.copy.clone() };
         if self.open(&*bound, &self.to).await?.as_ref() != Some(&reverted) {
             self.commit_revert(bound.clone(), &reverted).await?;

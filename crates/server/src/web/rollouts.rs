@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::{Cells, Error, ErrorKind, Node, Reorderable, ZkPath};
+use zkcells::{Cells, Error, ErrorKind, Node, ScopedConn, ZkPath};
 use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::fields::{self, MissingFields};
 use zkcells_change::journal::Change;
@@ -169,7 +169,9 @@ async fn apply(
     source: Arc<HttpSource>,
     mut execution: Execution,
 ) -> RolloutReport {
-    let report = execution.run(&Reorderable(source.uncached.clone()), &Unsupervised).await;
+    let report = execution
+        .run(&ScopedConn::new(source.uncached.clone()).with_reordering(), &Unsupervised)
+        .await;
     let writer = Writer { app: &app, user: &user, source: &source };
     for (plan, cell) in execution.change.rollout.plan().cells().iter().zip(&report.cells) {
         let paths: Vec<_> = plan.edits.iter().flatten().map(|edit| edit.path().clone()).collect();

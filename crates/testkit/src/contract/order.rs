@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use zkcells::{ConnExt as _, ErrorKind, EventKind, Mode, Multi, Version, WithTimeout};
+use zkcells::{ConnExt as _, ErrorKind, EventKind, Mode, Multi, ScopedConn, Version};
 
 use super::Bench;
 
@@ -125,7 +125,7 @@ pub async fn sync_changes_nothing(b: Bench) {
 pub async fn a_write_behind_one_that_was_not_sent_is_not_sent(b: Bench) {
     b.make("/data", "old").await;
     b.make("/ready", "old").await;
-    let impatient = WithTimeout::new(b.conn.clone(), Duration::ZERO);
+    let impatient = ScopedConn::new(b.conn.clone()).with_timeout(Duration::ZERO);
     let data = impatient.set(b.at("/data"), "new", Version::Any);
     let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
     b.refused(ready.await, ErrorKind::NotSent);

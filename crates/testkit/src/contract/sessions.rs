@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::{
-    Acl, Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Moment, Multi, Read, SessionState, Version,
+    Acl, Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Moment, Multi, Read, ScopedConn,
+    SessionState, Version,
 };
 
 use super::Bench;
@@ -85,7 +85,7 @@ pub async fn a_request_of_another_session_is_refused(b: Bench) {
     let stat = b.make("/a", "kept").await;
     let other = b.another().await;
     let theirs = b.ok(other.session(b.at("")).await);
-    let bound = BoundConn::new(b.conn.clone(), &theirs);
+    let bound = ScopedConn::new(b.conn.clone()).with_session(&theirs);
     let any = Version::Any;
     let over = ErrorKind::SessionExpired;
     b.refused(bound.get(b.at("/a")).await, over);
@@ -98,7 +98,7 @@ pub async fn a_request_of_another_session_is_refused(b: Bench) {
     let many = bound.read_many([Read::Get(b.path("/a"))]).await;
     b.refused(many.and_then(|mut found| found.remove(0)), over);
     assert_eq!(b.data("/a").await, "kept", "{b}");
-    let own = BoundConn::new(b.conn.clone(), &b.session().await);
+    let own = ScopedConn::new(b.conn.clone()).with_session(&b.session().await);
     assert_eq!(b.ok(own.get(b.at("/a")).await).data, "kept", "{b}");
 }
 

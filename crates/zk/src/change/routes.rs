@@ -7,9 +7,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
 use zkcells::unstable::{call_rebased, dialer};
-use zkcells::{
-    CellName, Cells, Conn, Error, ErrorKind, Pending, Reorderable, Version, WithTimeout, ZkPath,
-};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Pending, ScopedConn, Version, ZkPath};
 
 use super::targets::cell_of;
 use crate::context::Context;
@@ -41,7 +39,7 @@ impl Route {
         };
         let config = dialer::locate(context.cells.cell(&name)?, context.timeout).await?;
         let (conn, top) = dialer::whole_ensemble(&config, context.give_up_after)?;
-        let conn = Arc::new(WithTimeout::new(Reorderable(conn), context.timeout));
+        let conn = Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(context.timeout));
         let directory =
             top.components().fold(quota_root(), |directory, name| directory.child(name));
         let conn = context.close_at_end(&format!("quotas of {name}"), conn);

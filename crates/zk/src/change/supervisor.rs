@@ -14,7 +14,7 @@ use super::identity::first_paths;
 use super::targets::cell_of;
 use crate::sys::command::{self, KillGroupOnDrop};
 use crate::term::describe::counted;
-use crate::term::observed::{ObservedConn, count_children};
+use crate::term::observed::{count_children, observed};
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
 
@@ -40,7 +40,7 @@ impl Running<'_> {
             Reply::Multi(writes) => progress.add(writes.len()),
             reply => progress.add_total(count_children(reply)),
         };
-        let conn = ObservedConn { inner: conn.clone(), progress: progress.clone(), count };
+        let conn = observed(conn.clone(), progress.clone(), count);
         let checker = Checker { schedule: execution.change.header.schedule.clone() };
         let mut running = Running { execution, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;

@@ -18,7 +18,7 @@ use crate::input::acl::{parse_acl, split_entries};
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
 use crate::term::names::{self, display_name};
-use crate::term::observed::ObservedConn;
+use crate::term::observed::with_listing_progress;
 use crate::term::progress::Progress;
 
 /// How many ACLs are read at the same time.
@@ -240,7 +240,7 @@ fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
 async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTarget>, Vec<Error>) {
     let mut nodes = Vec::new();
     let (targets, mut failures) = target::resolve_all(context, &args.nodes).await;
-    let conn = ObservedConn::listing(context.conn.clone());
+    let conn = with_listing_progress(context.conn.clone());
     for target in targets {
         if args.recursive {
             let walked = tree::walk_partial(&conn, &target.path).await;

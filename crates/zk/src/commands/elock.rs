@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::conn::plumbing::BoundConn;
 use zkcells::recipes::Owner;
 use zkcells::unstable::sleep;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, Version, WithTimeout, ZkPath,
+    Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
 };
 
 use crate::child::signals::{SignalHandler, Signals};
@@ -79,7 +78,7 @@ async fn create(
     context: &Context,
     path: &ZkPath,
     wait: Option<Duration>,
-) -> Result<(BoundConn<Arc<dyn Conn>>, Lease), Error> {
+) -> Result<(ScopedConn, Lease), Error> {
     let deadline = Moment::after(wait.unwrap_or_default());
     let mut old_session_deadline = None;
     // Strings and numbers always convert to JSON.
@@ -88,13 +87,15 @@ async fn create(
     loop {
         let session = context.conn.session(path).await?;
         // After an expiry, a node at this path could belong to another process.
-        let conn = BoundConn::new(context.conn.clone(), &session);
+        let conn = ScopedConn::new(context.conn.clone()).with_session(&session);
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
                 // After a promotion, a replicated cell grants no lease for a while.
                 let patience = deadline.remaining().max(context.timeout);
-                let lease =
-                    WithTimeout::new(conn.clone(), patience).lease_seen(path, &stat).await?;
+                let lease = ScopedConn::new(conn.clone())
+                    .with_timeout(patience)
+                    .lease_seen(path, &stat)
+                    .await?;
                 return Ok((conn, lease));
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,

@@ -13,7 +13,7 @@ use crate::input::target;
 use crate::input::target::NodeTarget;
 use crate::term::describe::{coloured, long_line, missing_line, preview};
 use crate::term::names::{display_name, is_cell_list};
-use crate::term::observed::ObservedConn;
+use crate::term::observed::with_listing_progress;
 
 /// How many subtrees are listed at the same time. Several dead cells then cost only one timeout.
 const MAX_CONCURRENT_WALKS: usize = 16;
@@ -149,7 +149,7 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
             tops.push((target, false));
         }
     }
-    let conn = ObservedConn::listing(context.conn.clone());
+    let conn = with_listing_progress(context.conn.clone());
     let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&conn, &top.path)).collect();
     let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
     let mut nodes = Vec::new();

@@ -14,7 +14,7 @@ use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
 use crate::term::names;
-use crate::term::observed::ObservedConn;
+use crate::term::observed::with_listing_progress;
 
 const RECURSIVE_HINT: &str = "use -r to delete them, too";
 
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     }
     while planner.is_open() {
         let is_busy = !args.recursive && targets.len() == 1 && planner.gives_up_on_conditions();
-        let conn = ObservedConn::listing(context.conn.clone());
+        let conn = with_listing_progress(context.conn.clone());
         let removal = Removal { conn: &conn, args: &args, children: &children, is_busy };
         let reads = targets.iter().map(|target| (target.path.clone(), removal.plan(target)));
         let depth = if args.recursive { Depth::Subtree } else { Depth::Node };

@@ -1,33 +1,37 @@
-//! `ObservedConn`: a connection wrapper that updates the progress line from the replies passing through.
+//! Updates the progress line from the replies that pass through a connection.
 //!
 //! `zk ls`, `rm` and `acl` use it for library calls without a progress callback, such as `tree::walk`.
 
-use std::fmt;
 use std::sync::Arc;
 
-use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::{Conn, Pending, ReadReply};
+use zkcells::conn::plumbing::{Op, Reply};
+use zkcells::{Conn, Intercept, ReadReply};
 
 use super::progress::Progress;
 
 /// Calls `count` with each successful reply of `inner`, except to `sync`, whose reply looks like a delete's.
-#[derive(Debug)]
-pub(crate) struct ObservedConn {
-    pub(crate) inner: Arc<dyn Conn>,
-    pub(crate) progress: Progress,
-    pub(crate) count: fn(&Progress, &Reply),
+pub(crate) fn observed(
+    inner: Arc<dyn Conn>,
+    progress: Progress,
+    count: fn(&Progress, &Reply),
+) -> Arc<Intercept> {
+    Intercept::new(inner.clone()).on(move |request| {
+        if matches!(request.op, Op::Sync) {
+            return None;
+        }
+        let progress = progress.clone();
+        Some(inner.call(request.clone()).and_then(move |reply| {
+            count(&progress, &reply);
+            Ok(reply)
+        }))
+    })
 }
 
-impl ObservedConn {
-    /// Wraps `inner` with a progress line that counts listed nodes.
-    pub(crate) fn listing(inner: Arc<dyn Conn>) -> Self {
-        let progress = Progress::new("nodes found");
-        ObservedConn {
-            inner,
-            progress,
-            count: |progress, reply| progress.add(count_children(reply)),
-        }
-    }
+/// Wraps `inner` with a progress line that counts listed nodes.
+pub(crate) fn with_listing_progress(inner: Arc<dyn Conn>) -> Arc<Intercept> {
+    observed(inner, Progress::new("nodes found"), |progress, reply| {
+        progress.add(count_children(reply))
+    })
 }
 
 /// Returns how many children `reply` names.
@@ -40,29 +44,5 @@ pub(crate) fn count_children(reply: &Reply) -> usize {
         Reply::Children(children, _) => children.names.len(),
         Reply::Many(replies) => replies.iter().flatten().map(names).sum(),
         _ => 0,
-    }
-}
-
-impl Conn for ObservedConn {
-    fn call(&self, request: Request) -> Pending<Reply> {
-        if matches!(request.op, Op::Sync) {
-            return self.inner.call(request);
-        }
-        let progress = self.progress.clone();
-        let count = self.count;
-        self.inner.call(request).and_then(move |reply| {
-            count(&progress, &reply);
-            Ok(reply)
-        })
-    }
-
-    fn close(&self) -> Pending<()> {
-        self.inner.close()
-    }
-}
-
-impl fmt::Display for ObservedConn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "observed({})", self.inner)
     }
 }

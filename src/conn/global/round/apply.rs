@@ -14,7 +14,7 @@ use super::compare::ReplicaNodes;
 use super::counters::{Counters, MAX_STEPS_IN_ROUND};
 use super::plan::{RoundPlan, delete};
 use super::undo::Records;
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Mode, Multi, MultiOp, Result, Version, ZkPath};
 use crate::tree::batch::{Batch, counter_step};
@@ -26,7 +26,7 @@ const MAX_SKIPPED: usize = 16;
 /// The writer that brings nodes of one replica up to date.
 pub(crate) struct Copier<'a> {
     pub(super) options: &'a GlobalOptions,
-    pub(super) conn: BoundConn<Arc<dyn Conn>>,
+    pub(super) conn: ScopedConn,
     pub(crate) replica: MemberState,
     pub(super) known: ReplicaNodes,
     /// Subtrees that could not be copied. `commit` stores them in [`Applied::skipped`].
@@ -91,7 +91,7 @@ impl<'a> Copier<'a> {
     ) -> Self {
         Copier {
             options,
-            conn: BoundConn::new(ensemble, &replica.session),
+            conn: ScopedConn::new(ensemble).with_session(&replica.session),
             known: ReplicaNodes::default(),
             skipped: replica.applied.skipped.clone(),
             counters: Counters::of(&replica.applied.low_counters),

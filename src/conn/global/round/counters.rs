@@ -18,8 +18,8 @@ use super::super::nodes::{LowCounter, LowCounters};
 use super::apply::{Batches, Copier, is_refusal};
 use super::collect::Inbox;
 use super::undo::covering;
-use crate::conn::bound::BoundConn;
-use crate::conn::{Conn, ConnExt as _};
+use crate::conn::ConnExt as _;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Moment, Multi, Result, ZkPath, if_exists};
 use crate::tree::batch::counter_step;
 
@@ -133,7 +133,7 @@ impl Counters {
 
 /// The background work that raises the counters of one replica.
 pub(crate) struct Raiser {
-    conn: BoundConn<Arc<dyn Conn>>,
+    conn: ScopedConn,
     /// The start of each batch. It fails if the replica was sealed since.
     guard: Multi,
     counters: watch::Receiver<Vec<LowCounter>>,

@@ -308,7 +308,7 @@ mod tests {
 
     use futures::FutureExt as _;
 
-    use crate::conn::timeout::WithTimeout;
+    use crate::conn::scoped::ScopedConn;
     use crate::conn::{Conn as _, ConnExt as _, MemoryConn};
     use crate::model::fault::{FaultCounts, OpKind};
     use crate::model::{
@@ -497,7 +497,7 @@ mod tests {
     async fn a_reply_after_the_deadline_is_ignored() {
         let (conn, rival) = with_node("/a").await;
         conn.delay(MINUTE);
-        let conn = WithTimeout::new(conn, Duration::from_millis(500));
+        let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(500));
         let set = conn.set("/a", "x", ANY);
         let read = conn.get("/a");
         is_unknown(set.await);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 
 use crate::conn::options::SessionOptions;
-use crate::conn::timeout::WithTimeout;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn as _, ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::{
     ErrorKind, Event, EventKind, LeaveWatch, Loss, Mode, Op, Request, SessionState, TreeEvent,
@@ -30,7 +30,7 @@ async fn a_lost_connection_keeps_calls_until_their_deadlines() {
     let read = Request::new(Op::Get(LeaveWatch::No), ZkPath::root()).with_timeout(soon);
     let err = conn.call(read).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent, "{err}");
-    let within = WithTimeout::new(conn, soon);
+    let within = ScopedConn::new(conn).with_timeout(soon);
     let err = within.create("/a", "", PERSISTENT).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent, "{err}");
     drop(within);

@@ -17,7 +17,7 @@ use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::conn::bound::BoundConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
 use crate::recipes::common::Released;
@@ -35,7 +35,7 @@ fn worker(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, ShardLock) {
 /// A worker that cannot open a new session, so that an expiry acts like a crash.
 async fn crashable_worker(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, ShardLock) {
     let conn = Arc::new(ensemble.connect());
-    let bound = BoundConn::new(conn.clone(), &conn.session("/").await.unwrap());
+    let bound = ScopedConn::new(conn.clone()).with_session(&conn.session("/").await.unwrap());
     (conn, ShardLock::new(bound, BASE).with_wait_time(WAIT))
 }
 

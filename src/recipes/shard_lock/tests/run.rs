@@ -284,11 +284,11 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
 
 #[tokio::test]
 async fn a_run_ends_with_the_session_that_its_connection_is_bound_to() {
-    use crate::conn::bound::BoundConn;
+    use crate::conn::scoped::ScopedConn;
     let ensemble = MemoryEnsemble::new();
     let conn = Arc::new(ensemble.connect());
     let session = conn.session("/").await.unwrap();
-    let bound = BoundConn::new(conn.clone(), &session);
+    let bound = ScopedConn::new(conn.clone()).with_session(&session);
     let lock = ShardLock::new(bound, BASE).with_wait_time(WAIT);
     let run = lock.run::<(), _>(std::future::pending(), |_| {
         let conn = conn.clone();

@@ -1,0 +1,191 @@
+//! `ScopedConn`: the wrapper that sets the timeout, the session or the order of each request.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Conn, Pending};
+use crate::model::{Ack, Moment, Reply, Request, Session};
+use crate::runtime::background::sleep;
+
+/// A connection that gives its settings to each request, and forwards the request.
+///
+/// Other users of the inner connection are not affected. A wrapper does no I/O, so make one wherever you need it.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use std::time::Duration;
+/// use zkcells::{ConnExt, MemoryConn, ScopedConn};
+/// let conn = ScopedConn::new(MemoryConn::new()).with_timeout(Duration::from_secs(2));
+/// assert!(conn.exists("/motd").await?.is_none());
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[doc(alias = "timeout")]
+pub struct ScopedConn<C = Arc<dyn Conn>> {
+    inner: C,
+    timeout: Option<Duration>,
+    deadline: Option<Moment>,
+    session: Option<i64>,
+    is_reorderable: bool,
+    /// Replaces the `ack` of each request.
+    ack: Option<Ack>,
+    /// Applies to the requests without an `ack`, and makes them reorderable.
+    default_ack: Option<Ack>,
+    before_close: Option<Arc<dyn Fn() + Send + Sync>>,
+}
+
+impl<C: Conn> ScopedConn<C> {
+    /// Returns a connection that forwards requests to `inner` unchanged.
+    pub fn new(inner: C) -> Self {
+        ScopedConn {
+            inner,
+            timeout: None,
+            deadline: None,
+            session: None,
+            is_reorderable: false,
+            ack: None,
+            default_ack: None,
+            before_close: None,
+        }
+    }
+
+    /// Gives each request a deadline of `timeout` after the call.
+    ///
+    /// It replaces only the default of 10 s. A call that has a time limit of its own keeps it, and of two nested
+    /// wrappers the outer one applies. [`close`](Conn::close) waits at most `timeout`, too, and then continues in the
+    /// background.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the latest deadline of every request. A request keeps its own deadline if that is earlier.
+    #[must_use]
+    pub fn with_deadline(mut self, deadline: Option<Moment>) -> Self {
+        self.deadline = deadline;
+        self
+    }
+
+    /// Sends requests in `session` only. When that session has ended, they fail with `SessionExpired`.
+    ///
+    /// Other connections continue in a new session. Use this for work that depends on an ephemeral node: in a later
+    /// session, a node of the same name may belong to another client.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use std::sync::Arc;
+    /// use zkcells::{ConnExt, ErrorKind, MemoryEnsemble, ScopedConn};
+    /// let ensemble = MemoryEnsemble::new();
+    /// let conn = Arc::new(ensemble.connect());
+    /// let session = conn.session("/").await?;
+    /// let bound = ScopedConn::new(conn.clone()).with_session(&session);
+    /// ensemble.expire(session.id());
+    /// assert!(conn.exists("/").await?.is_some());
+    /// let err = bound.exists("/").await.unwrap_err();
+    /// assert_eq!(err.kind(), ErrorKind::SessionExpired);
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_session(mut self, session: &Session) -> Self {
+        self.session = Some(session.id());
+        self
+    }
+
+    /// Makes the writes independent of each other, and of all other writes.
+    ///
+    /// By default, the queued writes of a cell take effect as a prefix: when one fails with `OutcomeUnknown` or
+    /// `NotSent`, the writes behind it fail, too. Reorderable writes are not stopped by a lost write, and stop no other
+    /// write. If a server throttles them, they are sent again even after later writes. Use this if unrelated tasks share
+    /// a connection, and each task awaits a write before it makes the next.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryConn, Mode, ScopedConn, fault::OpKind};
+    /// let memory = MemoryConn::new();
+    /// memory.swallow_reply(OpKind::Create);
+    /// let conn = ScopedConn::new(memory).with_reordering();
+    /// let lost = conn.create("/a", "", Mode::Persistent);
+    /// conn.create("/b", "", Mode::Persistent).await?;
+    /// assert!(lost.await.is_err());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_reordering(mut self) -> Self {
+        self.is_reorderable = true;
+        self
+    }
+
+    /// Sets which ensembles of a replicated cell must have a write before it returns.
+    #[must_use]
+    pub(crate) fn with_ack(mut self, ack: Ack) -> Self {
+        self.ack = Some(ack);
+        self
+    }
+
+    /// Sets the `ack` of the requests that have none, and makes those requests reorderable.
+    #[must_use]
+    pub(crate) fn with_default_ack(mut self, ack: Ack) -> Self {
+        self.default_ack = Some(ack);
+        self
+    }
+
+    /// Calls `action` at each `close`, before the inner connection is closed.
+    #[must_use]
+    pub(crate) fn before_close(mut self, action: impl Fn() + Send + Sync + 'static) -> Self {
+        self.before_close = Some(Arc::new(action));
+        self
+    }
+}
+
+impl<C: Conn> Conn for ScopedConn<C> {
+    fn call(&self, mut request: Request) -> Pending<Reply> {
+        if let Some(timeout) = self.timeout {
+            request = request.with_default_timeout(timeout);
+        }
+        if self.is_reorderable {
+            request = request.reorderable();
+        }
+        request.session = self.session.or(request.session);
+        request.ack = self.ack.or(request.ack);
+        if request.ack.is_none() && self.default_ack.is_some() {
+            request.ack = self.default_ack;
+            request.is_reorderable = true;
+        }
+        self.inner.call(request.no_later_than(self.deadline))
+    }
+
+    fn close(&self) -> Pending<()> {
+        if let Some(action) = &self.before_close {
+            action();
+        }
+        let closed = self.inner.close();
+        let Some(timeout) = self.timeout else { return closed };
+        Pending::new(async move {
+            tokio::select! {
+                biased;
+                closed = closed => closed,
+                () = sleep(timeout) => Ok(()),
+            }
+        })
+    }
+}
+
+impl<C: Conn> fmt::Display for ScopedConn<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let inner = &self.inner;
+        match (self.timeout, self.session) {
+            (Some(timeout), Some(id)) => write!(f, "timeout({timeout:?}, bound({id:#x}, {inner}))"),
+            (Some(timeout), None) => write!(f, "timeout({timeout:?}, {inner})"),
+            (None, Some(id)) => write!(f, "bound({id:#x}, {inner})"),
+            (None, None) => fmt::Display::fmt(inner, f),
+        }
+    }
+}
+
+impl<C: fmt::Debug> fmt::Debug for ScopedConn<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScopedConn").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}
