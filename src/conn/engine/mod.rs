@@ -1,4 +1,4 @@
-//! What `ZkConn` and `MemoryConn` share: requests in progress, lost replies, cleanup and metrics.
+//! What `ZkConn` and `MemoryConn` share: requests in progress, their queue, lost replies, cleanup and metrics.
 
 pub(crate) mod job;
 pub(crate) mod late_copy;
@@ -6,4 +6,5 @@ pub(crate) mod meters;
 mod node_batch;
 pub(crate) mod outcome;
 pub(crate) mod owned_node;
+pub(crate) mod unsent;
 pub(crate) mod zxids;

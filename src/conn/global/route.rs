@@ -7,7 +7,6 @@
 //! A primary that was down cannot know whether it was replaced. So a new route carries calls only after a term
 //! check, and each grant has another one; see `witness`.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::witness::Purpose;
 use super::{ReplicatedCell, Setup, reason, until, write};
 use crate::cells::Reads;
+use crate::conn::engine::unsent::{Unsent, UnsentCalls};
 use crate::conn::{Conn as _, ConnExt as _, Pending};
 use crate::model::{
     DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Moment, Op, Reply, Request, Result, Session,
@@ -26,8 +26,6 @@ use crate::model::{
 };
 use crate::runtime::background::{or_pending, sleep};
 
-/// The maximum number of calls in the `Gate`.
-const MAX_WAITING: usize = 64 * 1024;
 /// The maximum number of retries of a call whose route was out of date. Each retry adds to the stack of its future.
 const MAX_RETRIES: u8 = 16;
 /// The time after which an ensemble that failed is read again.
@@ -42,7 +40,7 @@ pub(super) type RouteKey = (usize, Version, i64);
 /// The queue of calls that wait for a verified primary.
 #[derive(Default)]
 pub(super) struct Gate {
-    waiting: VecDeque<QueuedCall>,
+    waiting: UnsentCalls<QueuedCall>,
     /// The number of calls so far.
     calls: u64,
     /// The last verified primary.
@@ -119,6 +117,20 @@ struct QueuedCall {
     sent: oneshot::Sender<Pending<Reply>>,
 }
 
+impl Unsent for QueuedCall {
+    fn deadline(&self) -> Moment {
+        self.request.deadline()
+    }
+
+    fn is_withdrawn(&self) -> bool {
+        self.sent.is_closed()
+    }
+
+    fn size(&self) -> usize {
+        self.request.wire_size()
+    }
+}
+
 impl ReplicatedCell {
     /// Sends `request`, or queues it in the gate.
     pub(super) fn call(self: &Arc<Self>, request: Request, retry: Option<Retry>) -> Pending<Reply> {
@@ -128,9 +140,9 @@ impl ReplicatedCell {
             return Pending::ready(Err(request.error(ErrorKind::Closed)));
         }
         gate.calls += 1;
-        // Calls whose callers are gone must neither fill the gate nor make this call wait.
-        while gate.waiting.front().is_some_and(|call| call.sent.is_closed()) {
-            gate.waiting.pop_front();
+        // This also removes the first calls if their callers are gone, so that they do not make this call wait.
+        if let Err(full) = gate.waiting.check_room(&request) {
+            return Pending::ready(Err(full));
         }
         let route = self.route.borrow().clone().filter(|route| {
             route.session.state() == SessionState::Connected
@@ -146,15 +158,11 @@ impl ReplicatedCell {
         }
         let not_sent = request.error(ErrorKind::NotSent);
         let deadline = request.deadline();
-        if gate.waiting.len() >= MAX_WAITING {
-            let err = not_sent.with_detail("too many calls wait for the primary");
-            return Pending::ready(Err(err));
-        }
         let (sent, released) = oneshot::channel();
         let retries = retry.as_ref().map_or(0, |retry| retry.count);
         let origin = retry.map(|retry| retry.route).or(gate.last.clone());
         let call = QueuedCall { request, number: gate.calls, retries, origin, sent };
-        gate.waiting.push_back(call);
+        gate.waiting.push(call);
         self.queued.notify_one();
         Pending::new(self.clone().wait_in_gate(released, deadline, not_sent))
     }
@@ -645,11 +653,11 @@ impl QueuedCall {
 impl Gate {
     /// Passes on the reply that `answer` has for each waiting call, in order. The other calls keep waiting.
     fn release(&mut self, mut answer: impl FnMut(&QueuedCall) -> Option<Pending<Reply>>) {
-        for call in std::mem::take(&mut self.waiting) {
+        for call in self.waiting.take() {
             match answer(&call) {
                 // The caller may have just dropped its future.
                 Some(reply) => drop(call.sent.send(reply)),
-                None => self.waiting.push_back(call),
+                None => self.waiting.push(call),
             }
         }
     }

@@ -17,7 +17,6 @@
 //! Only a cell with `may_move_to` has this wrapper. If a reload removes that key, the wrapper stays for the sake of the
 //! session, but checks nothing.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -32,6 +31,7 @@ use tokio::sync::oneshot;
 
 use super::split::{self, MAX_FORWARDS, SplitPaths, State};
 use crate::cells::{Address, CellConfig};
+use crate::conn::engine::unsent::{Unsent, UnsentCalls};
 use crate::conn::zk::ZkConn;
 use crate::conn::{CLOSE_TIMEOUT, Conn, ConnExt as _, Pending};
 use crate::model::{
@@ -40,10 +40,7 @@ use crate::model::{
 };
 use crate::runtime::background::{SESSION_IO, check_not_forked};
 
-/// How many calls may wait for a check. Further calls fail with `NotSent`.
-const MAX_WAITING: usize = 64 * 1024;
-
-/// The pause before a check that has failed is repeated for nobody.
+/// The pause after a failed check, if no call waits for the next one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens a connection to the servers in a configuration.
@@ -84,7 +81,7 @@ struct Place {
     was_checked: bool,
     check: Option<Check>,
     checks: u64,
-    waiting: VecDeque<Waiting>,
+    waiting: UnsentCalls<Waiting>,
     is_closed: bool,
 }
 
@@ -126,7 +123,7 @@ enum Found {
     Closed(Option<State>, Watch),
 }
 
-impl Waiting {
+impl Unsent for Waiting {
     fn deadline(&self) -> Moment {
         match self {
             Waiting::Call(call) => call.request.deadline(),
@@ -142,6 +139,15 @@ impl Waiting {
         }
     }
 
+    fn size(&self) -> usize {
+        match self {
+            Waiting::Call(call) => call.request.wire_size(),
+            Waiting::Reply(..) | Waiting::Close(..) => 0,
+        }
+    }
+}
+
+impl Waiting {
     fn is_unsent(&self) -> bool {
         !matches!(self, Waiting::Call(call) if call.early.is_some())
     }
@@ -163,7 +169,7 @@ impl Forwarding {
             was_checked: false,
             check: None,
             checks: 0,
-            waiting: VecDeque::new(),
+            waiting: UnsentCalls::default(),
             is_closed: false,
         };
         Forwarding(Arc::new(Cell { paths, dial, order, place: Mutex::new(place) }))
@@ -316,7 +322,7 @@ impl Cell {
 
     fn enqueue(self: &Arc<Self>, place: &mut Place, waiting: Waiting) {
         let deadline = waiting.deadline();
-        place.waiting.push_back(waiting);
+        place.waiting.push(waiting);
         if place.check.as_ref().and_then(|check| check.deadline).is_none_or(|end| deadline < end) {
             self.start_check(place, deadline);
         }
@@ -419,7 +425,7 @@ impl Cell {
             }
         }
         self.if_current(number, |place| {
-            let earliest = place.waiting.iter().map(Waiting::deadline).min();
+            let earliest = place.waiting.deadline();
             // The callers' watches must not stay at the old servers, even if no call follows.
             let unasked = place.has_seen_state.then(|| Moment::after(DEFAULT_TIMEOUT));
             match earliest.or(unasked).filter(|_| !place.is_closed) {
@@ -456,7 +462,7 @@ impl Cell {
         if let Some(check) = &mut place.check {
             check.deadline = None;
         }
-        while let Some(waiting) = place.waiting.pop_front() {
+        for waiting in place.waiting.take() {
             // Each caller may be gone.
             match waiting {
                 _ if waiting.is_withdrawn() => {}
@@ -520,7 +526,7 @@ impl Cell {
             Self::switch(place, previous.address, conn);
             place.watch = None;
             place.has_seen_state = true;
-            let earliest = place.waiting.iter().map(Waiting::deadline).min();
+            let earliest = place.waiting.deadline();
             cell.start_check(place, earliest.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT)));
         });
     }
@@ -532,15 +538,15 @@ impl Cell {
         place.config.address = address;
         place.forwards += 1;
         place.was_checked = false;
-        for waiting in std::mem::take(&mut place.waiting) {
+        for waiting in place.waiting.take() {
             match waiting {
                 Waiting::Call(mut call) => {
                     call.early = None;
-                    place.waiting.push_back(Waiting::Call(call));
+                    place.waiting.push(Waiting::Call(call));
                 }
                 // The caller may be gone.
                 Waiting::Reply(caller, _) => drop(caller.send(Err(has_moved()))),
-                close @ Waiting::Close(..) => place.waiting.push_back(close),
+                close @ Waiting::Close(..) => place.waiting.push(close),
             }
         }
     }
@@ -556,10 +562,10 @@ impl Cell {
                 .waiting
                 .iter()
                 .any(|it| matches!(it, Waiting::Close(..)) && it.deadline().is_past());
-        for waiting in std::mem::take(&mut place.waiting) {
+        for waiting in place.waiting.take() {
             // Each caller may be gone.
             match waiting {
-                _ if !is_final && !waiting.deadline().is_past() => place.waiting.push_back(waiting),
+                _ if !is_final && !waiting.deadline().is_past() => place.waiting.push(waiting),
                 Waiting::Call(call) => {
                     let Call { request, early, caller } = *call;
                     drop(caller.send(match early.filter(|_| !place.has_seen_state) {
@@ -638,7 +644,7 @@ impl Forwarding {
         let deadline = paused_clock::to_real_time(request.deadline());
         let request = request.with_deadline(deadline);
         let place = &mut *self.0.place.lock();
-        let is_closing = matches!(place.waiting.back(), Some(Waiting::Close(..)));
+        let is_closing = matches!(place.waiting.last(), Some(Waiting::Close(..)));
         if is_closing || place.is_closed {
             return Pending::ready(Err(request.error(ErrorKind::Closed)));
         }
@@ -649,20 +655,19 @@ impl Forwarding {
         if let Err(err) = place.conn.check(&request) {
             return Pending::ready(Err(err));
         }
-        if place.waiting.len() >= MAX_WAITING {
-            let why = "too many calls wait for the cell; reduce the load, or try again later";
-            return Pending::ready(Err(request.error(ErrorKind::NotSent).with_detail(why)));
+        if let Err(full) = place.waiting.check_room(&request) {
+            return Pending::ready(Err(full));
         }
         let only_reads =
             !request.op.is_write() && !matches!(request.op, Op::Lease { .. } | Op::EndSession);
         let goes_ahead = only_reads
             && !place.has_seen_state
-            && !place.waiting.back().is_some_and(Waiting::is_unsent);
+            && !place.waiting.last().is_some_and(|last| last.is_unsent());
         let ahead = goes_ahead.then(|| request.clone());
         let closed = request.error(ErrorKind::Closed);
         let (caller, sent) = oneshot::channel();
         self.0.enqueue(place, Waiting::Call(Box::new(Call { request, early: None, caller })));
-        if let (Some(request), Some(Waiting::Call(call))) = (ahead, place.waiting.back_mut()) {
+        if let (Some(request), Some(Waiting::Call(call))) = (ahead, place.waiting.last()) {
             call.early = Some(place.conn.call(request));
         }
         Pending::new(async { sent.await.map_err(|_| closed)?.await })
@@ -683,7 +688,7 @@ impl Conn for Forwarding {
             return Pending::ready(Ok(()));
         }
         let place = &mut *self.0.place.lock();
-        place.waiting.retain(|waiting| !waiting.is_withdrawn());
+        place.waiting.sweep();
         if place.is_closed || !place.waiting.iter().any(Waiting::is_unsent) {
             return Cell::close(place);
         }

@@ -2,7 +2,6 @@
 //!
 //! Handles send each `Command` through a `CallQueue`. The driver keeps unsent calls in `UnsentCalls`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -12,28 +11,25 @@ use tokio::sync::mpsc;
 use crate::conn::engine::job;
 use crate::conn::engine::meters::Meters;
 use crate::conn::engine::owned_node::Call;
+use crate::conn::engine::unsent::MAX_CALLS;
 use crate::conn::{Pending, Responder};
-use crate::model::{Error, ErrorKind, Hosts, Moment, Reply, Request, ZkPath};
+use crate::model::{Error, ErrorKind, Hosts, Reply, Request, ZkPath};
 
-/// The maximum number of queued calls. Further calls fail with `NotSent`.
-const MAX_CALLS: usize = 64 * 1024;
 /// The limit for the total size of queued requests.
 const MAX_BYTES: usize = 256 << 20;
-/// Abandoned calls are removed after this many new calls or bytes.
-const SWEEP_AFTER: QueueLoad<usize> = QueueLoad { calls: 1024, bytes: 8 << 20 };
 
 /// An amount of calls and bytes.
-#[derive(Clone, Copy, Debug, Default)]
-struct QueueLoad<N> {
-    calls: N,
-    bytes: N,
+#[derive(Debug, Default)]
+struct QueueLoad {
+    calls: AtomicUsize,
+    bytes: AtomicUsize,
 }
 
 /// The callers' end of the queue.
 #[derive(Clone)]
 pub(super) struct CallQueue {
     commands: mpsc::UnboundedSender<Command>,
-    waiting: Arc<QueueLoad<AtomicUsize>>,
+    waiting: Arc<QueueLoad>,
     meters: Arc<Meters>,
 }
 
@@ -70,13 +66,13 @@ pub(super) struct Sending {
 /// A reserved slot in the queue, released on drop.
 #[derive(Debug)]
 pub(super) struct QueueSlot {
-    waiting: Arc<QueueLoad<AtomicUsize>>,
+    waiting: Arc<QueueLoad>,
     bytes: usize,
 }
 
 impl QueueSlot {
     /// Reserves a slot. Returns `None` if the queue is full.
-    fn take(waiting: &Arc<QueueLoad<AtomicUsize>>, bytes: usize) -> Option<Self> {
+    fn take(waiting: &Arc<QueueLoad>, bytes: usize) -> Option<Self> {
         let calls = waiting.calls.fetch_add(1, Ordering::Relaxed);
         let before = waiting.bytes.fetch_add(bytes, Ordering::Relaxed);
         // If the queue is full, dropping `slot` undoes the additions.
@@ -161,99 +157,10 @@ impl CallQueue {
     }
 }
 
-/// Calls that have not been sent, ordered by call and by deadline.
-///
-/// The second order finds overdue calls without a scan. So the long queue of an unreachable cell does not
-/// slow down the thread that all sessions share.
-#[derive(Default)]
-pub(super) struct UnsentCalls {
-    calls: BTreeMap<u64, Job>,
-    deadlines: BTreeSet<(Moment, u64)>,
-    /// New calls since abandoned ones were removed.
-    since_sweep: QueueLoad<usize>,
-}
-
-impl UnsentCalls {
-    /// Inserts a call at position `seq`.
-    pub(super) fn insert(&mut self, seq: u64, job: Job) {
-        self.since_sweep.calls += 1;
-        self.since_sweep.bytes += job.request.wire_size();
-        self.deadlines.insert((job.request.deadline(), seq));
-        self.calls.insert(seq, job);
-        if self.since_sweep.calls >= SWEEP_AFTER.calls
-            || self.since_sweep.bytes >= SWEEP_AFTER.bytes
-        {
-            self.sweep();
-        }
-    }
-
-    /// Removes abandoned calls. In an outage they would fill the queue.
-    fn sweep(&mut self) {
-        self.since_sweep = QueueLoad::default();
-        let deadlines = &mut self.deadlines;
-        self.calls.retain(|seq, job| {
-            let stays = !job.is_withdrawn();
-            if !stays {
-                deadlines.remove(&(job.request.deadline(), *seq));
-            }
-            stays
-        });
-    }
-
-    pub(super) fn first(&self) -> Option<&Job> {
-        self.calls.values().next()
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Job> {
-        self.calls.values()
-    }
-
-    /// The calls before position `seq`.
-    pub(super) fn before(&mut self, seq: u64) -> impl Iterator<Item = &mut Job> {
-        self.calls.range_mut(..seq).map(|(_, job)| job)
-    }
-
-    /// Removes the call at position `seq`, if there is one and it matches.
-    pub(super) fn remove_if(
-        &mut self,
-        seq: u64,
-        matches: impl FnOnce(&Request) -> bool,
-    ) -> Option<Job> {
-        let job = self.calls.get(&seq).filter(|job| matches(&job.request))?;
-        self.deadlines.remove(&(job.request.deadline(), seq));
-        self.calls.remove(&seq)
-    }
-
-    /// Removes the first call.
-    pub(super) fn pop(&mut self) -> Option<(u64, Job)> {
-        let (seq, job) = self.calls.pop_first()?;
-        self.deadlines.remove(&(job.request.deadline(), seq));
-        Some((seq, job))
-    }
-
-    /// Removes a call whose deadline has passed.
-    pub(super) fn pop_overdue(&mut self) -> Option<Job> {
-        let (deadline, seq) = *self.deadlines.first()?;
-        if !deadline.is_past() {
-            return None;
-        }
-        self.deadlines.pop_first();
-        self.calls.remove(&seq)
-    }
-
-    /// The earliest deadline.
-    pub(super) fn deadline(&self) -> Option<Moment> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::conn::engine::unsent::{SWEEP_AFTER_CALLS, UnsentCalls};
     use crate::model::Op;
 
     fn job(wait: u64) -> Job {
@@ -298,10 +205,7 @@ mod tests {
             let result = futures::FutureExt::now_or_never(queue.push(request.clone()));
             assert!(result.is_none(), "refused after {seq}: {result:?}");
         }
-        assert!(
-            waiting.calls.len() <= SWEEP_AFTER.calls
-                && waiting.deadlines.len() <= SWEEP_AFTER.calls
-        );
+        assert!(waiting.iter().count() <= SWEEP_AFTER_CALLS);
         assert_eq!(waiting.pop().map(|(seq, _)| seq), Some(0));
         drop(kept);
     }

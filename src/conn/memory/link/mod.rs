@@ -30,6 +30,7 @@ use crate::conn::Pending;
 use crate::conn::engine::job::Job;
 use crate::conn::engine::late_copy::Origin;
 use crate::conn::engine::owned_node::{Call, unclaimed};
+use crate::conn::engine::unsent::UnsentCalls;
 use crate::conn::engine::zxids::SeenZxids;
 use crate::model::fault::{FaultCounts, OpKind, Target, take};
 use crate::model::{
@@ -41,8 +42,6 @@ pub use conn::MemoryConn;
 
 /// The error detail of a call that was still waiting for the link at its deadline.
 const LOST_UNTIL_DEADLINE: &str = "the connection was lost until the deadline";
-/// The maximum number of waiting calls, as with [`ZkConn`](crate::ZkConn).
-const MAX_WAITING: usize = 64 * 1024;
 
 /// The simulated link of one `MemoryConn`. It passes calls to the ensemble in order, and applies faults.
 struct MemoryLink {
@@ -59,7 +58,7 @@ struct LinkState {
     faults: InjectedFaults,
     counts: FaultCounts,
     /// Calls that wait to be executed, by sequence number.
-    waiting: BTreeMap<u64, Job>,
+    waiting: UnsentCalls<Job>,
     /// Executed calls whose replies are delayed.
     delayed: VecDeque<DelayedReply>,
     /// Writes whose replies were lost.
@@ -119,7 +118,7 @@ impl MemoryLink {
             status: LinkStatus::Up,
             faults: InjectedFaults::default(),
             counts: FaultCounts::default(),
-            waiting: BTreeMap::new(),
+            waiting: UnsentCalls::default(),
             delayed: VecDeque::new(),
             unresolved: BTreeMap::new(),
             next_seq: 0,
@@ -153,9 +152,8 @@ impl MemoryLink {
                 self.abandon_callback(&request).as_ref(),
             ));
         }
-        if state.waiting.len() >= MAX_WAITING {
-            let detail = format!("{MAX_WAITING} requests are queued for this connection already");
-            return Pending::ready(Err(request.error(ErrorKind::NotSent).with_detail(detail)));
+        if let Err(full) = state.waiting.check_room(&request) {
+            return Pending::ready(Err(full));
         }
         if matches!(state.status, LinkStatus::Lost(_)) {
             state.counts.held += 1;
@@ -197,7 +195,7 @@ impl MemoryLink {
     /// Executes the waiting calls in order, while the link is up.
     fn execute_waiting(&self, state: &mut LinkState) {
         while matches!(state.status, LinkStatus::Up)
-            && let Some((seq, mut job)) = state.waiting.pop_first()
+            && let Some((seq, mut job)) = state.waiting.pop()
         {
             if job.is_withdrawn() {
                 continue;

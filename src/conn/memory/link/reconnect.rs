@@ -88,7 +88,7 @@ impl MemoryLink {
                 outcome::resolve(&reader, &job.request, zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
-            let earlier = state.waiting.range_mut(..seq).map(|(_, job)| job);
+            let earlier = state.waiting.before(seq);
             if let Some(job) = job.resolved(outcome, earlier) {
                 state.waiting.insert(seq, job);
             }
@@ -103,7 +103,7 @@ impl MemoryLink {
         for mut it in std::mem::take(&mut state.delayed) {
             it.job.answer(it.result);
         }
-        for (_, mut job) in std::mem::take(&mut state.waiting) {
+        for mut job in state.waiting.take() {
             job.refuse();
         }
         for (_, mut job) in std::mem::take(&mut state.unresolved) {

@@ -31,7 +31,7 @@ impl MemoryLink {
             tokio::spawn(timer);
         } else if let Err(why) = SESSION_IO.spawn(timer) {
             state.is_timer_running = false;
-            for (_, mut job) in std::mem::take(&mut state.waiting) {
+            for mut job in state.waiting.take() {
                 job.fail(ErrorKind::NotSent, why.clone());
             }
         }
@@ -41,19 +41,13 @@ impl MemoryLink {
     ///
     /// Returns when to check again; `None` if nothing is waiting.
     fn check_due(&self, state: &mut LinkState) -> Option<Moment> {
-        let mut next = None;
+        while let Some(mut job) = state.waiting.pop_overdue() {
+            job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
+        }
+        let mut next = state.waiting.deadline();
         let mut schedule = |deadline: Moment| {
             next = Some(next.map_or(deadline, |next: Moment| next.min(deadline)));
         };
-        state.waiting.retain(|_, job| {
-            let past = job.request.deadline().is_past();
-            if past {
-                job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
-            } else {
-                schedule(job.request.deadline());
-            }
-            !past
-        });
         let delayed = state.delayed.iter_mut().map(|it| &mut it.job);
         for job in state.unresolved.values_mut().chain(delayed).filter(|job| !job.is_withdrawn()) {
             if job.request.deadline().is_past() {

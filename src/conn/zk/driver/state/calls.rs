@@ -16,14 +16,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::throttle::{Throttle, must_precede};
+use crate::conn::engine::unsent::UnsentCalls;
 use crate::conn::engine::zxids::SeenZxids;
-use crate::conn::zk::queue::{Job, UnsentCalls};
+use crate::conn::zk::queue::Job;
 use crate::model::{ErrorKind, Moment, Op, Reply, Request};
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
 pub(crate) struct Calls {
-    unsent: UnsentCalls,
+    unsent: UnsentCalls<Job>,
     in_flight: BTreeMap<u64, Job>,
     /// The nodes that the calls in flight read.
     nodes_in_flight: usize,
@@ -186,7 +187,7 @@ impl Calls {
     fn fail_overtaken(&mut self, seq: u64, write: &Request) {
         for earlier in self.throttle.repeated_before(seq) {
             if let Some(mut job) =
-                self.unsent.remove_if(earlier, |request| must_precede(request, write))
+                self.unsent.remove_if(earlier, |job| must_precede(&job.request, write))
             {
                 let why = "the server is throttling requests, and a later write has overtaken this one; send it again";
                 job.fail(ErrorKind::NotSent, why);

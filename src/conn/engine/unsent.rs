@@ -1,0 +1,191 @@
+//! `UnsentCalls`: the bounded queue in which calls wait for a session, a primary, or a check of their cell.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::job::Job;
+use crate::model::{ErrorKind, Moment, Request, Result};
+
+/// The maximum number of calls in a queue. Further calls fail with `NotSent`.
+pub(crate) const MAX_CALLS: usize = 64 * 1024;
+/// Abandoned calls are removed after this many new calls.
+pub(crate) const SWEEP_AFTER_CALLS: usize = 1024;
+/// They are also removed after new calls of this total size.
+const SWEEP_AFTER_BYTES: usize = 8 << 20;
+
+/// A call that can wait in [`UnsentCalls`].
+pub(crate) trait Unsent {
+    /// When the call fails. It must not change while the call waits.
+    fn deadline(&self) -> Moment;
+
+    /// Whether its caller is gone, so that it can be dropped without a reply.
+    fn is_withdrawn(&self) -> bool;
+
+    /// The size of its request in bytes.
+    fn size(&self) -> usize;
+}
+
+impl<S> Unsent for Job<S> {
+    fn deadline(&self) -> Moment {
+        self.request.deadline()
+    }
+
+    fn is_withdrawn(&self) -> bool {
+        Job::is_withdrawn(self)
+    }
+
+    fn size(&self) -> usize {
+        self.request.wire_size()
+    }
+}
+
+/// Calls that have not been sent, ordered by position and by deadline.
+///
+/// The second order finds overdue calls without a scan. So the long queue of an unreachable cell does not
+/// slow down the thread that all sessions share.
+pub(crate) struct UnsentCalls<T> {
+    calls: BTreeMap<u64, T>,
+    deadlines: BTreeSet<(Moment, u64)>,
+    /// The number of new calls since abandoned ones were removed.
+    new_calls: usize,
+    /// Their total size.
+    new_bytes: usize,
+}
+
+impl<T> Default for UnsentCalls<T> {
+    fn default() -> Self {
+        UnsentCalls {
+            calls: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            new_calls: 0,
+            new_bytes: 0,
+        }
+    }
+}
+
+impl<T: Unsent> UnsentCalls<T> {
+    /// Fails with `NotSent` if the queue has no room for `request`.
+    pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
+        // A full queue gets no inserts, so nothing else would remove its abandoned calls.
+        while self.first().is_some_and(T::is_withdrawn) {
+            self.pop();
+        }
+        if self.calls.len() < MAX_CALLS {
+            return Ok(());
+        }
+        let why =
+            format!("{MAX_CALLS} requests are queued for this cell already; send fewer at once");
+        Err(request.error(ErrorKind::NotSent).with_detail(why))
+    }
+
+    /// Inserts a call at `position`, which no other call has.
+    pub(crate) fn insert(&mut self, position: u64, call: T) {
+        self.new_calls += 1;
+        self.new_bytes += call.size();
+        self.deadlines.insert((call.deadline(), position));
+        self.calls.insert(position, call);
+        if self.new_calls >= SWEEP_AFTER_CALLS || self.new_bytes >= SWEEP_AFTER_BYTES {
+            self.sweep();
+        }
+    }
+
+    /// Adds a call behind all others.
+    pub(crate) fn push(&mut self, call: T) {
+        let next = self.calls.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.insert(next, call);
+    }
+
+    /// Removes abandoned calls. In an outage they would fill the queue.
+    pub(crate) fn sweep(&mut self) {
+        self.new_calls = 0;
+        self.new_bytes = 0;
+        let deadlines = &mut self.deadlines;
+        self.calls.retain(|position, call| {
+            let stays = !call.is_withdrawn();
+            if !stays {
+                deadlines.remove(&(call.deadline(), *position));
+            }
+            stays
+        });
+    }
+
+    pub(crate) fn first(&self) -> Option<&T> {
+        self.calls.values().next()
+    }
+
+    pub(crate) fn last(&mut self) -> Option<&mut T> {
+        self.calls.values_mut().next_back()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.calls.values()
+    }
+
+    /// The calls before `position`.
+    pub(crate) fn before(&mut self, position: u64) -> impl Iterator<Item = &mut T> {
+        self.calls.range_mut(..position).map(|(_, call)| call)
+    }
+
+    /// Removes the call at `position`, if there is one and it matches.
+    pub(crate) fn remove_if(
+        &mut self,
+        position: u64,
+        matches: impl FnOnce(&T) -> bool,
+    ) -> Option<T> {
+        let call = self.calls.get(&position).filter(|call| matches(call))?;
+        self.deadlines.remove(&(call.deadline(), position));
+        self.calls.remove(&position)
+    }
+
+    /// Removes the first call.
+    pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
+        let (position, call) = self.calls.pop_first()?;
+        self.deadlines.remove(&(call.deadline(), position));
+        Some((position, call))
+    }
+
+    /// Removes a call whose deadline has passed.
+    pub(crate) fn pop_overdue(&mut self) -> Option<T> {
+        let (deadline, position) = *self.deadlines.first()?;
+        if !deadline.is_past() {
+            return None;
+        }
+        self.deadlines.pop_first();
+        self.calls.remove(&position)
+    }
+
+    /// Removes all calls, and returns them in order.
+    pub(crate) fn take(&mut self) -> impl Iterator<Item = T> + use<T> {
+        std::mem::take(self).calls.into_values()
+    }
+
+    /// The earliest deadline.
+    pub(crate) fn deadline(&self) -> Option<Moment> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Op, ZkPath};
+
+    #[test]
+    fn a_full_queue_has_room_again_when_its_callers_give_up() {
+        let request = Request::new(Op::Sync, ZkPath::root());
+        let mut queue = UnsentCalls::<Job>::default();
+        let mut callers = Vec::new();
+        while queue.check_room(&request).is_ok() {
+            let (job, caller) = Job::new(request.clone(), None);
+            queue.push(job);
+            callers.push(caller);
+        }
+        assert_eq!(callers.len(), MAX_CALLS);
+        drop(callers);
+        queue.check_room(&request).unwrap();
+        assert!(queue.is_empty() && queue.deadline().is_none());
+    }
+}
