@@ -55,15 +55,6 @@ pub mod split {
     };
 }
 
-/// Key stores and certificate checks, for both sides of a connection.
-#[cfg(feature = "tls")]
-pub mod tls {
-    pub use crate::conn::zk::dial::tls::{
-        INCOMPATIBLE, NO_ALGORITHMS, Unlock, algorithms, check_own_certificate, describe_alert,
-        explain_certificate, read_identity, read_trust_store,
-    };
-}
-
 /// The steps of the operations on subtrees.
 pub mod tree {
     pub use crate::tree::batch::{

@@ -36,9 +36,9 @@ pub struct Tls {
     /// The name in the certificates of the servers, if it is not the host name in the address.
     pub server_name: Option<String>,
     /// The allowed protocols, by Java's names. Empty allows all.
-    pub(crate) protocols: Vec<String>,
+    pub protocols: Vec<String>,
     /// The allowed cipher suites, by Java's names. Empty allows all.
-    pub(crate) cipher_suites: Vec<String>,
+    pub cipher_suites: Vec<String>,
 }
 
 /// The password of a key store, a trust store or a private key. It prints as `***`.
@@ -49,6 +49,20 @@ pub enum StorePassword {
     Text(Secret),
     /// A file that contains the password. It is read whenever the store is, so both can be replaced together.
     File(PathBuf),
+}
+
+impl StorePassword {
+    /// Returns the password in plain text. It blocks while it reads a file.
+    ///
+    /// # Errors
+    ///
+    /// One line that says why the file cannot be used.
+    pub fn expose(&self) -> Result<String, String> {
+        match self {
+            StorePassword::Text(secret) => Ok(secret.expose().into()),
+            StorePassword::File(file) => Ok(Secret::from_file(file)?.expose().into()),
+        }
+    }
 }
 
 impl From<Secret> for StorePassword {

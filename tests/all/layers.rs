@@ -8,13 +8,14 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The sources of all crates but `os`.
-const FOLDERS: [&str; 8] = [
+const FOLDERS: [&str; 9] = [
     "src",
     "crates/change/src",
     "crates/data/src",
     "crates/ops/src",
     "crates/server/src",
     "crates/testkit/src",
+    "crates/tls/src",
     "crates/wire/src",
     "crates/zk/src",
 ];
@@ -102,7 +103,7 @@ impl Source {
             (file.strip_prefix(&root).unwrap().to_owned(), fs::read_to_string(&file).unwrap())
         });
         let source = Self::new(files);
-        assert!(source.0.len() > 10, "found only {} files", source.0.len());
+        assert!(source.0.len() > 3, "found only {} files", source.0.len());
         source
     }
 

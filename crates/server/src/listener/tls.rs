@@ -20,10 +20,10 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error as TlsError, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{Level, info};
-use zkcells::unstable::tls::Unlock;
-use zkcells::unstable::{reports, tls};
+use zkcells::unstable::reports;
 use zkcells::{Error, ErrorKind, StorePassword, Tls};
 use zkcells_os::files::Stamp;
+use zkcells_tls::{self as tls, Unlock};
 
 use super::log::{ClientLog, Warnings};
 use super::stream::{ClientStream, Service};
@@ -253,8 +253,9 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
     // First, so that a change during the reads causes another reload.
     let stamps = stamps(settings);
     let cert = settings.cert.as_deref().ok_or("the gateway needs a certificate to accept TLS")?;
-    let (provider, versions) = tls::algorithms(settings);
-    let unlock = Unlock { password: settings.password.as_ref(), setting: "--listen-password-file" };
+    let (provider, versions) = tls::algorithms(&settings.protocols, &settings.cipher_suites);
+    let password = settings.password.as_ref().map(StorePassword::expose);
+    let unlock = Unlock { password: password.as_ref(), setting: "--listen-password-file" };
     let identity = tls::read_identity(cert, settings.key.as_deref(), unlock, &provider)?;
     let expiry = identity.cert.first().map_or(Ok(0), tls::check_own_certificate);
     let expiry = expiry
@@ -276,7 +277,8 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
         None => monitoring.clone(),
         Some(ca) => {
             let setting = "--client-ca-password-file";
-            let unlock = Unlock { password: settings.ca_password.as_ref(), setting };
+            let password = settings.ca_password.as_ref().map(StorePassword::expose);
+            let unlock = Unlock { password: password.as_ref(), setting };
             acceptor(tls::read_trust_store(ca, unlock, &provider)?)?
         }
     };

@@ -3,12 +3,7 @@
 //! The client crate gets one address at a time. It would use only the first address of a name, and
 //! wait for a silent one for 2/5 of a session timeout.
 
-#[cfg(feature = "tls")]
-#[cfg_attr(not(feature = "key-stores"), path = "no_encrypted.rs")]
-mod encrypted;
 mod handshakes;
-#[cfg(feature = "tls")]
-mod key_store;
 pub(super) mod probe;
 mod probe_result;
 pub(super) mod resolve;
@@ -18,9 +13,7 @@ pub(crate) mod servers;
 mod srv;
 pub(crate) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
-pub(crate) mod tls;
-#[cfg(feature = "tls")]
-mod verifier;
+mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! TLS for `ZkConn` and the gateway: loads certificates, does the handshake, and explains its failures.
+//! TLS to the servers of an ensemble: loads certificates, does the handshake, and explains its failures.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
@@ -9,29 +8,18 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore,
-    SupportedProtocolVersion, version,
+};
+use zkcells_tls::{
+    INCOMPATIBLE, NO_ALGORITHMS, Unlock, algorithms, describe_alert, expiry_of,
+    explain_certificate, read_identity, read_trust_store,
 };
 
-use super::key_store::read_trusted;
-pub use super::key_store::{Unlock, read_identity};
-#[cfg(feature = "unstable")]
-pub use super::verifier::check_own_certificate;
-pub use super::verifier::explain_certificate;
-use super::verifier::{TrustStore, expiry_of};
-use crate::model::{Remedy, Tls};
-
-/// The message about a peer without a common algorithm.
-pub const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \
-    or TLS 1.2 with ECDHE and either GCM or ChaCha20";
-
-/// The message about settings that leave no algorithm.
-pub const NO_ALGORITHMS: &str = "none of the configured protocols and cipher suites is supported; expected TLSv1.3, \
-    or TLSv1.2 with ECDHE and either GCM or ChaCha20";
+use crate::model::{Remedy, StorePassword, Tls};
 
 /// Makes encrypted connections to the servers of one ensemble.
 #[derive(Clone)]
@@ -124,55 +112,9 @@ impl Encryption {
     }
 }
 
-/// Returns the name of an alert in words, such as "unknown ca".
-pub fn describe_alert(alert: AlertDescription) -> String {
-    let Some(name) = alert.as_str() else { return format!("number {}", u8::from(alert)) };
-    let mut words = String::new();
-    let mut is_in_word = false;
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() && is_in_word {
-            words.push(' ');
-        }
-        is_in_word = letter.is_ascii_lowercase();
-        words.push(letter.to_ascii_lowercase());
-    }
-    words
-}
-
 fn without_port(host: &str) -> &str {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     name.trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Returns the cipher suites and protocol versions that `settings` allow.
-pub fn algorithms(settings: &Tls) -> (Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>) {
-    let allows = |list: &[String], name: &str| list.is_empty() || list.iter().any(|it| it == name);
-    #[expect(
-        deprecated,
-        reason = "it has no post-quantum algorithms, and nor do ZooKeeper's servers"
-    )]
-    let mut provider = crypto::ring::default_provider();
-    provider.cipher_suites.retain(|suite| {
-        let name = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
-        allows(&settings.cipher_suites, &name)
-    });
-    let versions = [("TLSv1.3", &version::TLS13), ("TLSv1.2", &version::TLS12)].into_iter();
-    let allowed = versions.filter(|(name, version)| {
-        allows(&settings.protocols, name)
-            && provider.cipher_suites.iter().any(|suite| suite.version() == *version)
-    });
-    let versions = allowed.map(|(_, version)| version).collect();
-    (Arc::new(provider), versions)
-}
-
-/// Returns a verifier that trusts the certificates in `file`.
-pub fn read_trust_store(
-    file: &Path,
-    unlock: Unlock<'_>,
-    provider: &CryptoProvider,
-) -> Result<Arc<TrustStore>, String> {
-    let store = TrustStore::new(read_trusted(file, unlock)?, provider);
-    store.map(Arc::new).ok_or_else(|| format!("{}: its certificates are damaged", file.display()))
 }
 
 /// Returns the standard verifier for the system's `roots`.
@@ -207,11 +149,12 @@ fn explain_with_system_roots(why: &CertificateError) -> String {
 
 /// Also returns when the client certificate expires.
 fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> {
-    let (provider, versions) = algorithms(settings);
+    let (provider, versions) = algorithms(&settings.protocols, &settings.cipher_suites);
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
             let setting = &format!("tls.ca_password or {remedy}", remedy = Remedy::TlsCaPassword);
-            let unlock = Unlock { password: settings.ca_password.as_ref(), setting };
+            let password = settings.ca_password.as_ref().map(StorePassword::expose);
+            let unlock = Unlock { password: password.as_ref(), setting };
             read_trust_store(file, unlock, &provider)?
         }
         None => system_verifier(zkcells_os::trusted_certificates(), &provider)?,
@@ -226,7 +169,8 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
         (Some(cert), key) => {
             let setting = &format!("tls.password or {remedy}", remedy = Remedy::TlsPassword);
-            let unlock = Unlock { password: settings.password.as_ref(), setting };
+            let password = settings.password.as_ref().map(StorePassword::expose);
+            let unlock = Unlock { password: password.as_ref(), setting };
             let identity = read_identity(cert, key, unlock, &provider)?;
             let expiry = expiry_of(&identity.cert);
             let resolver = Arc::new(SingleCertAndKey::from(identity));
@@ -242,6 +186,7 @@ mod tests {
         IsCa, KeyPair,
     };
     use tokio_rustls::rustls::pki_types::UnixTime;
+    use zkcells_tls::TrustStore;
 
     use super::*;
 
@@ -259,7 +204,7 @@ mod tests {
         let verify = |verifier: &dyn ServerCertVerifier| {
             verifier.verify_server_cert(leaf.der(), &[], &name, &[], UnixTime::now())
         };
-        let (provider, _) = algorithms(&Tls::default());
+        let (provider, _) = algorithms(&[], &[]);
         let explicit = TrustStore::new(vec![ca.der().clone()], &provider).unwrap();
         let system = system_verifier(vec![ca.der().clone()], &provider).unwrap();
         let refusal = verify(&*system).err().map(|err| match err {

@@ -18,7 +18,6 @@ use zkcells_os::files::others_may_write;
 
 use super::encrypted::{decrypt_pem_key, read_jks, read_pkcs12};
 use super::verifier::public_key;
-use crate::model::StorePassword;
 
 /// A larger file is not a key store.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -28,16 +27,16 @@ const JCEKS_MAGIC: [u8; 4] = [0xce; 4];
 /// The first byte of a certificate in DER, and of a PKCS12 file.
 const SEQUENCE: u8 = 0x30;
 
-pub(super) const DAMAGED: &str = "its PEM is damaged or incomplete";
-pub(super) const CONVERT_STORE: &str =
+pub(crate) const DAMAGED: &str = "its PEM is damaged or incomplete";
+pub(crate) const CONVERT_STORE: &str =
     "convert it with keytool -importkeystore -deststoretype pkcs12";
-pub(super) const CONVERT_KEY: &str = "convert it with openssl pkcs8 -topk8 -v2 aes256";
+pub(crate) const CONVERT_KEY: &str = "convert it with openssl pkcs8 -topk8 -v2 aes256";
 
 type Certificates = Vec<CertificateDer<'static>>;
 
 /// What to read from a file. Keys are decrypted only if they are needed.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum StorePart {
+pub(crate) enum StorePart {
     Trusted,
     Chain,
     ChainAndKey,
@@ -45,16 +44,16 @@ pub(super) enum StorePart {
 
 /// The certificates and keys that were asked for.
 #[derive(Default)]
-pub(super) struct StoreContent {
-    pub(super) certificates: Certificates,
-    pub(super) keys: Vec<PrivateKeyDer<'static>>,
+pub(crate) struct StoreContent {
+    pub(crate) certificates: Certificates,
+    pub(crate) keys: Vec<PrivateKeyDer<'static>>,
 }
 
 /// A password, and the setting that error messages name for it.
 #[derive(Clone, Copy)]
 pub struct Unlock<'a> {
-    /// The password, if one is configured.
-    pub password: Option<&'a StorePassword>,
+    /// The password, if one is configured. An error of reading it counts only for a file that needs a password.
+    pub password: Option<&'a Result<String, String>>,
     /// The name of its setting.
     pub setting: &'a str,
 }

@@ -10,15 +10,10 @@ use sha1::{Digest as _, Sha1};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 use super::key_store::{CONVERT_KEY, CONVERT_STORE, DAMAGED, StoreContent, StorePart, Unlock};
-use crate::model::{Secret, StorePassword};
 
 impl Unlock<'_> {
-    fn read(self) -> Result<Secret, String> {
-        match self.password {
-            None => Ok(Secret::new("")),
-            Some(StorePassword::Text(secret)) => Ok(secret.clone()),
-            Some(StorePassword::File(file)) => Secret::from_file(file),
-        }
+    fn read(self) -> Result<String, String> {
+        self.password.cloned().unwrap_or(Ok(String::new()))
     }
 
     fn failure(self) -> String {
@@ -30,7 +25,7 @@ impl Unlock<'_> {
 }
 
 /// Decrypts the key in `rest`, which is the text after its `BEGIN` line.
-pub(super) fn decrypt_pem_key(
+pub(crate) fn decrypt_pem_key(
     rest: &str,
     unlock: Unlock<'_>,
 ) -> Result<PrivateKeyDer<'static>, String> {
@@ -40,16 +35,16 @@ pub(super) fn decrypt_pem_key(
         .ok()
         .filter(|key| key.encryption_algorithm.pbes2().is_some())
         .ok_or_else(|| format!("the encryption of its key is not supported; {CONVERT_KEY}"))?;
-    let key = encrypted.decrypt(unlock.read()?.expose()).map_err(|_| unlock.failure())?;
+    let key = encrypted.decrypt(&unlock.read()?).map_err(|_| unlock.failure())?;
     Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()))
 }
 
-pub(super) fn read_pkcs12(
+pub(crate) fn read_pkcs12(
     bytes: &[u8],
     part: StorePart,
     unlock: Unlock<'_>,
 ) -> Result<StoreContent, String> {
-    let archive = Pkcs12Archive::from_pkcs12(bytes, unlock.read()?.expose());
+    let archive = Pkcs12Archive::from_pkcs12(bytes, &unlock.read()?);
     let Pkcs12Archive { keys, certs, .. } = archive.map_err(|err| match err {
         Pkcs12Error::MacError(_) | Pkcs12Error::UnpadError | Pkcs12Error::Pkcs5Error(_) => {
             unlock.failure()
@@ -77,13 +72,13 @@ pub(super) fn read_pkcs12(
     Ok(StoreContent { certificates, keys: keys.collect() })
 }
 
-pub(super) fn read_jks(
+pub(crate) fn read_jks(
     bytes: &[u8],
     part: StorePart,
     unlock: Unlock<'_>,
 ) -> Result<StoreContent, String> {
     // The crate takes one byte for each character.
-    let password: Result<Vec<u8>, _> = unlock.read()?.expose().chars().map(u8::try_from).collect();
+    let password: Result<Vec<u8>, _> = unlock.read()?.chars().map(u8::try_from).collect();
     let password = password.map_err(|_| {
         format!("a JKS password must have only Latin-1 characters; {CONVERT_STORE}")
     })?;

@@ -8,14 +8,14 @@ fn unsupported<T>(what: &str) -> Result<T, String> {
     Err(format!("this build cannot read {what}; enable the feature key-stores of zkcells"))
 }
 
-pub(super) fn decrypt_pem_key(_: &str, _: Unlock<'_>) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn decrypt_pem_key(_: &str, _: Unlock<'_>) -> Result<PrivateKeyDer<'static>, String> {
     unsupported("encrypted keys")
 }
 
-pub(super) fn read_pkcs12(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
+pub(crate) fn read_pkcs12(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
     unsupported("PKCS12")
 }
 
-pub(super) fn read_jks(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
+pub(crate) fn read_jks(_: &[u8], _: StorePart, _: Unlock<'_>) -> Result<StoreContent, String> {
     unsupported("JKS")
 }

@@ -70,7 +70,7 @@ pub struct TrustStore {
 
 impl TrustStore {
     /// Trusts the `certificates` that can be parsed. Returns `None` if there are none.
-    pub(crate) fn new(
+    pub fn new(
         certificates: Vec<CertificateDer<'static>>,
         provider: &CryptoProvider,
     ) -> Option<Self> {
@@ -328,7 +328,7 @@ impl ClientCertVerifier for TrustStore {
 }
 
 /// Returns the public key of a certificate of any version.
-pub(super) fn public_key(der: &CertificateDer<'_>) -> Verdict<SubjectPublicKeyInfoDer<'static>> {
+pub(crate) fn public_key(der: &CertificateDer<'_>) -> Verdict<SubjectPublicKeyInfoDer<'static>> {
     Ok(webpki::spki_for_anchor(&webpki::anchor_from_trusted_cert(der).map_err(convert)?))
 }
 
@@ -397,7 +397,7 @@ pub fn check_own_certificate(der: &CertificateDer<'_>) -> Verdict<u64> {
 /// Returns when the first certificate of `chain` expires, in seconds since 1970.
 ///
 /// Its issuers do not count, because a chain may have an expired one that the peer does not need.
-pub(super) fn expiry_of(chain: &[CertificateDer<'_>]) -> Option<u64> {
+pub fn expiry_of(chain: &[CertificateDer<'_>]) -> Option<u64> {
     let leaf = Certificate::from_der(chain.first()?).ok()?;
     Some(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
 }
