@@ -34,11 +34,6 @@ pub mod reports {
     pub use crate::runtime::reports::{flush, send};
 }
 
-/// Network clients of an in-memory ensemble.
-pub mod served {
-    pub use crate::conn::memory::served::{Attached, InitialTree, RequestFault, ServedSettings};
-}
-
 /// Finds the servers of an ensemble, and opens plain or encrypted streams to them.
 pub mod servers {
     pub use crate::conn::zk::dial::servers::{

@@ -40,7 +40,7 @@ use std::time::Duration;
 
 pub use ext::ConnExt;
 pub use intercept::Intercept;
-pub use memory::{LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot};
+pub use memory::{LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, store};
 pub use pending::Pending;
 pub(crate) use pending::Responder;
 

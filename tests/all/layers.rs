@@ -47,6 +47,7 @@ const SERVER_LAYERS: &[&str] = &[
     "limits",
     "socket",
     "allowed_hosts",
+    "served",
     "four_letter_words",
     "top",
     "members",

@@ -17,7 +17,7 @@ use zkcells::{
 use zkcells_ops::split::{
     CommittedMove, Gateways, RevertBasis, Split, SplitClaim, SplitError, Steps,
 };
-use zkcells_server::{Gateway, Server, ServerBuilder};
+use zkcells_server::{Gateway, Server, ServerBuilder, copy_with_sessions};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::{Ensemble, ask};
 use zkcells_wire::Request;
@@ -587,7 +587,7 @@ struct Copier {
 
 impl Steps for Copier {
     async fn prepare(&mut self, claim: &SplitClaim, copy: &str) -> Result<(), SplitError> {
-        let new = self.old.copy_with_sessions();
+        let new = copy_with_sessions(&self.old);
         let conn = new.connect_as_superuser();
         conn.delete(&claim.paths().plan, Version::Any).await?;
         conn.delete(STATE, Version::Any).await?;
@@ -838,7 +838,7 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
         moved.run(&format!("--forward-to {}", empty.address())),
         "does not have the copy",
     );
-    let third = serve(Server::builder(new.ensemble().copy_with_sessions())).await;
+    let third = serve(Server::builder(copy_with_sessions(new.ensemble()))).await;
     assert_refused(
         moved.run(&format!("--forward-to {}", third.address())),
         "still serves the cell",
@@ -864,7 +864,7 @@ async fn only_its_owner_changes_or_retires_a_forwarding_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarding_address_never_leads_to_a_stale_copy_while_the_cell_is_served() {
     let first = Moved::start().await;
-    let stale = serve(Server::builder(first.pair.new.ensemble().copy_with_sessions())).await;
+    let stale = serve(Server::builder(copy_with_sessions(first.pair.new.ensemble()))).await;
     let old = first.pair.old.connect_string();
     let forward = |to: &Server| {
         // This configuration knows neither the present address nor the one after it.

@@ -13,13 +13,12 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::MemoryEnsemble;
-use zkcells::unstable::served::Attached;
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 
 use super::four_letter_words;
 use super::four_letter_words::ServerConfig;
 use super::limits::Limits;
+use super::served::{Attached, Served};
 use super::socket::Socket;
 
 /// How long a client that does not read may hold up the last frames of its connection.
@@ -27,7 +26,7 @@ const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state shared by all connections to one member of a `MemoryEnsemble`.
 pub(super) struct ServerState {
-    quorum: MemoryEnsemble,
+    quorum: Served,
     limits: Limits,
     member: usize,
     pub(super) config: ServerConfig,
@@ -52,12 +51,12 @@ impl Drop for Admitted {
 
 impl ServerState {
     /// Returns the state of a server without ports.
-    pub(super) fn new(quorum: MemoryEnsemble, limits: Limits) -> Arc<ServerState> {
+    pub(super) fn new(quorum: Served, limits: Limits) -> Arc<ServerState> {
         Self::of_member(quorum, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
     }
 
     pub(super) fn of_member(
-        quorum: MemoryEnsemble,
+        quorum: Served,
         limits: Limits,
         member: usize,
         config: ServerConfig,

@@ -16,12 +16,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use zkcells::Error;
-use zkcells::unstable::served::RequestFault;
 use zkcells_wire::OpCode;
 
 use super::allowed_hosts;
 use super::allowed_hosts::AllowedHosts;
 use super::ensemble::ServedEnsemble;
+use super::served::RequestFault;
 
 type Ensemble = State<Arc<ServedEnsemble>>;
 
@@ -224,7 +224,7 @@ async fn throttle(ensemble: Ensemble, Query(Percent { percent }): Query<Percent>
 }
 
 async fn snapshot(ensemble: Ensemble, _: Query<NoQuery>) -> &'static str {
-    *ensemble.snapshot.lock() = Some(ensemble.quorum.snapshot());
+    *ensemble.snapshot.lock() = Some(ensemble.quorum.ensemble.snapshot());
     "saved\n"
 }
 
@@ -232,7 +232,7 @@ async fn restore(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
     let Some(snapshot) = &*ensemble.snapshot.lock() else {
         return Err(bad_request("there is no snapshot; POST /snapshot first"));
     };
-    ensemble.quorum.restore(snapshot);
+    ensemble.quorum.ensemble.restore(snapshot);
     Ok("restored; all sessions have expired\n".into())
 }
 
@@ -240,7 +240,7 @@ async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> Rep
     if Duration::from_millis(ms) > MAX_ADVANCE {
         return Err(bad_request("that is too far; expected at most 100 years"));
     }
-    ensemble.quorum.advance(Duration::from_millis(ms));
+    ensemble.quorum.ensemble.advance(Duration::from_millis(ms));
     Ok(format!("the clock has moved by {ms} ms\n"))
 }
 

@@ -10,14 +10,14 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
-use zkcells::unstable::served::{InitialTree, RequestFault};
-use zkcells::{Error, ErrorKind, MemoryEnsemble, MemorySnapshot};
+use zkcells::{Error, ErrorKind, MemorySnapshot};
 use zkcells_os::net;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::MemberMode;
 
 use super::connection::ServerState;
 use super::listener::stream::SecurePort;
+use super::served::{InitialTree, RequestFault, Served};
 use super::socket::listen_error;
 use super::{connection, socket};
 
@@ -56,7 +56,7 @@ pub(super) struct MemberPort {
 pub(super) struct ServedEnsemble {
     /// The copy that the control port has saved.
     pub(super) snapshot: parking_lot::Mutex<Option<MemorySnapshot>>,
-    pub(super) quorum: MemoryEnsemble,
+    pub(super) quorum: Served,
     tree: InitialTree,
     pub(super) members: Vec<Arc<ServerState>>,
     ports: Mutex<Vec<MemberPort>>,
@@ -70,7 +70,7 @@ pub(super) type MemberListeners = Vec<(TcpListener, SocketAddr, Option<SecurePor
 impl ServedEnsemble {
     /// Serves the `listeners` of each member until the sender of `alive` is dropped.
     pub(super) fn start(
-        quorum: MemoryEnsemble,
+        quorum: Served,
         tree: InitialTree,
         members: Vec<(Arc<ServerState>, MemberListeners)>,
         alive: watch::Receiver<()>,

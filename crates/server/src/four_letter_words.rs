@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use zkcells::MemoryEnsemble;
+use super::served::Served;
 use zkcells_os::process;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
@@ -182,7 +182,7 @@ pub(super) fn answer_as_gateway(
 /// Returns the reply of `member` of the in-memory server, which knows more commands than a gateway.
 pub(super) fn answer_as_member(
     word: &str,
-    ensemble: &MemoryEnsemble,
+    ensemble: &Served,
     member: usize,
     config: &ServerConfig,
 ) -> Option<String> {

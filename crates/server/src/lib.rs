@@ -25,6 +25,7 @@ mod gateway;
 mod limits;
 mod listener;
 mod members;
+mod served;
 mod socket;
 pub mod top;
 mod web;
@@ -39,7 +40,6 @@ use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zkcells::tree::{ScanOptions, Scope, Source};
-use zkcells::unstable::served::{InitialTree, RequestFault, ServedSettings};
 use zkcells::{Error, ErrorKind, LocalSessions, MemoryEnsemble, Secret, Tls};
 use zkcells_wire::OpCode;
 pub use zkcells_wire::server::status::MemberMode;
@@ -53,6 +53,8 @@ pub use self::gateway::observe::recorder::record_metrics;
 pub use self::gateway::{Gateway, GatewayBuilder};
 pub use self::limits::Limits;
 use self::listener::stream::SecurePort;
+pub use self::served::copy_with_sessions;
+use self::served::{InitialTree, RequestFault, Served, ServedSettings};
 use self::socket::listen_error;
 
 /// The maximum number of members. A member's id is the first byte of its session ids.
@@ -142,7 +144,7 @@ impl Server {
 
     /// Returns the [`MemoryEnsemble`] that holds the nodes. Its `connect` opens a session without the network.
     pub fn ensemble(&self) -> &MemoryEnsemble {
-        &self.ensemble.quorum
+        &self.ensemble.quorum.ensemble
     }
 
     /// Restores the initial tree. Sessions stay open, and their watches fire.
@@ -155,12 +157,12 @@ impl Server {
 
     /// Expires a session, as if it had timed out. Returns whether the session existed.
     pub fn expire(&self, session: i64) -> bool {
-        self.ensemble().end_served_session(session)
+        self.ensemble.quorum.end_served_session(session)
     }
 
     /// Closes all connections, and returns their number. Clients can reconnect at once.
     pub fn cut(&self) -> usize {
-        self.ensemble().close_served_connections(None)
+        self.ensemble.quorum.close_served_connections(None)
     }
 
     /// Delays each reply and event, also those that are waiting. Requests are still executed at once.
@@ -221,12 +223,12 @@ impl Server {
     /// Cuts all members off from each other. Their ports stay open, but serve no client, or only
     /// [read-only clients](ServerBuilder::with_read_only_mode). It also works with one member.
     pub fn lose_quorum(&self) {
-        self.ensemble().set_partitioned(true);
+        self.ensemble.quorum.set_partitioned(true);
     }
 
     /// Undoes [`lose_quorum`](Self::lose_quorum).
     pub fn restore_quorum(&self) {
-        self.ensemble().set_partitioned(false);
+        self.ensemble.quorum.set_partitioned(false);
     }
 
     /// Executes the next request for `op` whose path starts with `prefix`, and closes its connection before the reply.
@@ -254,7 +256,7 @@ impl Server {
     ///
     /// Pings, authentication, and requests that open or close a session are exempt.
     pub fn throttle(&self, percent: u8) {
-        self.ensemble().set_throttled_percent(percent);
+        self.ensemble.quorum.set_throttled_percent(percent);
     }
 
     /// Moves the server's clock, so that TTL nodes, emptied containers and disconnected sessions expire.
@@ -296,7 +298,7 @@ impl ServerBuilder {
     /// `BadData`, with the key and what was expected.
     pub fn with_tree(mut self, tree: impl Into<String>) -> Result<Self, Error> {
         self.tree = InitialTree::Json(tree.into().into());
-        self.quorum.reset(&self.tree)?;
+        Served::of(&self.quorum).reset(&self.tree)?;
         Ok(self)
     }
 
@@ -316,7 +318,7 @@ impl ServerBuilder {
         let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
         nodes.retain(|node| !zkcells::unstable::tree::is_above_cells(node));
         self.tree = InitialTree::Saved(nodes.into());
-        self.quorum.reset(&self.tree)?;
+        Served::of(&self.quorum).reset(&self.tree)?;
         Ok(self)
     }
 
@@ -461,7 +463,7 @@ impl ServerBuilder {
             let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
             return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
-        if self.members == 1 && self.quorum.has_local_sessions() {
+        if self.members == 1 && self.quorum.lock().local_sessions() != LocalSessions::Disabled {
             let why = "a standalone server has no local sessions; use at least 2 members";
             return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
@@ -474,6 +476,7 @@ impl ServerBuilder {
             let wanted = SocketAddr::new(address.ip(), port.copied().unwrap_or(0));
             socket::listen(wanted).await.map_err(|err| listen_error(err).at(wanted.to_string()))
         };
+        let served = Served::of(&self.quorum);
         let mut first = Some((listener, address));
         let mut members = Vec::new();
         for index in 0..self.members {
@@ -482,7 +485,7 @@ impl ServerBuilder {
                 None => listen(self.ports.get(index - 1)).await?,
             };
             let max_per_address = self.max_per_address;
-            let id = if self.members > 1 { self.quorum.server_id(index) } else { 0 };
+            let id = if self.members > 1 { served.server_id(index) } else { 0 };
             let mut config = ServerConfig { max_per_address, id, ..ServerConfig::new(address) };
             let mut listeners = vec![(listener, address, None)];
             if tls.is_some() {
@@ -491,14 +494,14 @@ impl ServerBuilder {
                 listeners.push((listener, address, tls.clone()));
             }
             members.push((
-                ServerState::of_member(self.quorum.clone(), self.limits, index, config),
+                ServerState::of_member(served.clone(), self.limits, index, config),
                 listeners,
             ));
         }
-        self.quorum.start_serving(self.settings, self.members);
+        served.start_serving(self.settings, self.members);
         let (_alive, is_alive) = watch::channel(());
-        let unbound = ServerState::new(self.quorum.clone(), self.limits);
-        let ensemble = Arc::new(ServedEnsemble::start(self.quorum, self.tree, members, is_alive));
+        let unbound = ServerState::new(served.clone(), self.limits);
+        let ensemble = Arc::new(ServedEnsemble::start(served, self.tree, members, is_alive));
         let ticks = async move { unbound.expire_sessions().await };
         let tasks = vec![tokio::spawn(ticks).abort_handle()];
         let allowed_hosts = AllowedHosts::new(&self.allowed_hosts);
@@ -509,7 +512,7 @@ impl ServerBuilder {
 impl Drop for Server {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.ensemble().close_served_connections(None);
+        self.ensemble.quorum.close_served_connections(None);
     }
 }
 

@@ -7,7 +7,6 @@
 //! |---|---|
 //! | `ensemble` | the tree, sessions and watches, under one lock |
 //! | `link` | `MemoryConn`, and the simulated network link that tests can break |
-//! | `served` | executes the requests of network clients, for the test server |
 //!
 //! Known differences:
 //!
@@ -20,8 +19,6 @@
 
 mod ensemble;
 mod link;
-#[cfg(feature = "unstable")]
-pub(crate) mod served;
 #[cfg(test)]
 mod tests;
 
@@ -29,3 +26,15 @@ pub use ensemble::MemoryEnsemble;
 pub use ensemble::age::MemorySnapshot;
 pub use ensemble::local_sessions::LocalSessions;
 pub use link::MemoryConn;
+
+/// The inside of a [`MemoryEnsemble`], for servers that give network clients access to it.
+///
+/// A server executes requests under [`MemoryEnsemble::lock`], and learns of changes as a
+/// [`Frontend`](store::Frontend). The crate `zkcells-server` is such a server.
+pub mod store {
+    pub use super::ensemble::access::ClientIdentity;
+    pub use super::ensemble::frontend::Frontend;
+    pub use super::ensemble::state::EnsembleState;
+    pub use super::ensemble::transaction::Transaction;
+    pub use super::ensemble::tree::DataNode;
+}

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells::unstable::servers::{ProbedServer, Servers};
 use zkcells::unstable::{dialer, wall_clock};
-use zkcells::{Address, CellConfig, MemoryEnsemble};
+use zkcells::{Address, CellConfig};
 use zkcells_ops::Verdict;
 use zkcells_wire::SrvrReply;
 
@@ -27,6 +27,7 @@ use super::examination::Examination;
 use crate::four_letter_words;
 use crate::four_letter_words::ServerConfig;
 use crate::members;
+use crate::served::Served;
 
 /// The time between two polls while somebody is looking. With `LATE` and `SILENT`, a frozen cell shows within 2 s.
 /// With the pings of the page's session, an ensemble gets about one request a second.
@@ -230,7 +231,7 @@ impl EnsembleMonitor {
 /// Where a poll goes.
 enum PollTarget {
     Server(Box<ProbedServer>),
-    Memory(MemoryEnsemble),
+    Memory(Served),
     /// A host without an address, and why.
     Missing(String),
     #[cfg(test)]
@@ -268,7 +269,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
             Err(why) => missing(why),
         },
         (Address::Memory(file), _) => match dialer::memory_ensemble(config, file.as_deref()) {
-            Ok(quorum) => vec![("memory".into(), PollTarget::Memory(quorum))],
+            Ok(quorum) => vec![("memory".into(), PollTarget::Memory(Served::of(&quorum)))],
             Err(err) => missing(err.to_string()),
         },
         _ => missing("not the address of one ensemble".into()),

@@ -8,9 +8,11 @@ use crate::model::{Acl, Error, ErrorKind, Perms, Result};
 
 /// An identity of a session in one scheme. Passwords are only kept as hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClientIdentity {
-    pub(crate) scheme: &'static str,
-    pub(crate) id: String,
+pub struct ClientIdentity {
+    /// The scheme, such as `digest`, `sasl` or `ip`.
+    pub scheme: &'static str,
+    /// The id as an ACL names it.
+    pub id: String,
 }
 
 impl ClientIdentity {
@@ -20,7 +22,7 @@ impl ClientIdentity {
     }
 
     /// Returns the superuser identity, which passes all ACL checks.
-    pub(crate) fn superuser() -> Self {
+    pub fn superuser() -> Self {
         ClientIdentity { scheme: "super", id: String::new() }
     }
 
@@ -37,12 +39,12 @@ impl ClientIdentity {
     }
 
     /// The identity of the credential `user:password`. Servers also accept a credential without a password.
-    pub(crate) fn digest(credential: &str) -> Self {
+    pub fn digest(credential: &str) -> Self {
         ClientIdentity { scheme: "digest", id: digest_id(credential) }
     }
 
     /// The id as `whoAmI` reports it: without the hash of a password.
-    pub(crate) fn user(&self) -> &str {
+    pub fn user(&self) -> &str {
         match self.scheme {
             "digest" => self.id.split(':').next().unwrap_or_default(),
             _ => &self.id,

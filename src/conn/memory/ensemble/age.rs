@@ -102,8 +102,7 @@ impl MemoryEnsemble {
 
     /// Returns a copy of the ensemble's nodes, for [`restore`](Self::restore).
     pub fn snapshot(&self) -> MemorySnapshot {
-        let state = self.state();
-        MemorySnapshot { tree: state.tree.clone(), zxid: state.zxid }
+        self.state().snapshot()
     }
 
     /// Replaces the ensemble by an older copy. Later writes get the zxids of the lost ones.
@@ -123,69 +122,16 @@ impl MemoryEnsemble {
     /// ```
     pub fn restore(&self, snapshot: &MemorySnapshot) {
         let mut state = self.state();
-        // No client may see the deletion of its nodes, so all connections close first.
-        for session in state.served.sessions_where(|_| true) {
-            state.served.disconnect(session, zkcells_wire::server::outbox::ConnectionEnd::Now);
-        }
-        for session in state.served.sessions_where(|_| true) {
-            state.end_network_session(session);
+        if let Some(frontend) = state.frontend.clone() {
+            frontend.end_sessions(&mut state);
         }
         let sessions: Vec<i64> = state.clients.keys().copied().collect();
         for session in sessions {
             state.end_session(session, SessionState::Expired);
         }
-        state.tree = snapshot.tree.clone();
-        state.zxid = snapshot.zxid;
-        let ephemerals = state.tree.nodes.iter().filter(|(_, node)| node.stat().is_ephemeral());
-        let ephemerals: Vec<ZkPath> = ephemerals.map(|(path, _)| path.clone()).collect();
+        state.load(snapshot);
+        let ephemerals: Vec<ZkPath> = state.ephemerals(None).cloned().collect();
         state.delete_nodes(&ephemerals);
-    }
-
-    /// Uses up `count` zxids, as the writes of other applications do.
-    #[cfg(feature = "unstable")]
-    pub fn skip_zxids(&self, count: i64) {
-        self.state().zxid += count;
-    }
-
-    /// Like [`restore`](Self::restore), but network clients can resume their sessions, as on real servers.
-    #[cfg(feature = "unstable")]
-    pub fn restore_with_sessions(&self, snapshot: &MemorySnapshot) {
-        self.close_served_connections(None);
-        let mut state = self.state();
-        state.tree = snapshot.tree.clone();
-        state.zxid = snapshot.zxid;
-        let is_orphan = |node: &DataNode| {
-            let stat = node.stat();
-            stat.is_ephemeral() && !state.served.clients.contains_key(&stat.ephemeral_owner)
-        };
-        let orphans = state.tree.nodes.iter().filter(|(_, node)| is_orphan(node));
-        let orphans: Vec<ZkPath> = orphans.map(|(path, _)| path.clone()).collect();
-        state.delete_nodes(&orphans);
-    }
-
-    /// Returns a new ensemble as if it had started from a snapshot of this one: with its nodes, and with the sessions of
-    /// its network clients, which are disconnected and get a fresh timeout.
-    #[cfg(feature = "unstable")]
-    pub fn copy_with_sessions(&self) -> MemoryEnsemble {
-        let copy = MemoryEnsemble::new();
-        let source = self.state();
-        let mut state = copy.state();
-        let now = state.clock.now();
-        state.tree = source.tree.clone();
-        state.zxid = source.zxid;
-        state.served.last_session = source.served.last_session + (1 << 16);
-        for (session, client) in &source.served.clients {
-            let resumable = super::network_clients::NetworkClient {
-                password: client.password.clone(),
-                timeout: client.timeout,
-                last_request: now,
-                link: None,
-                local_to: None,
-            };
-            state.served.clients.insert(*session, resumable);
-        }
-        drop(state);
-        copy
     }
 
     fn change_node(
@@ -202,6 +148,17 @@ impl MemoryEnsemble {
 }
 
 impl EnsembleState {
+    /// Returns a copy of the nodes and the zxid.
+    pub fn snapshot(&self) -> MemorySnapshot {
+        MemorySnapshot { tree: self.tree.clone(), zxid: self.zxid }
+    }
+
+    /// Replaces the nodes and the zxid by `snapshot`. No watch fires, and no session ends.
+    pub fn load(&mut self, snapshot: &MemorySnapshot) {
+        self.tree = snapshot.tree.clone();
+        self.zxid = snapshot.zxid;
+    }
+
     /// Applies the ensemble's age, if it has one, to the present nodes.
     pub(crate) fn age_tree(&mut self) {
         let Some(seed) = self.age else { return };

@@ -126,8 +126,8 @@ impl EnsembleState {
         true
     }
 
-    /// Deletes nodes in one transaction.
-    pub(crate) fn delete_nodes(&mut self, paths: &[ZkPath]) {
+    /// Deletes nodes in one transaction, without any check. Children must come before their parents.
+    pub fn delete_nodes(&mut self, paths: &[ZkPath]) {
         // Cannot fail: there are no checks.
         let _ = self.write(None, |writes| {
             paths.iter().for_each(|path| writes.force_delete(path));
@@ -139,7 +139,7 @@ impl EnsembleState {
     ///
     /// Servers check containers and TTL nodes once a minute. Here, a TTL node is deleted before any client
     /// could see it expired.
-    pub(crate) fn expire_due(&mut self) {
+    pub fn expire_due(&mut self) {
         let now = self.clock.now();
         while let Some(&(due, session)) = self.expiry_queue.first()
             && due <= now
@@ -172,7 +172,7 @@ impl EnsembleState {
 
     /// Only a served ensemble can lose its quorum.
     fn has_quorum(&self) -> bool {
-        self.served.leader().is_some()
+        self.frontend.as_ref().is_none_or(|it| it.has_quorum())
     }
 
     /// The time until `expire_due` may have something to do; `None` if nothing can expire.

@@ -37,10 +37,4 @@ impl MemoryEnsemble {
         self.state().local_sessions = local_sessions;
         self
     }
-
-    /// Whether members have local sessions.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn has_local_sessions(&self) -> bool {
-        self.state().local_sessions != LocalSessions::Disabled
-    }
 }

@@ -1,8 +1,8 @@
 //! `MemoryEnsemble`: an in-process stand-in for a ZooKeeper ensemble.
 //!
 //! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and
-//! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections, `served` the
-//! server side.
+//! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections, `frontend` those
+//! for servers.
 
 pub(super) mod access;
 pub(super) mod age;
@@ -10,10 +10,9 @@ mod clock;
 pub(super) mod disconnected;
 pub(super) mod events;
 pub(super) mod expiry;
+pub(super) mod frontend;
 pub(super) mod json;
 pub(super) mod local_sessions;
-pub(super) mod members;
-pub(super) mod network_clients;
 mod quotas;
 pub(super) mod session_params;
 pub(super) mod state;

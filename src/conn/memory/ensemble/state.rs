@@ -10,8 +10,8 @@ use super::access::{self, ClientIdentity};
 use super::clock::Clock;
 use super::events::EventDelivery;
 use super::expiry::CONTAINER_CHECK_INTERVAL;
+use super::frontend::Frontend;
 use super::local_sessions::LocalSessions;
-use super::network_clients::NetworkClients;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
 use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
@@ -33,8 +33,8 @@ pub(super) struct LocalClient {
     pub(super) is_upgraded: bool,
 }
 
-/// The mutable state of an ensemble, protected by one lock.
-pub(crate) struct EnsembleState {
+/// The nodes and sessions of a [`MemoryEnsemble`](super::MemoryEnsemble), which one lock protects.
+pub struct EnsembleState {
     pub(crate) tree: DataTree,
     pub(super) clients: HashMap<i64, LocalClient>,
     /// The expiry time and id of each disconnected session, earliest first.
@@ -47,8 +47,8 @@ pub(crate) struct EnsembleState {
     /// The seed of `MemoryEnsemble::with_age`.
     pub(super) age: Option<u64>,
     pub(crate) local_sessions: LocalSessions,
-    /// Clients that speak ZooKeeper's protocol.
-    pub(crate) served: NetworkClients,
+    /// The clients of a server.
+    pub(super) frontend: Option<Arc<dyn Frontend>>,
     /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],
     /// Whether writes of clients are checked against the hard limits of quotas.
@@ -73,7 +73,7 @@ impl EnsembleState {
             first_server_id: 1,
             age: None,
             local_sessions: LocalSessions::Disabled,
-            served: NetworkClients::default(),
+            frontend: None,
             version: [3, 8, 0],
             enforces_quotas: false,
             next_container_check,
@@ -92,10 +92,8 @@ impl EnsembleState {
     pub(super) fn advance(&mut self, by: Duration) {
         let before = self.clock.now();
         self.clock.advance(by);
-        {
-            let millis = self.clock.now() - before;
-            self.advance_network_sessions(millis);
-        }
+        let millis = self.clock.now() - before;
+        self.report_clock(millis);
         self.expire_due();
     }
 
@@ -210,15 +208,8 @@ impl EnsembleState {
     }
 
     fn acl(&self, session: i64, path: &ZkPath) -> Result<Reply> {
-        let who = identities(&self.clients, session);
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
-        access::check(&record.acl, Perms::READ | Perms::ADMIN, who)?;
-        let acl = if access::allows(&record.acl, Perms::ADMIN, who) {
-            record.acl.to_vec()
-        } else {
-            access::without_hashes(&record.acl)
-        };
-        Ok(Reply::Acl(acl, record.stat()))
+        Ok(Reply::Acl(record.acl_for(identities(&self.clients, session))?, record.stat()))
     }
 
     fn multi(&mut self, session: i64, ops: &[MultiOp]) -> Result<Reply> {
@@ -253,7 +244,7 @@ impl EnsembleState {
     }
 
     /// Whether `exists` needs the permission `READ` in the simulated version of ZooKeeper.
-    pub(crate) fn exists_needs_read(&self) -> bool {
+    pub fn exists_needs_read(&self) -> bool {
         match self.version {
             [3, 8, patch] => patch >= 4,
             version => version >= [3, 9, 2],
@@ -304,8 +295,10 @@ impl EnsembleState {
         }
     }
 
-    /// Like [`write`](Self::write), with the identities `who`. Ephemeral nodes belong to `session`.
-    pub(crate) fn write_as<T, E>(
+    /// Runs one transaction for a client with the identities `who`: everything that `work` does, or nothing if it fails.
+    ///
+    /// Ephemeral nodes belong to `session`. Watches fire before this returns.
+    pub fn write_as<T, E>(
         &mut self,
         who: &[ClientIdentity],
         session: i64,
@@ -317,12 +310,16 @@ impl EnsembleState {
         // An initial tree is loaded without a session, and may exceed its quotas.
         transaction.enforces_quotas = self.enforces_quotas && session != 0;
         transaction.refuses_ephemerals = self.local_sessions == LocalSessions::NotUpgrading;
-        (transaction.has_sasl = self.served.has_sasl());
+        transaction.has_sasl = self.frontend.as_ref().is_some_and(|it| it.has_sasl());
         let done = work(&mut transaction)?;
         let clients = &self.clients;
         for change in transaction.commit() {
             self.watches.notify(&change, |session| identities(clients, session));
-            self.served.notify(&change, stamp.zxid);
+            if let Some(frontend) = &self.frontend {
+                let may_read =
+                    |who: &[ClientIdentity]| access::allows(&change.acl, Perms::READ, who);
+                frontend.changed(&change.event, stamp.zxid, &may_read);
+            }
         }
         Ok(done)
     }

@@ -13,8 +13,8 @@ use super::expiry::Lifetime;
 use super::quotas::Usage;
 use super::tree::{DataNode, DataTree, TxnStamp, Undo};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, MultiOp, MultiReply, Perms, Result,
-    Stat, Version, ZkPath, null,
+    Acl, CreateOptions, Error, ErrorKind, Event, EventKind, Mode, MultiOp, MultiReply, Perms,
+    Result, Stat, Version, ZkPath, null,
 };
 
 /// An event, and the ACL that decides which sessions may see it.
@@ -26,14 +26,15 @@ pub(super) struct NodeChange {
     pub(super) usage: Usage,
 }
 
-/// Writes of one session under one zxid. Dropping it without [`commit`](Self::commit)
-/// undoes them.
+/// Writes of one session under one zxid. See [`EnsembleState::write_as`](super::state::EnsembleState::write_as).
+///
+/// Each write fails with the error that ZooKeeper would report. Dropping it without a commit undoes all writes.
 #[derive(Debug)]
-pub(crate) struct Transaction<'a> {
+pub struct Transaction<'a> {
     tree: &'a mut DataTree,
     /// The identities that access control checks.
     who: &'a [ClientIdentity],
-    pub(crate) session: i64,
+    session: i64,
     /// Whether ACLs may name SASL users.
     pub(super) has_sasl: bool,
     pub(super) enforces_quotas: bool,
@@ -99,18 +100,20 @@ impl<'a> Transaction<'a> {
         data: Option<Bytes>,
         options: &CreateOptions,
     ) -> Result<(ZkPath, Stat)> {
-        let lifetime = Lifetime::of(options.mode, self.session);
-        self.create_with(path, data, &options.acl, lifetime, options.mode.is_sequential())
+        self.create_with(path, data, &options.acl, options.mode, options.mode.is_sequential())
     }
 
-    pub(crate) fn create_with(
+    /// Creates a node, and returns its path and stat. `mode` gives only its lifetime, because the protocol allows a
+    /// sequential container.
+    pub fn create_with(
         &mut self,
         path: &str,
         data: Option<Bytes>,
         acl: &[Acl],
-        lifetime: Lifetime,
+        mode: Mode,
         is_sequential: bool,
     ) -> Result<(ZkPath, Stat)> {
+        let lifetime = Lifetime::of(mode, self.session);
         if self.refuses_ephemerals && matches!(lifetime, Lifetime::Ephemeral(_)) {
             return Err(Error::ephemeral_on_local_session());
         }
@@ -144,7 +147,8 @@ impl<'a> Transaction<'a> {
         Ok((path, stat))
     }
 
-    pub(crate) fn delete(&mut self, path: &str, version: Version) -> Result<()> {
+    /// Deletes a node that has `version`.
+    pub fn delete(&mut self, path: &str, version: Version) -> Result<()> {
         let parent = match path.rsplit_once('/') {
             Some((parent, _)) if !is_system_node(path) => or_root(parent),
             _ => {
@@ -179,12 +183,8 @@ impl<'a> Transaction<'a> {
         self.record_event(EventKind::ChildrenChanged, parent, parent_acl, Usage::default());
     }
 
-    pub(crate) fn set(
-        &mut self,
-        path: &ZkPath,
-        data: Option<Bytes>,
-        version: Version,
-    ) -> Result<Stat> {
+    /// Replaces the data of a node that has `version`. `None` is null.
+    pub fn set(&mut self, path: &ZkPath, data: Option<Bytes>, version: Version) -> Result<Stat> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::WRITE, self.who)?;
         let usage = Usage { count: 0, bytes: length(data.as_ref()) - length(record.data.as_ref()) };
@@ -196,14 +196,15 @@ impl<'a> Transaction<'a> {
         self.stat(path)
     }
 
-    pub(crate) fn check(&self, path: &ZkPath, version: Version) -> Result<()> {
+    /// Fails unless the node has `version`.
+    pub fn check(&self, path: &ZkPath, version: Version) -> Result<()> {
         let record = self.tree.get(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::READ, self.who)?;
         check_version(version, record.version)
     }
 
     /// Replaces an ACL. It is never part of a multi, so it cannot be undone.
-    pub(crate) fn set_acl(&mut self, path: &ZkPath, acl: &[Acl], version: Version) -> Result<Stat> {
+    pub fn set_acl(&mut self, path: &ZkPath, acl: &[Acl], version: Version) -> Result<Stat> {
         let acl = access::fix_up(acl, self.who, self.has_sasl)?;
         let record = self.tree.get_mut(path).ok_or(ErrorKind::NoNode)?;
         access::check(&record.acl, Perms::ADMIN, self.who)?;

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zkcells_wire::quota::Fields;
 
+use super::access::{self, ClientIdentity};
 use super::expiry::{ExpiryIndex, Lifetime};
-use crate::model::{Acl, Node, Perms, Stat, ZkPath, null};
+use crate::model::{Acl, Node, Perms, Result, Stat, ZkPath, null};
 
 /// The zxid and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,9 +22,9 @@ pub(crate) struct TxnStamp {
 
 /// A stored node: its data, ACL, children and stat fields.
 #[derive(Clone, Debug)]
-pub(crate) struct DataNode {
-    /// `None` is null, which is not the same as empty data.
-    pub(crate) data: Option<Bytes>,
+pub struct DataNode {
+    /// The data. `None` is null, which is not the same as empty data.
+    pub data: Option<Bytes>,
     pub(crate) acl: Arc<[Acl]>,
     pub(super) lifetime: Lifetime,
     pub(super) version: i32,
@@ -79,7 +80,7 @@ impl DataNode {
     }
 
     /// The names of its children, sorted.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         self.children.iter().map(|name| name.to_string()).collect()
     }
 
@@ -87,7 +88,24 @@ impl DataNode {
         Node { data: self.data.clone().unwrap_or_else(null::data), stat: self.stat() }
     }
 
-    pub(crate) fn stat(&self) -> Stat {
+    /// Whether a client with the identities `who` may read the data and list the children.
+    pub fn is_readable_by(&self, who: &[ClientIdentity]) -> bool {
+        access::allows(&self.acl, Perms::READ, who)
+    }
+
+    /// Returns the ACL as a client with the identities `who` sees it. Without `ADMIN`, it has no password hashes.
+    ///
+    /// # Errors
+    ///
+    /// `NoAuth` without `READ` and `ADMIN`.
+    pub fn acl_for(&self, who: &[ClientIdentity]) -> Result<Vec<Acl>> {
+        access::check(&self.acl, Perms::READ | Perms::ADMIN, who)?;
+        let is_admin = access::allows(&self.acl, Perms::ADMIN, who);
+        Ok(if is_admin { self.acl.to_vec() } else { access::without_hashes(&self.acl) })
+    }
+
+    /// Returns the stat.
+    pub fn stat(&self) -> Stat {
         // Requests are limited to 1 MiB, and 2^31 children do not fit into memory.
         let num_children = i32::try_from(self.children.len()).unwrap_or(i32::MAX);
         Stat {
@@ -124,7 +142,6 @@ pub(crate) struct DataTree {
     /// The committed limits of each subtree that has a quota.
     pub(super) quotas: HashMap<ZkPath, Fields>,
     /// The total size of all paths and data in bytes.
-    #[allow(dead_code, reason = "only a server limits it")]
     pub(crate) bytes: usize,
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::sleep;
-use zkcells::unstable::served::ServedSettings;
 use zkcells::unstable::wall_clock;
 use zkcells::{
     CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Stat, tree,
@@ -23,6 +22,7 @@ use crate::gateway::ports::accept;
 use crate::gateway::state::{Core, PortKind};
 use crate::limits::Limits;
 use crate::listener::stream::ClientStream;
+use crate::served::{Served, ServedSettings};
 use crate::socket::Socket;
 
 /// The names of the cells. The index of a cell is also its host.
@@ -86,11 +86,15 @@ impl Cell {
         self.fill(&new.connect(), value).await;
         let reached = self.zxid();
         self.ensemble.restore(&new.snapshot());
-        self.ensemble.skip_zxids(reached);
+        self.ensemble.lock().skip_zxids(reached);
+    }
+
+    pub(super) fn served(&self) -> Served {
+        Served::of(&self.ensemble)
     }
 
     pub(super) fn zxid(&self) -> i64 {
-        self.ensemble.status(0).tree.unwrap().zxid
+        self.served().status(0).tree.unwrap().zxid
     }
 
     /// Returns the number in `node`; 0 if it is missing.
@@ -104,7 +108,7 @@ impl Cell {
     }
 
     pub(super) fn has_quorum(&self) -> bool {
-        self.ensemble.member_mode(0) == MemberMode::Standalone
+        self.served().member_mode(0) == MemberMode::Standalone
     }
 
     /// Returns the number in a node, and its stat.
@@ -121,8 +125,9 @@ pub(super) fn serve_ensemble(network: &Network, host: HostId, ensemble: &MemoryE
         max_session_timeout: Some(TICK * 60),
         ..ServedSettings::default()
     };
-    ensemble.start_serving(settings, 1);
-    let server = ServerState::new(ensemble.clone(), Limits::default());
+    let served = Served::of(ensemble);
+    served.start_serving(settings, 1);
+    let server = ServerState::new(served, Limits::default());
     let expiring = server.clone();
     tokio::spawn(async move { expiring.expire_sessions().await });
     network.listen(host, move |stream, _| {
@@ -342,17 +347,17 @@ impl Fleet {
             }
             Fault::Reset { notified, other } => self.network.reset(notified, other),
             Fault::LoseQuorum { cell } => {
-                self.cells[cell].ensemble.set_running(0..1, false);
+                self.cells[cell].served().set_running(0..1, false);
                 sleep(duration).await;
-                self.cells[cell].ensemble.set_running(0..1, true);
+                self.cells[cell].served().set_running(0..1, true);
                 self.history.lock().sessions_renewed(cell);
             }
             Fault::Restore { cell } => {
                 let ensemble = &self.cells[cell].ensemble;
                 let copy = ensemble.snapshot();
-                ensemble.skip_zxids(LOST_TRANSACTIONS);
+                ensemble.lock().skip_zxids(LOST_TRANSACTIONS);
                 sleep(duration).await;
-                ensemble.restore_with_sessions(&copy);
+                Served::of(ensemble).restore_with_sessions(&copy);
                 self.history.lock().is_restored[cell] = true;
                 self.on_replaced(cell).await;
             }

@@ -241,12 +241,12 @@ async fn many_nodes(fleet: &Fleet, count: usize, bytes: usize) -> Vec<String> {
 
 /// Returns how many requests the servers of `nyc` have received.
 fn requests(fleet: &Fleet) -> u64 {
-    fleet.cells[NYC].ensemble.status(0).received
+    fleet.cells[NYC].served().status(0).received
 }
 
 /// Returns how many connections the servers of `nyc` have, apart from the shared links.
 fn dedicated_sessions(fleet: &Fleet) -> usize {
-    fleet.cells[NYC].ensemble.status(0).connections.len() - fleet.gateway_count()
+    fleet.cells[NYC].served().status(0).connections.len() - fleet.gateway_count()
 }
 
 mod rules {
@@ -765,7 +765,7 @@ mod reads {
             sleep(SECOND * 4).await;
             drop(client);
             sleep(SECOND * 20).await;
-            assert_eq!(fleet.cells[NYC].ensemble.status(0).watches, 0);
+            assert_eq!(fleet.cells[NYC].served().status(0).watches, 0);
         });
     }
 

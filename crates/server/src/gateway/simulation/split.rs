@@ -270,7 +270,7 @@ impl Steps for Copier {
         run.reach(FaultStart::Paused).await;
         sleep(Duration::from_millis(100)).await;
         claim.mark().await?;
-        let new = old.ensemble.copy_with_sessions();
+        let new = crate::served::copy_with_sessions(&old.ensemble);
         let conn = new.connect_as_superuser();
         let written =
             async |conn: &MemoryConn| conn.get(format!("{ROOT}/writes")).await.map(|it| it.stat);

@@ -27,6 +27,7 @@ use crate::gateway::cache::shared_link::{Phase, SharedLink};
 use crate::gateway::mount::Mount;
 use crate::limits::Limits;
 use crate::listener::log::Warnings;
+use crate::served::Served;
 
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);
@@ -190,7 +191,7 @@ impl Upstream {
                 let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
                 (
                     LinkDialer::Memory(ServerState::new(
-                        ensemble,
+                        Served::of(&ensemble),
                         Limits { frame, ..Limits::default() },
                     )),
                     "",

@@ -1,21 +1,19 @@
-//! The sessions, connections and watches of network clients, as part of the state of a `MemoryEnsemble`.
+//! The sessions, connections and watches of network clients.
 //!
-//! Committed changes notify these watches. The folder `served` executes the requests of these clients.
+//! Committed changes notify these watches. `requests` executes the requests of these clients.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells::conn::store::ClientIdentity;
+use zkcells::unstable::wall_clock;
+use zkcells::{Event, Secret};
 use zkcells_wire::server::outbox::Outbox;
-use zkcells_wire::server::status::ConnectionStatus;
+use zkcells_wire::server::status::{ConnectionStatus, MemberMode};
 use zkcells_wire::server::watch_table::WatchTable;
 use zkcells_wire::{OpCode, WatchEvent};
-
-use super::access::{self, ClientIdentity};
-use super::members::ServedMember;
-use super::transaction::NodeChange;
-use crate::model::{Perms, Secret};
 
 /// The sessions and watches of all network clients, and the settings of the server.
 pub(crate) struct NetworkClients {
@@ -34,9 +32,25 @@ pub(crate) struct NetworkClients {
     pub(crate) throttle_rng: fastrand::Rng,
 }
 
+/// One server of the ensemble.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServedMember {
+    pub(crate) is_running: bool,
+    pub(crate) mode: MemberMode,
+    /// The packets since the start or the last `srst`.
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+}
+
+impl Default for ServedMember {
+    fn default() -> Self {
+        ServedMember { is_running: true, mode: MemberMode::Standalone, received: 0, sent: 0 }
+    }
+}
+
 /// What happens to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestFault {
+pub(crate) enum RequestFault {
     /// It is executed, and its connection closes before the reply.
     LoseReply,
     /// It is not executed, and gets `ThrottledOp`.
@@ -53,23 +67,23 @@ pub(crate) struct PlannedFault {
 
 /// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
-pub struct ServedSettings {
+pub(crate) struct ServedSettings {
     /// ZooKeeper's `tickTime`. Sessions expire on a tick.
-    pub tick: Duration,
+    pub(crate) tick: Duration,
     /// The limits of session timeouts; by default 2 and 20 ticks.
-    pub min_session_timeout: Option<Duration>,
+    pub(crate) min_session_timeout: Option<Duration>,
     /// The longest session timeout that is granted.
-    pub max_session_timeout: Option<Duration>,
+    pub(crate) max_session_timeout: Option<Duration>,
     /// Whether members without a quorum serve reads.
-    pub has_read_only_mode: bool,
+    pub(crate) has_read_only_mode: bool,
     /// The `digest` id of the superuser, in the format of an ACL.
-    pub super_digest: Option<String>,
+    pub(crate) super_digest: Option<String>,
     /// The SASL users, as `user:password`. If there are none, SASL is disabled.
-    pub sasl_users: Vec<Secret>,
+    pub(crate) sasl_users: Vec<Secret>,
     /// The maximum number of watched paths per client.
-    pub max_watches: usize,
+    pub(crate) max_watches: usize,
     /// The maximum total size of all paths and data, in bytes.
-    pub max_bytes: usize,
+    pub(crate) max_bytes: usize,
 }
 
 impl ServedSettings {
@@ -81,7 +95,7 @@ impl ServedSettings {
     }
 
     /// Returns why the settings make no sense.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         let (min, max) = self.session_timeouts();
         if self.tick.as_millis() == 0 {
             Err("the tick time is too short; expected at least 1ms".into())
@@ -146,7 +160,7 @@ pub(crate) struct NetworkLink {
 
 /// The ids of a network connection and of the session that it has opened or resumed.
 #[derive(Clone, Copy, Debug)]
-pub struct Attached {
+pub(crate) struct Attached {
     pub(crate) session: i64,
     pub(crate) connection: u64,
 }
@@ -155,7 +169,7 @@ impl Default for NetworkClients {
     fn default() -> Self {
         // As on servers, ids begin at the current time, so that a restart repeats none. The first byte is left
         // for the member's id.
-        let millis = i64::try_from(crate::model::wall_clock().as_millis()).unwrap_or_default();
+        let millis = i64::try_from(wall_clock().as_millis()).unwrap_or_default();
         let last_session = ((millis << 24).cast_unsigned() >> 8).cast_signed();
         NetworkClients {
             clients: HashMap::new(),
@@ -173,13 +187,17 @@ impl Default for NetworkClients {
 }
 
 impl NetworkClients {
-    /// Sends `change` to the clients that watch it and may read the node.
-    pub(super) fn notify(&mut self, change: &NodeChange, zxid: i64) {
-        let NodeChange { event, acl, .. } = change;
+    /// Sends `event` to the clients that watch it and may read the node.
+    pub(super) fn notify(
+        &mut self,
+        event: &Event,
+        zxid: i64,
+        may_read: &dyn Fn(&[ClientIdentity]) -> bool,
+    ) {
         for session in self.watches.fire(event.path.as_str(), event.kind) {
             if let Some(link) =
                 self.clients.get_mut(&session).and_then(|client| client.link.as_mut())
-                && access::allows(acl, Perms::READ, &link.identities)
+                && may_read(&link.identities)
             {
                 link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
                 link.status.sent += 1;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::model::Secret;
+use zkcells::Secret;
 
 const REALM: &str = "zk-sasl-md5";
 

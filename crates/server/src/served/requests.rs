@@ -1,11 +1,13 @@
 //! Executes the wire requests of network clients on a `MemoryEnsemble`, with ZooKeeper's replies and errors.
 //!
-//! `MemoryEnsemble::answer` is the entry point. Requests of a `MemoryConn` use `EnsembleState::execute` instead.
+//! `Served::answer` is the entry point. Requests of a `MemoryConn` do not pass through here.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use zkcells::conn::store::{ClientIdentity, DataNode, EnsembleState, Transaction};
+use zkcells::{Error, ErrorKind, LocalSessions, Mode, Stat, Version, ZkPath};
 use zkcells_wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
 use zkcells_wire::rules::{MAX_TTL_MILLIS, or_root};
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
@@ -13,18 +15,11 @@ use zkcells_wire::server::status::MemberMode;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists};
 use zkcells_wire::{
     Acl, ClientInfo, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request, Response,
-    WatchEvent, raw, xid,
+    WatchEvent, WireError, raw, xid,
 };
 
-use super::{Attached, RequestFault, sasl};
-use crate::conn::memory::LocalSessions;
-use crate::conn::memory::ensemble::MemoryEnsemble;
-use crate::conn::memory::ensemble::access::{self, ClientIdentity};
-use crate::conn::memory::ensemble::expiry::Lifetime;
-use crate::conn::memory::ensemble::state::EnsembleState;
-use crate::conn::memory::ensemble::transaction::Transaction;
-use crate::conn::memory::ensemble::tree::DataNode;
-use crate::model::{self, Error, ErrorKind, Mode, Perms, Stat, Version, ZkPath};
+use super::state::State;
+use super::{Attached, RequestFault, Served, sasl};
 
 /// The session and the identities of the client that sent a request.
 struct Caller {
@@ -34,29 +29,41 @@ struct Caller {
     mode: MemberMode,
 }
 
-impl MemoryEnsemble {
+impl Served {
     /// Executes the request in `payload`. The reply is in `out` when this returns.
-    pub fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
+    pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
             return out.end(ConnectionEnd::Now);
         };
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let request = known.map(|op| Request::decode_start(op, payload));
-        let mut state = self.state();
-        state.expire_due();
-        let now = state.clock.now();
+        self.locked(|state| state.answer(from, (xid, known), request, out));
+    }
+}
+
+impl State<'_> {
+    /// `known` is the opcode, and `request` its parsed request, unless a server does not implement that opcode.
+    fn answer(
+        &mut self,
+        from: Attached,
+        (xid, known): (i32, Option<OpCode>),
+        request: Option<Result<Request, WireError>>,
+        out: &Outbox,
+    ) {
+        self.change(EnsembleState::expire_due);
+        let now = self.now();
         // The session has ended, or has moved to another connection.
-        let Some(client) = state.served.client(from) else { return out.end(ConnectionEnd::Now) };
+        let Some(client) = self.served.client(from) else { return out.end(ConnectionEnd::Now) };
         if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
             client.last_request = now;
         }
         let Some(link) = &client.link else { return out.end(ConnectionEnd::Now) };
         let member = link.member;
         let identities = link.identities.clone();
-        let caller = Caller { session: from.session, identities, mode: state.served.mode(member) };
+        let caller = Caller { session: from.session, identities, mode: self.served.mode(member) };
         let is_read_only = caller.mode == MemberMode::ReadOnly;
         let fault = match &request {
-            Some(Ok(request)) => state.served.take_fault(request),
+            Some(Ok(request)) => self.served.take_fault(request),
             _ => None,
         };
         if fault == Some(RequestFault::LoseReply) {
@@ -65,25 +72,27 @@ impl MemoryEnsemble {
         }
         match request {
             _ if fault == Some(RequestFault::Throttle) => {
-                out.reply(xid, state.zxid, &Err(ErrorCode::THROTTLED_OP));
+                out.reply(xid, self.store().zxid(), &Err(ErrorCode::THROTTLED_OP));
             }
             Some(Ok(request)) if is_read_only && needs_quorum(&request) => {
-                out.reply(xid, state.zxid, &Err(ErrorCode::NOT_READ_ONLY));
+                out.reply(xid, self.store().zxid(), &Err(ErrorCode::NOT_READ_ONLY));
             }
             None => {
                 out.reply(xid, -1, &Err(ErrorCode::UNIMPLEMENTED));
                 out.end(ConnectionEnd::WhenSent);
             }
-            Some(Err(_)) => out.reply(xid, state.zxid, &Err(ErrorCode::MARSHALLING)),
-            Some(Ok(Request::Ping {})) => out.reply(xid::PING, state.zxid, &Ok(Response::Ping {})),
+            Some(Err(_)) => out.reply(xid, self.store().zxid(), &Err(ErrorCode::MARSHALLING)),
+            Some(Ok(Request::Ping {})) => {
+                out.reply(xid::PING, self.store().zxid(), &Ok(Response::Ping {}))
+            }
             Some(Ok(Request::Auth { scheme, auth, .. })) => {
-                let done = state.authenticate(from, &scheme, &auth);
+                let done = self.authenticate(from, &scheme, &auth);
                 out.reply(xid, 0, &done);
                 if done.is_err() {
                     out.end(ConnectionEnd::WhenSent);
                 }
             }
-            Some(Ok(Request::Sasl { token })) => match state.sasl(from, &token) {
+            Some(Ok(Request::Sasl { token })) => match self.sasl(from, &token) {
                 Ok(token) => out.reply(xid, 0, &Ok(Response::Sasl { token })),
                 Err(_) => {
                     out.sasl_failed(xid);
@@ -92,18 +101,18 @@ impl MemoryEnsemble {
             },
             Some(Ok(Request::CloseSession {})) => {
                 // Events for the session's ephemeral nodes come before the reply, and nothing after it.
-                let closed = state.close(&caller);
-                out.reply(xid, state.zxid, &Ok(closed));
+                let closed = self.close(&caller);
+                out.reply(xid, self.store().zxid(), &Ok(closed));
                 out.end(ConnectionEnd::WhenSent);
             }
             Some(Ok(request)) => {
-                state.upgrade_session(from, &request);
-                let result = state.reply(&caller, request);
-                out.reply(xid, state.zxid, &result);
+                self.upgrade_session(from, &request);
+                let result = self.reply(&caller, request);
+                out.reply(xid, self.store().zxid(), &result);
             }
         }
-        let zxid = state.zxid;
-        state.served.count_reply(from, known, (xid, zxid), now);
+        let zxid = self.store().zxid();
+        self.served.count_reply(from, known, (xid, zxid), now);
     }
 }
 
@@ -111,15 +120,15 @@ fn needs_quorum(request: &Request) -> bool {
     request.is_transaction() || matches!(request, Request::Sync { .. } | Request::Reconfig { .. })
 }
 
-impl EnsembleState {
+impl State<'_> {
     /// Makes a local session global if `request` needs that, and the ensemble allows it.
     fn upgrade_session(&mut self, from: Attached, request: &Request) {
-        if self.local_sessions == LocalSessions::Upgrading
+        if self.store().local_sessions() == LocalSessions::Upgrading
             && creates_ephemeral(request)
             && let Some(client) = self.served.client(from)
             && client.local_to.take().is_some()
         {
-            self.stamp();
+            self.skip_zxids(1);
         }
     }
 
@@ -192,12 +201,12 @@ impl EnsembleState {
             }
             Request::Exists { path, watch } => {
                 let found = self.readable(caller, &path).map(DataNode::stat);
-                if found == Err(ErrorCode::NO_AUTH) && self.exists_needs_read() {
+                if found == Err(ErrorCode::NO_AUTH) && self.store().exists_needs_read() {
                     return Err(ErrorCode::NO_AUTH);
                 }
                 // `exists` also leaves a watch on a node that does not exist.
                 self.watch_if(watch, caller, &path, Kinds::DATA)?;
-                let stat = self.tree.get(or_root(&path)).map(DataNode::stat);
+                let stat = self.store().node(or_root(&path)).map(DataNode::stat);
                 Response::Exists { stat: stat.ok_or(ErrorCode::NO_NODE)? }
             }
             Request::GetChildren { path, watch } => {
@@ -213,29 +222,21 @@ impl EnsembleState {
                 Response::GetChildren2 { children, stat }
             }
             Request::GetAcl { path } => {
-                let record = self.tree.get(or_root(&path)).ok_or(ErrorCode::NO_NODE)?;
-                let may = |perms| access::allows(&record.acl, perms, &caller.identities);
-                if !may(Perms::READ | Perms::ADMIN) {
-                    return Err(ErrorCode::NO_AUTH);
-                }
-                let acl = if may(Perms::ADMIN) {
-                    record.acl.to_vec()
-                } else {
-                    access::without_hashes(&record.acl)
-                };
+                let record = self.store().node(or_root(&path)).ok_or(ErrorCode::NO_NODE)?;
+                let acl = record.acl_for(&caller.identities).map_err(error_code)?;
                 let acl = acl.into_iter().map(Acl::from).collect();
                 Response::GetAcl { acl, stat: record.stat() }
             }
             Request::GetAllChildrenNumber { path } => {
                 self.readable(caller, &path)?;
                 let below = format!("{}/", path.trim_end_matches('/'));
-                let below = self.tree.nodes.keys().filter(|path| path.as_str().starts_with(&below));
+                let below = self.store().paths().filter(|path| path.as_str().starts_with(&below));
                 // The path `/` starts with its own prefix, but is not its own descendant.
                 let total = below.count() - usize::from(or_root(&path) == "/");
                 Response::GetAllChildrenNumber { total: i32::try_from(total).unwrap_or(i32::MAX) }
             }
             Request::GetEphemerals { prefix } => {
-                let own = self.tree.expiry.ephemerals(caller.session).map(ZkPath::as_str);
+                let own = self.store().ephemerals(Some(caller.session)).map(ZkPath::as_str);
                 let paths = own.filter(|path| path.starts_with(&prefix)).map(String::from);
                 Response::GetEphemerals { paths: paths.collect() }
             }
@@ -257,12 +258,12 @@ impl EnsembleState {
                 Response::AddWatch { error: 0 }
             }
             Request::CheckWatches { path, kind } => {
-                let kinds = Kinds::of(kind, self.version >= [3, 9, 0])?;
+                let kinds = Kinds::of(kind, self.store().version() >= [3, 9, 0])?;
                 let has = self.served.watches.has(caller.session, or_root(&path), kinds);
                 has.then_some(Response::CheckWatches {}).ok_or(ErrorCode::NO_WATCHER)?
             }
             Request::RemoveWatches { path, kind } => {
-                let kinds = Kinds::of(kind, self.version >= [3, 9, 0])?;
+                let kinds = Kinds::of(kind, self.store().version() >= [3, 9, 0])?;
                 let had = self.served.watches.remove(caller.session, or_root(&path), kinds);
                 had.then_some(Response::RemoveWatches {}).ok_or(ErrorCode::NO_WATCHER)?
             }
@@ -274,14 +275,14 @@ impl EnsembleState {
                 self.restore_watches(caller, request)?;
                 Response::SetWatches2 {}
             }
-            Request::SetAcl { path, acl, version } => {
-                self.write_as(&caller.identities, caller.session, |writes| {
-                    let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
-                    let stat = writes.set_acl(&path, &acl_entries(acl), expected_version(version));
-                    Ok(Response::SetAcl { stat: stat.map_err(error_code)? })
-                })?
-            }
-            write if self.tree.bytes > self.served.settings.max_bytes && stores_data(&write) => {
+            Request::SetAcl { path, acl, version } => self.write(caller, |writes| {
+                let path = ZkPath::new(&path).map_err(|_| ErrorCode::BAD_ARGUMENTS)?;
+                let stat = writes.set_acl(&path, &acl_entries(acl), expected_version(version));
+                Ok(Response::SetAcl { stat: stat.map_err(error_code)? })
+            })?,
+            write
+                if self.store().bytes() > self.served.settings.max_bytes && stores_data(&write) =>
+            {
                 return Err(ErrorCode::QUOTA_EXCEEDED);
             }
             Request::Multi { ops } => self.multi_reply(caller, ops)?,
@@ -305,18 +306,16 @@ impl EnsembleState {
                 Response::MultiRead { results: MultiResult(reads.collect()) }
             }
             Request::Reconfig { .. } => {
-                self.stamp();
+                self.skip_zxids(1);
                 return Err(ErrorCode::RECONFIG_DISABLED);
             }
-            write => self.write_as(&caller.identities, caller.session, |writes| {
-                apply_write(writes, write)
-            })?,
+            write => self.write(caller, |writes| apply_write(writes, write))?,
         })
     }
 
     fn multi_reply(&mut self, caller: &Caller, ops: MultiRequest) -> Result<Response, ErrorCode> {
         // Before 3.8.2, a multi treated `create2` as `create`, which returns no stat.
-        let has_create2 = self.version >= [3, 8, 2];
+        let has_create2 = self.store().version() >= [3, 8, 2];
         let is_malformed = |op: &Request| match op {
             Request::GetData { .. } | Request::GetChildren { .. } => true,
             Request::Create { flags, acl, .. }
@@ -331,7 +330,7 @@ impl EnsembleState {
             return Err(ErrorCode::MARSHALLING);
         }
         let count = ops.0.len();
-        let done = self.write_as(&caller.identities, caller.session, |writes| {
+        let done = self.write(caller, |writes| {
             let steps = ops.0.into_iter().enumerate().map(|(index, op)| {
                 let op = match op {
                     // In a multi, `flags` decide the kind of node, not the opcode.
@@ -386,9 +385,18 @@ impl EnsembleState {
         Ok(Response::Multi { results: MultiResult(results) })
     }
 
+    /// Runs one transaction of `caller`.
+    fn write<T, E>(
+        &mut self,
+        caller: &Caller,
+        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.change(|store| store.write_as(&caller.identities, caller.session, work))
+    }
+
     fn readable(&self, caller: &Caller, path: &str) -> Result<&DataNode, ErrorCode> {
-        let record = self.tree.get(or_root(path)).ok_or(ErrorCode::NO_NODE)?;
-        let may = access::allows(&record.acl, Perms::READ, &caller.identities);
+        let record = self.store().node(or_root(path)).ok_or(ErrorCode::NO_NODE)?;
+        let may = record.is_readable_by(&caller.identities);
         may.then_some(record).ok_or(ErrorCode::NO_AUTH)
     }
 
@@ -399,7 +407,7 @@ impl EnsembleState {
         path: &str,
         kinds: Kinds,
     ) -> Result<(), ErrorCode> {
-        let served = &mut self.served;
+        let served = &mut *self.served;
         if watch {
             if served.watches.count_of(caller.session) >= served.settings.max_watches {
                 return Err(ErrorCode::THROTTLED_OP);
@@ -413,7 +421,7 @@ impl EnsembleState {
     fn restore_watches(&mut self, caller: &Caller, request: Request) -> Result<(), ErrorCode> {
         let (lists, since) = WatchLists::of(request).unwrap_or_default();
         for (list, path) in lists.into_paths() {
-            match list.missed(self.tree.get(or_root(&path)).map(DataNode::stat), since) {
+            match list.missed(self.store().node(or_root(&path)).map(DataNode::stat), since) {
                 None => self.watch_if(true, caller, &path, list.kinds())?,
                 Some(kind) => {
                     let client = self.served.clients.get(&caller.session);
@@ -439,7 +447,7 @@ fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Respons
             Response::Create2 { path, stat }
         }
         Request::CreateContainer { path, data, acl, flags } => {
-            let lifetime = Some(Lifetime::Container);
+            let lifetime = Some(Mode::Container);
             let (path, stat) = create(writes, &path, data, acl, create_mode(flags, -1)?, lifetime)?;
             Response::CreateContainer { path, stat }
         }
@@ -471,16 +479,16 @@ fn create(
     data: Option<Bytes>,
     acl: Option<Vec<Acl>>,
     mode: Mode,
-    lifetime: Option<Lifetime>,
+    lifetime: Option<Mode>,
 ) -> Result<(String, Stat), ErrorCode> {
-    let lifetime = lifetime.unwrap_or_else(|| Lifetime::of(mode, writes.session));
+    let lifetime = lifetime.unwrap_or(mode);
     let made = writes.create_with(path, data, &acl_entries(acl), lifetime, mode.is_sequential());
     let (path, stat) = made.map_err(error_code)?;
     Ok((path.as_str().to_string(), stat))
 }
 
-fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<model::Acl> {
-    acl.unwrap_or_default().into_iter().map(model::Acl::from).collect()
+fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<zkcells::Acl> {
+    acl.unwrap_or_default().into_iter().map(zkcells::Acl::from).collect()
 }
 
 /// Returns the mode for `flags` and a TTL in milliseconds; -1 means no TTL.

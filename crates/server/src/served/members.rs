@@ -2,28 +2,14 @@
 //!
 //! All members share one tree, so a follower never lags, and an election takes no time.
 
+use parking_lot::Mutex;
+use zkcells::conn::store::{ClientIdentity, EnsembleState, Frontend};
+use zkcells::{Event, ZkPath};
 use zkcells_wire::server::outbox::ConnectionEnd;
 use zkcells_wire::server::status::MemberMode;
 
-use super::network_clients::{NetworkClient, NetworkClients};
-use super::state::EnsembleState;
-use crate::model::ZkPath;
-
-/// One server of the ensemble.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ServedMember {
-    pub(crate) is_running: bool,
-    pub(crate) mode: MemberMode,
-    /// The packets since the start or the last `srst`.
-    pub(crate) received: u64,
-    pub(crate) sent: u64,
-}
-
-impl Default for ServedMember {
-    fn default() -> Self {
-        ServedMember { is_running: true, mode: MemberMode::Standalone, received: 0, sent: 0 }
-    }
-}
+use super::network_clients::{NetworkClient, NetworkClients, ServedMember};
+use super::state::State;
 
 impl NetworkClients {
     pub(crate) fn mode(&self, member: usize) -> MemberMode {
@@ -50,10 +36,11 @@ impl NetworkClients {
     }
 }
 
-impl EnsembleState {
+impl State<'_> {
     /// Gives each member its mode, after members have started, stopped or lost contact.
     pub(crate) fn elect(&mut self) {
-        let served = &mut self.served;
+        let now = self.now();
+        let served = &mut *self.served;
         let count = served.members.len();
         let old_leader = served.leader();
         let running = served.members.iter().filter(|member| member.is_running).count();
@@ -85,10 +72,11 @@ impl EnsembleState {
         served.clients.retain(|_, client| !is_hit(client.local_to));
         if leader.is_some() && leader != old_leader {
             // A new leader gives each session its whole timeout.
-            let now = self.clock.now();
             served.clients.values_mut().for_each(|client| client.last_request = now);
             if count > 1 {
-                self.zxid = ((self.zxid >> 32) + 1) << 32;
+                let zxid = self.store().zxid();
+                let next_epoch = ((zxid >> 32) + 1) << 32;
+                self.skip_zxids(next_epoch - zxid);
             }
         }
     }
@@ -97,7 +85,7 @@ impl EnsembleState {
     ///
     /// Without a leader, only the sessions of read-only members expire.
     pub(crate) fn expire_network_sessions(&mut self, tick: i64) {
-        let now = self.clock.now();
+        let now = self.now();
         let has_leader = self.served.leader().is_some();
         let is_due = |client: &NetworkClient| {
             client.expiry(tick) <= now && (has_leader || client.local_to.is_some())
@@ -107,27 +95,11 @@ impl EnsembleState {
         }
     }
 
-    /// Expires the disconnected sessions after the clock has jumped by `millis`. The others would have sent pings.
-    pub(super) fn advance_network_sessions(&mut self, millis: i64) {
-        let connected = self.served.clients.values_mut().filter(|client| client.link.is_some());
-        connected.for_each(|client| client.last_request += millis);
-        self.expire_network_sessions(1);
-    }
-
-    /// Undoes all advances of the clock, unless a `MemoryConn` may have seen them.
-    pub(crate) fn rewind_clock(&mut self) {
-        if self.clients.is_empty() {
-            let millis = self.clock.rewind();
-            self.next_container_check -= millis;
-            self.served.clients.values_mut().for_each(|client| client.last_request -= millis);
-        }
-    }
-
     /// Deletes the ephemeral nodes of a session that ends. That uses a zxid, unless no quorum knows the session.
     pub(crate) fn delete_ephemerals(&mut self, session: i64) {
         if self.served.clients.get(&session).is_some_and(|client| client.local_to.is_none()) {
-            let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
-            self.delete_nodes(&paths);
+            let paths: Vec<ZkPath> = self.store().ephemerals(Some(session)).cloned().collect();
+            self.change(|store| store.delete_nodes(&paths));
         }
     }
 
@@ -140,5 +112,48 @@ impl EnsembleState {
         self.served.disconnect(session, ConnectionEnd::WhenSent);
         self.served.clients.remove(&session);
         true
+    }
+}
+
+/// The network clients of an ensemble, as its frontend.
+#[derive(Default)]
+pub(super) struct Clients(pub(super) Mutex<NetworkClients>);
+
+impl Frontend for Clients {
+    fn changed(&self, event: &Event, zxid: i64, may_read: &dyn Fn(&[ClientIdentity]) -> bool) {
+        self.0.lock().notify(event, zxid, may_read);
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.0.lock().leader().is_some()
+    }
+
+    fn has_sasl(&self) -> bool {
+        self.0.lock().has_sasl()
+    }
+
+    fn clock_moved(&self, store: &mut EnsembleState, millis: i64) {
+        let mut state = State::new(store, &self.0);
+        for client in state.served.clients.values_mut() {
+            // A connected client would have sent pings during an advance. A reset shortens no timeout, and extends none.
+            if client.link.is_some() || millis < 0 {
+                client.last_request += millis;
+            }
+        }
+        if millis > 0 {
+            state.expire_network_sessions(1);
+        }
+    }
+
+    fn end_sessions(&self, store: &mut EnsembleState) {
+        let mut state = State::new(store, &self.0);
+        let sessions = state.served.sessions_where(|_| true);
+        // No client may see the deletion of its nodes, so all connections close first.
+        for session in &sessions {
+            state.served.disconnect(*session, ConnectionEnd::Now);
+        }
+        for session in sessions {
+            state.end_network_session(session);
+        }
     }
 }

@@ -3,60 +3,75 @@
 use zkcells_wire::server::outbox::ConnectionEnd;
 use zkcells_wire::{OpCode, Request};
 
-use crate::conn::memory::ensemble::MemoryEnsemble;
-use crate::conn::memory::ensemble::network_clients::{NetworkClients, PlannedFault, RequestFault};
+use super::Served;
+use super::network_clients::{NetworkClients, PlannedFault, RequestFault};
 
 /// How many faults may wait for their requests.
 const MAX_PLANNED_FAULTS: usize = 1000;
 
-impl MemoryEnsemble {
+impl Served {
     /// Starts or stops `members` in one step.
-    pub fn set_running(&self, members: std::ops::Range<usize>, is_running: bool) {
-        let mut state = self.state();
-        let members = state.served.members.get_mut(members).unwrap_or_default();
-        members.iter_mut().for_each(|member| member.is_running = is_running);
-        state.elect();
+    pub(crate) fn set_running(&self, members: std::ops::Range<usize>, is_running: bool) {
+        self.locked(|state| {
+            let members = state.served.members.get_mut(members).unwrap_or_default();
+            members.iter_mut().for_each(|member| member.is_running = is_running);
+            state.elect();
+        })
     }
 
     /// Cuts all members off from each other, or joins them.
-    pub fn set_partitioned(&self, is_partitioned: bool) {
-        let mut state = self.state();
-        state.served.is_partitioned = is_partitioned;
-        state.elect();
+    pub(crate) fn set_partitioned(&self, is_partitioned: bool) {
+        self.locked(|state| {
+            state.served.is_partitioned = is_partitioned;
+            state.elect();
+        })
     }
 
     /// Applies `fault` to the next matching request. Returns `false` if too many faults are waiting.
-    pub fn plan_fault(&self, fault: RequestFault, op: Option<OpCode>, prefix: String) -> bool {
-        let waiting = &mut self.state().served.request_faults;
-        let has_room = waiting.len() < MAX_PLANNED_FAULTS;
-        if has_room {
-            waiting.push(PlannedFault { fault, op: op.map(family), prefix });
-        }
-        has_room
+    pub(crate) fn plan_fault(
+        &self,
+        fault: RequestFault,
+        op: Option<OpCode>,
+        prefix: String,
+    ) -> bool {
+        self.locked(|state| {
+            let waiting = &mut state.served.request_faults;
+            let has_room = waiting.len() < MAX_PLANNED_FAULTS;
+            if has_room {
+                waiting.push(PlannedFault { fault, op: op.map(family), prefix });
+            }
+            has_room
+        })
     }
 
     /// Sets the share of requests that get `ThrottledOp`.
-    pub fn set_throttled_percent(&self, percent: u8) {
-        self.state().served.throttled_percent = percent;
+    pub(crate) fn set_throttled_percent(&self, percent: u8) {
+        self.locked(|state| {
+            state.served.throttled_percent = percent;
+        })
     }
 
     /// Removes all planned faults.
-    pub fn clear_request_faults(&self) {
-        let served = &mut self.state().served;
-        served.request_faults.clear();
-        served.throttled_percent = 0;
+    pub(crate) fn clear_request_faults(&self) {
+        self.locked(|state| {
+            let served = &mut *state.served;
+            served.request_faults.clear();
+            served.throttled_percent = 0;
+        })
     }
 
     /// Ends the session of a network client. Returns whether it existed.
-    pub fn end_served_session(&self, session: i64) -> bool {
-        self.state().end_network_session(session)
+    pub(crate) fn end_served_session(&self, session: i64) -> bool {
+        self.locked(|state| state.end_network_session(session))
     }
 
     /// Closes the connection of `session`, or all connections. Returns their number. Sessions stay open.
-    pub fn close_served_connections(&self, session: Option<i64>) -> usize {
-        let served = &mut self.state().served;
-        let sessions = session.map_or_else(|| served.sessions_where(|_| true), |one| vec![one]);
-        sessions.into_iter().filter(|it| served.disconnect(*it, ConnectionEnd::Now)).count()
+    pub(crate) fn close_served_connections(&self, session: Option<i64>) -> usize {
+        self.locked(|state| {
+            let served = &mut *state.served;
+            let sessions = session.map_or_else(|| served.sessions_where(|_| true), |one| vec![one]);
+            sessions.into_iter().filter(|it| served.disconnect(*it, ConnectionEnd::Now)).count()
+        })
     }
 }
 
