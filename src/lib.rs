@@ -117,8 +117,11 @@ pub mod prelude {
 }
 pub mod recipes;
 mod runtime;
-#[cfg(any(test, feature = "unstable"))]
+#[cfg(test)]
 mod spy;
+// For the source that `spy` shares with the testkit.
+#[cfg(test)]
+extern crate self as zkcells;
 #[cfg(feature = "unstable")]
 pub mod unstable;
 #[doc = include_str!("../etc/docs/replication.md")]

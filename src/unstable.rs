@@ -4,7 +4,6 @@
 
 pub use crate::cells::LOG_TARGET;
 pub use crate::cells::missing_root::TopLevel;
-pub use crate::cells::properties::parse as parse_properties;
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::global::relayed::Primary;
@@ -15,7 +14,6 @@ pub use crate::model::limits::largest_request;
 pub use crate::model::{KERBEROS, UNNAMED_CELL, if_exists, wall_clock, without_credentials};
 pub use crate::runtime::background::sleep;
 pub use crate::runtime::backoff::Backoff;
-pub use crate::spy::Spy;
 
 /// Whether `request` is a `read_many` that must reach its server as one request.
 pub fn is_atomic(request: &crate::conn::plumbing::Request) -> bool {
@@ -58,18 +56,10 @@ pub mod tree {
     };
     pub use crate::tree::create::ensure_path_pinned;
     pub use crate::tree::cut::{INTERRUPTED, Tracker, Value, some_of};
-    pub use crate::tree::diff::{
-        check_root_identity, common_scope, compared_scope, no_acls, pairs, root_identity,
-    };
+    pub use crate::tree::diff::{common_scope, compared_scope, no_acls, pairs};
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat};
-    pub use crate::tree::openness::{
-        hidden_acl, is_more_open, is_open, is_same_acl_version, may_replace, reveals,
-    };
-    pub use crate::tree::origin::{
-        CellList, Reserved, is_above_cells, is_mount, is_one_cell, looks_virtual,
-        scope_without_reserved,
-    };
+    pub use crate::tree::origin::{CellList, Reserved, is_mount, looks_virtual};
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,

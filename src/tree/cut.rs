@@ -37,7 +37,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::diff::Scope;
-use super::openness::is_same_acl_version;
 use super::read::{NODES_PER_REQUEST, nodes_that_fit};
 use super::scan::{Entry, get_all};
 use crate::conn::{Conn, ConnExt as _, Pending};
@@ -612,7 +611,7 @@ async fn with_acls(values: Vec<Value>, acls: Vec<AclReply>) -> Result<Vec<Option
         joined.push(match (value, acl) {
             (Err(err), _) | (_, Some(Err(err))) if !is_about_node(&err) => return Err(err),
             (Ok(Some(entry)), Some(Ok((acl, stat)))) => {
-                is_same_acl_version(&stat, &entry.stat).then(|| Ok(Some(Entry { acl, ..entry })))
+                stat.has_acl_version_of(&entry.stat).then(|| Ok(Some(Entry { acl, ..entry })))
             }
             // The node was missing or unreadable when its ACL was requested.
             (Ok(Some(_)), Some(Err(_))) => None,

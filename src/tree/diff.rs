@@ -14,7 +14,7 @@ use super::origin::{Origin, Reserved};
 use super::scan::{Entries, Entry, ScanOptions, scan_all};
 use super::versions::Versions;
 use super::walk::depth_first;
-use crate::conn::{Conn, ConnExt as _};
+use crate::conn::Conn;
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Remedy, Result, Stat, ZkPath, null};
 
 /// Which nodes belong to a [`Source`].
@@ -477,31 +477,4 @@ impl MergeSide<'_> {
             self.head = path.map(|path| (path, entry));
         }
     }
-}
-
-/// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
-pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
-    let Some(conn) = source.conn() else { return Ok((0, 0)) };
-    // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
-    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
-        (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
-        (_, stat, session) => {
-            Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))
-        }
-    }
-}
-
-/// Fails if `root` was deleted or the session has changed since `before`.
-///
-/// Unread nodes would otherwise look deleted.
-pub async fn check_root_identity(
-    source: &dyn Source,
-    root: &ZkPath,
-    before: (i64, i64),
-) -> Result<()> {
-    if root_identity(source, root).await? == before {
-        return Ok(());
-    }
-    let why = "it was deleted or its session ended while it was read; try again";
-    Err(Error::new("sync", root, ErrorKind::Contended).with_detail(why))
 }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use super::diff::{Scope, Source};
+use super::diff::Scope;
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
@@ -71,11 +71,6 @@ fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {
 /// Whether `stat` has children and nothing else. Except on a new server, real children leave a trace.
 pub fn looks_virtual(stat: &Stat) -> bool {
     stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
-}
-
-/// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
-pub fn is_above_cells(entry: &Entry) -> bool {
-    (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
 }
 
 /// The virtual node whose children are the cells, on a `MetaConn` or on the read port of a gateway.
@@ -146,13 +141,6 @@ impl CellList {
         roots.retain(|root| !scope.excluded.iter().any(|excluded| root.is_in(excluded)));
         Ok(roots)
     }
-}
-
-/// Whether two paths are known to be in the same cell.
-pub async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
-    let (source, target, cells) =
-        tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
-    Ok(cells.history_of(from, &source) == cells.history_of(to, &target))
 }
 
 /// The parts of a live tree that belong to its servers, and that are neither copied, compared nor deleted.
@@ -250,11 +238,4 @@ async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool> {
         }
     }
     Ok(false)
-}
-
-/// Returns the scope of `tree` without its [`Reserved`] subtrees.
-pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
-    let mut scope = tree.scope().clone();
-    scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
-    Ok(scope)
 }

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use super::MAX_ATTEMPTS;
-use super::openness::is_same_acl_version;
 use super::read::{BatchReader, MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, Window, nodes_that_fit};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
@@ -57,6 +56,16 @@ impl Entry {
     #[must_use]
     pub fn with_mode(self, mode: Option<Mode>) -> Self {
         Entry { mode, ..self }
+    }
+
+    /// Returns an error if the ACL lacks its password hashes. A copy would lock the owner out.
+    pub fn hidden_acl(&self) -> Option<Error> {
+        self.acl.iter().any(Acl::is_hidden).then(|| {
+            Error::new("sync", &self.path, ErrorKind::NoAuth).with_detail(
+                "only clients with the ADMIN permission see its whole ACL; \
+                 use such credentials, or leave out ACLs",
+            )
+        })
     }
 
     /// Returns the entry of a node whose ACL was not read.
@@ -348,8 +357,8 @@ impl Scan<'_> {
 /// Whether the ACL of `path` that came with the stat `before` still applied to a read that returned `after`.
 async fn has_kept_acl(conn: &dyn Conn, path: &ZkPath, before: Stat, after: Stat) -> bool {
     // A cache may show an old `aversion` indefinitely, because a new ACL fires no watch.
-    is_same_acl_version(&before, &after)
-        || conn.acl(path).await.is_ok_and(|(_, now)| is_same_acl_version(&before, &now))
+    before.has_acl_version_of(&after)
+        || conn.acl(path).await.is_ok_and(|(_, now)| before.has_acl_version_of(&now))
 }
 
 /// Reads ACLs. Their replies show the sizes of the nodes, so only the nodes that fit are returned.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use super::escape::escape;
 use super::syntax::{self, Parsed};
 use crate::model::{Error, ErrorKind, Result, ZkPath};
-use crate::tree::PathFilter;
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///
@@ -216,12 +215,6 @@ impl PartialEq for Pattern {
 }
 
 impl Eq for Pattern {}
-
-impl From<Pattern> for PathFilter {
-    fn from(pattern: Pattern) -> Self {
-        PathFilter::new(move |path| pattern.matches(path))
-    }
-}
 
 impl FromStr for Pattern {
     type Err = Error;

@@ -214,7 +214,7 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     ];
     std::fs::write(&file, lines.join("\n")).unwrap();
     let mut options = SyncOptions::default();
-    options.containers.push(tree::PathFilter::new(|path| path.name().starts_with("lo")));
+    options.containers.push(zkcells_data::PathFilter::new(|path| path.name().starts_with("lo")));
     changes::sync(&Archive::open(&file).unwrap(), &at(&conn, "/a"), &options).await.unwrap();
     assert_eq!(conn.children("/a").await.unwrap().names, ["keeper", "lock", "plain"]);
     conn.ensemble().advance(std::time::Duration::from_secs(200));

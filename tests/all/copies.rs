@@ -291,7 +291,7 @@ async fn a_large_copy_takes_few_requests_and_can_be_rolled_back() {
     let conn = MemoryConn::new();
     let nodes = (0..20_000).map(|n| (format!("/from/{}/{n}", n % 5), format!("{n}")));
     tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-    let spy = zkcells::unstable::Spy::new(conn.ensemble().connect());
+    let spy = zkcells_testkit::Spy::new(conn.ensemble().connect());
     let source = Subtree::at(&conn, "/from").unwrap();
     let target = Subtree::at(&spy, "/to").unwrap();
     let options = SyncOptions::default();

@@ -11,6 +11,7 @@ pub mod executor;
 pub mod fields;
 mod fingerprint;
 pub mod journal;
+pub mod openness;
 pub mod plans;
 mod rename;
 pub mod rollout;

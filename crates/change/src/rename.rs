@@ -6,8 +6,8 @@
 use std::collections::HashSet;
 
 use zkcells::tree::{Entry, Pair, Subtree};
-use zkcells::unstable::tree::scope_without_reserved;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
+use zkcells_data::sources::scope_without_reserved;
 
 use crate::rollout::{Edit, Plan, Removal, operations, with_acls};
 use crate::sync::probe::rejection;

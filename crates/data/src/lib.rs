@@ -7,7 +7,11 @@ pub mod decode;
 mod forwarding;
 pub mod inspect;
 pub mod offline;
+mod path_filter;
 mod snapshot_file;
+pub mod sources;
+
+pub use self::path_filter::PathFilter;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/backups.md")]

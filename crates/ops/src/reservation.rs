@@ -213,7 +213,7 @@ mod tests {
     use futures::future::join_all;
     use zkcells::MemoryEnsemble;
     use zkcells::conn::plumbing::Op;
-    use zkcells::unstable::Spy;
+    use zkcells_testkit::Spy;
 
     use super::*;
 

@@ -312,11 +312,11 @@ impl ServerBuilder {
     /// The first error of `source`, for example of a subtree that a partial backup lacks.
     pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
         let Scope { roots, excluded } =
-            zkcells::unstable::tree::scope_without_reserved(source).await?;
+            zkcells_data::sources::scope_without_reserved(source).await?;
         let mut options = ScanOptions::default().including_acls();
         options.excluded = excluded;
         let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
-        nodes.retain(|node| !zkcells::unstable::tree::is_above_cells(node));
+        nodes.retain(|node| !zkcells_data::sources::is_above_cells(node));
         self.tree = InitialTree::Saved(nodes.into());
         Served::of(&self.quorum).reset(&self.tree)?;
         Ok(self)

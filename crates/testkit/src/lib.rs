@@ -7,6 +7,9 @@ pub mod history;
 pub mod proxy;
 #[cfg(target_os = "linux")]
 pub mod servers;
+mod spy;
+
+pub use self::spy::Spy;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/testing.md")]

@@ -31,6 +31,7 @@ pub mod frame;
 mod jute;
 pub mod membership;
 mod multi;
+pub mod properties;
 pub mod quota;
 pub mod raw;
 mod records;

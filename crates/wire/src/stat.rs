@@ -42,6 +42,11 @@ pub struct Stat {
 }
 
 impl Stat {
+    /// Whether two stats of one path show the same node with the same ACL.
+    pub fn has_acl_version_of(&self, other: &Stat) -> bool {
+        (self.czxid, self.aversion) == (other.czxid, other.aversion)
+    }
+
     /// The number that the next sequential child gets: how many children were ever created.
     ///
     /// On ClickHouse Keeper it is only an upper bound, because setting a child raises `cversion`, too.

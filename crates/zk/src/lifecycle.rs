@@ -210,8 +210,8 @@ async fn signal_for_process(signals: &mut Signals, owner: &SignalOwner) -> Signa
 mod tests {
     use clap::Parser as _;
     use zkcells::conn::plumbing::Op;
-    use zkcells::unstable::Spy;
     use zkcells::{ConnExt as _, MemoryConn, Mode, Version, tree};
+    use zkcells_testkit::Spy;
 
     use super::*;
     use crate::exit::Stop;

@@ -2,10 +2,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use zkcells::unstable::tree::reveals;
 use zkcells::{Error, ErrorKind, ZkPath};
 
 use super::{Edit, OPERATION, key_of};
+use crate::openness::reveals;
 
 /// How many of the nodes that stay in one cell are named, apart from the first error of each further kind.
 pub const MAX_PROBLEMS: usize = 10_000;

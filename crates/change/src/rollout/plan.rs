@@ -5,7 +5,6 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
 use zkcells::tree::{Entry, Versions};
-use zkcells::unstable::tree::hidden_acl;
 use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
 
 use super::{Edits, OPERATION};
@@ -153,7 +152,7 @@ impl Edit {
     pub fn irreversibility(&self) -> Option<Error> {
         match self {
             Edit::Delete(node) => unrestorable(node).or_else(|| counter_too_high(node)),
-            Edit::SetAcl { before, .. } => hidden_acl(before).map(|_| hash_is_hidden(before)),
+            Edit::SetAcl { before, .. } => before.hidden_acl().map(|_| hash_is_hidden(before)),
             Edit::Blind(MultiOp::Check { .. }) => None,
             Edit::Blind(MultiOp::Create { options, .. }) if options.mode.is_sequential() => None,
             Edit::Blind(_) | Edit::DeleteAll { .. } => {
@@ -173,7 +172,7 @@ pub(super) fn unrestorable(node: &Entry) -> Option<Error> {
     } else if node.acl.is_empty() {
         Some(err("its ACL was not read, so it cannot be restored"))
     } else {
-        hidden_acl(node).map(|_| hash_is_hidden(node))
+        node.hidden_acl().map(|_| hash_is_hidden(node))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use zkcells::tree::{self, Entry, ScanOptions};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{BatchReader, Window, is_same_acl_version};
+use zkcells::unstable::tree::{BatchReader, Window};
 use zkcells::{
     Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Node, Read, ReadReply, Result, ZkPath,
 };
@@ -240,7 +240,7 @@ async fn add_acls_to_page(conn: &dyn Conn, edits: &mut [Edit]) {
 /// Gives `node` the ACL that a separate read has `found`, unless the ACL changed between the two reads.
 fn adopt_acl(node: &mut Entry, found: Result<Entry>) {
     if let Ok(found) = found
-        && is_same_acl_version(&node.stat, &found.stat)
+        && node.stat.has_acl_version_of(&found.stat)
     {
         node.acl = found.acl;
     }
@@ -263,7 +263,7 @@ pub(crate) async fn with_acls(conn: &dyn Conn, deletes: Plan) -> Result<Plan> {
             let found = read_acls(conn, &lacking).await;
             for (node, found) in lacking.into_iter().zip(found) {
                 let found = found?;
-                if !is_same_acl_version(&node.stat, &found.stat) {
+                if !node.stat.has_acl_version_of(&found.stat) {
                     let err = Error::new(OPERATION, &node.path, ErrorKind::Contended);
                     return Err(err.with_detail("its ACL changed while it was read; try again"));
                 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
-use zkcells::unstable::tree::{TreePin, is_same_acl_version};
+use zkcells::unstable::tree::TreePin;
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 
@@ -279,7 +279,7 @@ impl CellProgress {
     /// Whether the `Stat` of `node` shows the ACL that it had as `before`, or an ACL that this rollout has written itself.
     pub(super) fn has_known_acl(&self, before: &Entry, node: &Entry) -> bool {
         let receipt = Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion);
-        is_same_acl_version(&before.stat, &node.stat) || self.receipts.contains(&key_of(receipt))
+        before.stat.has_acl_version_of(&node.stat) || self.receipts.contains(&key_of(receipt))
     }
 
     /// Like [`is_as_planned`], with two more conditions.

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use zkcells::tree::{Entry, Versions};
-use zkcells::unstable::tree::{is_open, is_same_acl_version};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read};
@@ -21,6 +20,7 @@ use super::{
     PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::fields::merge;
+use crate::openness::is_open;
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -155,7 +155,7 @@ async fn add_present_acls(
             Edit::Set { before, .. }
                 if evidence != Evidence::Content
                     && !before.acl.is_empty()
-                    && is_same_acl_version(&before.stat, &node.stat) =>
+                    && before.stat.has_acl_version_of(&node.stat) =>
             {
                 node.acl.clone_from(&before.acl);
             }

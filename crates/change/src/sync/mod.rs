@@ -15,14 +15,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Consistency, Entry, Pair, PathFilter, Source, Subtree};
-use zkcells::unstable::tree::{
-    COUNTER_STEP, Reserved, check_root_identity, compared_scope, hidden_acl, is_more_open, is_open,
-    may_replace, pairs, reveals, root_identity,
-};
+use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source, Subtree};
+use zkcells::unstable::tree::{COUNTER_STEP, Reserved, compared_scope, pairs};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
+use zkcells_data::PathFilter;
+use zkcells_data::sources::{check_root_identity, root_identity};
 
 use self::probe::{Access, Needs, Prober};
+use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{Edit, MAX_PROBLEMS, Plan, Removal, missing_ancestors, with_acls};
 
 const OPERATION: &str = "sync";
@@ -513,7 +513,7 @@ fn skip_reason(pair: &Pair) -> Skip {
             err.with_detail("it is ephemeral here, but not in the source; stop its owner"),
         );
     }
-    hidden_acl(source).filter(|_| pair.target.is_none() || pair.acl_differs())
+    source.hidden_acl().filter(|_| pair.target.is_none() || pair.acl_differs())
 }
 
 fn conflicting_acl(path: &ZkPath) -> Error {

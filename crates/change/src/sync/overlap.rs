@@ -6,10 +6,11 @@ use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
 use zkcells::tree::{Scope, Source, Subtree};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{common_scope, is_mount, is_one_cell, repeat};
+use zkcells::unstable::tree::{common_scope, is_mount, repeat};
 use zkcells::{
     Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
 };
+use zkcells_data::sources::is_one_cell;
 
 use super::{OPERATION, SyncOptions};
 

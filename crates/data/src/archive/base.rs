@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::tree::{Entries, Entry, ScanOptions, scan};
-use zkcells::unstable::tree::{depth_first, is_same_acl_version, scan_all};
+use zkcells::unstable::tree::{depth_first, scan_all};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use super::Archive;
@@ -44,7 +44,7 @@ fn saved_acl(saved: &mut Peekable<impl Iterator<Item = Entry>>, node: &Entry) ->
         // Zxids repeat in unrelated ensembles, but not at the same time. Format 1 has neither.
         let is_same_node = old.stat.ctime == node.stat.ctime && old.stat.czxid != 0;
         // An ensemble that was restored may reach a later `aversion` again, with another ACL.
-        is_same_node && old.stat.aversion == 0 && is_same_acl_version(&old.stat, &node.stat)
+        is_same_node && old.stat.aversion == 0 && old.stat.has_acl_version_of(&node.stat)
     });
     old.map(|old| old.acl).filter(|acl| !acl.iter().any(Acl::is_hidden)).unwrap_or_default()
 }
@@ -61,7 +61,7 @@ async fn add_missing_acls(
     for (entry, reply) in chunk.into_iter().zip(replies) {
         let entry = match (entry, reply) {
             (Ok(entry), Some(reply)) => match reply.await {
-                Ok((acl, stat)) if is_same_acl_version(&stat, &entry.stat) => {
+                Ok((acl, stat)) if stat.has_acl_version_of(&entry.stat) => {
                     Some(Ok(entry.with_acl(acl)))
                 }
                 Ok(_) => {

@@ -14,8 +14,7 @@ use futures::{FutureExt as _, stream};
 use zkcells::tree::{Consistency, Entries, Entry, Origin, Place, ScanOptions, Scope, Source, scan};
 use zkcells::unstable::tree::{
     CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
-    check_root_identity, depth_first, is_large, looks_virtual, root_identity, some_of,
-    stats_by_size,
+    depth_first, is_large, looks_virtual, some_of, stats_by_size,
 };
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
@@ -24,6 +23,7 @@ use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
 use crate::forwarding::Forwarding;
+use crate::sources::{check_root_identity, root_identity};
 
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;

@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 
 use futures::stream;
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
-use zkcells::unstable::tree::{depth_first, hidden_acl, is_mount};
+use zkcells::unstable::tree::{depth_first, is_mount};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 
@@ -124,7 +124,7 @@ async fn write_lines(
                 options.ephemerals.then(|| NodeLine::of(entry, &header))
             }
             Ok(entry) => {
-                hidden_acl(entry).inspect(|err| report(Err(err)));
+                entry.hidden_acl().inspect(|err| report(Err(err)));
                 Some(NodeLine::of(entry, &header))
             }
             // A cut has such errors only for whole subtrees.

@@ -9,13 +9,14 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Consistency, Entry, PathFilter, ScanOptions, Source};
-use zkcells::unstable::tree::{hidden_acl, is_above_cells, scope_without_reserved};
+use zkcells::tree::{Consistency, Entry, ScanOptions, Source};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
+use crate::PathFilter;
 use crate::snapshot_file::Parts;
+use crate::sources::{is_above_cells, scope_without_reserved};
 
 const OPERATION: &str = "restore";
 const CONTAINER_OWNER: i64 = i64::MIN;
@@ -120,7 +121,7 @@ pub async fn write_snapshot(
         if entry.stat.is_ephemeral() {
             // Without its session, only the leader would delete it, and the servers would differ.
             writer.written.ephemerals += 1;
-        } else if let Some(err) = hidden_acl(&entry) {
+        } else if let Some(err) = entry.hidden_acl() {
             report(Err(&err.with_op(OPERATION)));
             skipped = Some(entry.path);
             continue;

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use zkcells::unstable::parse_properties;
 use zkcells::{Error, ErrorKind};
 use zkcells_data::offline::NumberedFile;
+use zkcells_wire::properties::parse as parse_properties;
 
 use crate::model::text::listed;
 use crate::model::{Check, Finding};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use zkcells::conn::plumbing::Op;
-use zkcells::unstable::Spy;
 use zkcells::{
     Acl, CellName, Cells, Conn, ConnExt as _, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms,
     Version, tree,
 };
+use zkcells_testkit::Spy;
 
 use super::doctor;
 use crate::members::pace::Pace;

@@ -8,7 +8,7 @@ use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::Entry;
 use zkcells::unstable::Backoff;
-use zkcells::unstable::tree::{NODES_PER_ROUND_TRIP, TreePin, is_same_acl_version};
+use zkcells::unstable::tree::{NODES_PER_ROUND_TRIP, TreePin};
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;
@@ -559,7 +559,7 @@ fn found_at(
     let is_cell = path.components().count() == 2;
     match read {
         Ok(node) => {
-            let acl = acl.filter(|(_, stat)| is_same_acl_version(stat, &node.stat));
+            let acl = acl.filter(|(_, stat)| stat.has_acl_version_of(&node.stat));
             let acl = acl.map(|(acl, _)| acl).unwrap_or_default();
             Ok(Found::Node(Entry::new(path.clone(), node.data, node.stat).with_acl(acl)))
         }

@@ -13,12 +13,14 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use sha1::{Digest as _, Sha1};
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Consistency, Entry, Pair, PathFilter, Scope, Source, Subtree, Versions};
+use zkcells::tree::{Consistency, Entry, Pair, Scope, Source, Subtree, Versions};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{compared_scope, is_more_open};
+use zkcells::unstable::tree::compared_scope;
 use zkcells::{Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Perms, ZkPath};
+use zkcells_change::openness::is_more_open;
 use zkcells_change::rollout::{Edit, Plan, plan_create};
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
+use zkcells_data::PathFilter;
 
 use super::guards::{GuardArgs, zxids_text};
 use super::targets::cell_top;

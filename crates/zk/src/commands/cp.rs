@@ -9,9 +9,10 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::tree::{Consistency, ScanOptions, Source as _};
 use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{is_more_open, is_open, is_same_acl_version, no_acls, reveals};
+use zkcells::unstable::tree::no_acls;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::SyncOptions;
+use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;
 use zkcells_data::archive::Cut;
 use zkcells_data::inspect::item::Item;
@@ -443,7 +444,7 @@ async fn with_protection(
     is_offline: bool,
 ) -> Result<Content, Error> {
     let (mut acl, stat) = conn.acl(path).await?;
-    if !content.stat.is_some_and(|before| is_same_acl_version(&before, &stat)) {
+    if !content.stat.is_some_and(|before| before.has_acl_version_of(&stat)) {
         let entry = read_with_acl(conn, path).await?;
         content.data = entry.data;
         acl = entry.acl;

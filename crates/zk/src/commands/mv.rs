@@ -4,10 +4,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use zkcells::tree::{Pair, Versions};
-use zkcells::unstable::tree::{Reserved, is_one_cell};
+use zkcells::unstable::tree::Reserved;
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::rollout::Plan;
 use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_rename};
+use zkcells_data::sources::is_one_cell;
 
 use crate::change::guards::StepArgs;
 use crate::change::targets::cell_of;

@@ -6,10 +6,11 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Aspects, Origin, PathFilter, Place, ScanOptions, Scope, Source as _};
+use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _};
 use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
+use zkcells_data::PathFilter;
 use zkcells_data::archive::SnapshotOptions;
 
 use crate::change::guards::GuardArgs;

@@ -8,11 +8,10 @@ use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
 use zkcells::tree::{Entry, ScanOptions, Scope, Source as _};
-use zkcells::unstable::tree::{
-    check_root_identity, is_open, root_identity, scope_without_reserved,
-};
 use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;
+use zkcells_data::sources::{check_root_identity, root_identity, scope_without_reserved};
 
 use crate::change::data::{Put, PutRules, Puts};
 use crate::change::{JsonArgs, PlanArgs, Planner};

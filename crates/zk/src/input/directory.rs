@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::stream;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
-use zkcells::unstable::tree::{depth_first, is_open};
+use zkcells::unstable::tree::depth_first;
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
+use zkcells_change::openness::is_open;
 
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};

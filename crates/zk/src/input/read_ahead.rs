@@ -107,8 +107,8 @@ fn size(replies: &Replies) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use zkcells::unstable::Spy;
     use zkcells::{MemoryConn, Mode, tree};
+    use zkcells_testkit::Spy;
 
     use super::*;
     use zkcells::unstable::tree::NODES_PER_ROUND_TRIP;

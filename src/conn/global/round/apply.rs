@@ -18,7 +18,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Mode, Multi, MultiOp, Result, Version, ZkPath};
 use crate::tree::batch::{Batch, counter_step};
-use crate::tree::{self, Pair, hidden_acl};
+use crate::tree::{self, Pair};
 
 /// How many skipped subtrees are listed. If there are more, the whole tree counts as skipped.
 const MAX_SKIPPED: usize = 16;
@@ -194,7 +194,7 @@ impl<'a> Copier<'a> {
         let Some(Pair { path, source: Some(source), target: Some(target) }) = changed else {
             return Ok(false);
         };
-        if hidden_acl(source).is_some() {
+        if source.hidden_acl().is_some() {
             return Ok(false);
         }
         self.save(std::slice::from_ref(path), pairs).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::super::nodes::LowCounter;
 use super::super::pairs::Pairs;
 use crate::model::{Acl, CreateOptions, MultiOp, Version, ZkPath};
-use crate::tree::{Entry, Pair, hidden_acl};
+use crate::tree::{Entry, Pair};
 
 /// The writes that make a set of nodes on the replica equal to the primary's.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(super) fn delete(path: ZkPath) -> MultiOp {
 
 /// Whether the pair's ACL must be copied, but the server hides its password hashes.
 fn needs_hashes(pair: &Pair) -> bool {
-    pair.source.as_ref().and_then(hidden_acl).is_some()
+    pair.source.as_ref().and_then(Entry::hidden_acl).is_some()
         && (pair.target.is_none() || pair.acl_differs())
 }
 

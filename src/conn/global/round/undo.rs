@@ -20,7 +20,7 @@ use super::apply::{Batches, Copier, Part, is_refusal};
 use super::plan::delete;
 use crate::conn::ConnExt as _;
 use crate::model::{CreateOptions, Error, ErrorKind, MultiOp, Result, Stat, ZkPath, if_exists};
-use crate::tree::{Entry, hidden_acl};
+use crate::tree::Entry;
 
 /// The most bytes of node data in the records of one replica.
 const MAX_SAVED_BYTES: usize = 32 << 20;
@@ -128,7 +128,7 @@ impl Copier<'_> {
         for (path, node) in old {
             let (kind, data, options) = match node {
                 // The record needs the node's ACL, which cannot be copied without its password hashes.
-                Ok(Some(node)) if hidden_acl(&node).is_some() => return Ok(false),
+                Ok(Some(node)) if node.hidden_acl().is_some() => return Ok(false),
                 Ok(Some(Entry { data, stat, acl, .. })) if !stat.is_ephemeral() => {
                     (stat.next_sequence().to_string(), data, CreateOptions::default().with_acl(acl))
                 }

@@ -377,7 +377,7 @@ mod tests {
         let nodes = (0..1000).map(|n| (format!("/a/{}/{n}/state", n % 20), "x"));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
-        let spy = zkcells::unstable::Spy::new(conn);
+        let spy = zkcells_testkit::Spy::new(conn);
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
         let requests = spy.take().len();
         assert!(requests < 50, "{requests}");

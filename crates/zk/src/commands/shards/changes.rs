@@ -59,8 +59,8 @@ impl WatchConsumer for ChangeSender {
 #[cfg(test)]
 mod tests {
     use zkcells::conn::plumbing::Op;
-    use zkcells::unstable::Spy;
     use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode};
+    use zkcells_testkit::Spy;
 
     use super::*;
 

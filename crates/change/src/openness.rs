@@ -1,7 +1,6 @@
 //! Compares ACLs, so that a copy is never more open than its source.
 
-use super::scan::Entry;
-use crate::model::{Acl, Error, ErrorKind, Perms, Stat};
+use zkcells::{Acl, Perms};
 
 /// Whether `acl` protects nothing, because every client may replace it.
 pub fn is_open(acl: &[Acl]) -> bool {
@@ -22,24 +21,9 @@ pub fn reveals(copy: &[Acl], source: &[Acl]) -> bool {
 /// Whether the ACL `source` may replace the `existing` ACL of a copy.
 ///
 /// No client may gain a permission, and a protected node must keep an administrator.
-pub fn may_replace(existing: &[Acl], source: &[Acl]) -> bool {
+pub(crate) fn may_replace(existing: &[Acl], source: &[Acl]) -> bool {
     let has_admin = source.iter().any(|entry| entry.perms.has(Perms::ADMIN));
     is_open(existing) || (has_admin && !is_more_open(source, existing))
-}
-
-/// Whether two stats of one path show the same node with the same ACL.
-pub fn is_same_acl_version(one: &Stat, other: &Stat) -> bool {
-    (one.czxid, one.aversion) == (other.czxid, other.aversion)
-}
-
-/// Returns an error if the ACL of `entry` lacks its password hashes. A copy would lock the owner out.
-pub fn hidden_acl(entry: &Entry) -> Option<Error> {
-    entry.acl.iter().any(Acl::is_hidden).then(|| {
-        Error::new("sync", &entry.path, ErrorKind::NoAuth).with_detail(
-            "only clients with the ADMIN permission see its whole ACL; \
-             use such credentials, or leave out ACLs",
-        )
-    })
 }
 
 /// Returns the permissions that `acl` surely gives to the clients of `entry`.

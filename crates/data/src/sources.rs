@@ -1,0 +1,51 @@
+//! What backups, copies and moves must know about the trees that they read.
+
+use zkcells::tree::{Entry, Scope, Source};
+use zkcells::unstable::tree::{CellList, Reserved, looks_virtual};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
+
+/// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
+pub fn is_above_cells(entry: &Entry) -> bool {
+    (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
+}
+
+/// Whether two paths are known to be in the same cell.
+pub async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
+    let (source, target, cells) =
+        tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
+    Ok(cells.history_of(from, &source) == cells.history_of(to, &target))
+}
+
+/// Returns the scope of `tree` without its [`Reserved`] subtrees.
+pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
+    let mut scope = tree.scope().clone();
+    scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
+    Ok(scope)
+}
+
+/// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
+pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
+    let Some(conn) = source.conn() else { return Ok((0, 0)) };
+    // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
+    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
+        (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
+        (_, stat, session) => {
+            Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))
+        }
+    }
+}
+
+/// Fails if `root` was deleted or the session has changed since `before`.
+///
+/// Unread nodes would otherwise look deleted.
+pub async fn check_root_identity(
+    source: &dyn Source,
+    root: &ZkPath,
+    before: (i64, i64),
+) -> Result<()> {
+    if root_identity(source, root).await? == before {
+        return Ok(());
+    }
+    let why = "it was deleted or its session ended while it was read; try again";
+    Err(Error::new("sync", root, ErrorKind::Contended).with_detail(why))
+}
