@@ -73,6 +73,7 @@
 //! | coordination | [`change`]; [`recipes`]: locks, read-write locks, semaphores, elections, barriers, queues, counters, groups, typed nodes, shard locks, PID nodes, fenced registers |
 //! | service discovery | [`naming`] |
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
+//! | your own connections, servers and tools | [`conn::plumbing`], [`conn::servers`], [`conn::store`], [`tree::plumbing`] |
 //! | logs and metrics | [`telemetry`] |
 //! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`], [`Intercept`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
 //!
@@ -86,16 +87,11 @@
 //! | `key-stores` | `tls` with PKCS12 and JKS files, and with encrypted keys |
 //! | `dns-srv` | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
 //! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
-//! | `unstable` | building blocks for servers and tools, which any release may change |
 //!
 //! [`promises`] says what each operation guarantees under each fault,
 //! and [`replication`] how one tree is kept on several ensembles.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
-#![cfg_attr(
-    not(feature = "unstable"),
-    allow(dead_code, unreachable_pub, reason = "only `unstable` exports some items")
-)]
 
 pub mod cells;
 /// Updates a node that several clients write: read, compute, compare-and-set, and retry on conflict.
@@ -122,14 +118,20 @@ mod spy;
 // For the source that `spy` shares with the testkit.
 #[cfg(test)]
 extern crate self as zkcells;
-#[cfg(feature = "unstable")]
-pub mod unstable;
 #[doc = include_str!("../etc/docs/replication.md")]
 pub mod replication {
+    pub use crate::conn::global::relayed::Primary;
+    pub use crate::conn::global::status::Report;
     pub use crate::conn::global::{
         EnsembleStatus, Existing, Lag, Progress, Promotion, PromotionPlan, Replicate, Risk,
         RiskKind, Role, Setup,
     };
+}
+/// The nodes through which a split closes a cell and leaves its new address, for proxies and for the tool that splits.
+///
+/// A [`MetaConn`] obeys them by itself, if the cell has [`may_move_to`](CellConfig::may_move_to).
+pub mod split {
+    pub use crate::conn::meta::split::{SplitPaths, State};
 }
 pub mod telemetry;
 pub mod tree;
@@ -156,7 +158,7 @@ pub use model::{
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
     Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Remedy, Result, Secret,
     Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch,
-    ZkPath, fault, is_directory, null,
+    ZkPath, fault, if_exists, is_directory, null,
 };
 
 /// The examples of the README.

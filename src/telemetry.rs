@@ -14,6 +14,7 @@
 //! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
+//! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
@@ -43,5 +44,6 @@
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
 
+pub use crate::runtime::reports::{flush, send};
 #[cfg(doc)]
 use crate::{ConnCache, GlobalConn, SessionOptions, recipes, replication};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::json::ConfigValue;
 use super::replicas::Replicas;
-use crate::model::{Hosts, hosts_and_ports, safe_reason, without_credentials};
+use crate::model::{Hosts, hosts_and_ports, safe_reason};
 
 /// The address of a cell.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -43,8 +43,9 @@ impl Address {
         if text.is_empty() {
             return Err(format!("the address is empty; {EXPECTED}"));
         }
-        let hosts = Hosts::parse(text)
-            .map_err(|why| format!("{why} in {:?}; {EXPECTED}", without_credentials(text)))?;
+        let hosts = Hosts::parse(text).map_err(|why| {
+            format!("{why} in {:?}; {EXPECTED}", Hosts::without_credentials(text))
+        })?;
         Ok(Address::Zk(hosts))
     }
 }
@@ -61,7 +62,7 @@ fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
             return Err(format!("server {number}: found {}; {expected}", server.describe()));
         };
         if text.contains(',') || text.trim().starts_with("memory:") {
-            let text = without_credentials(&text);
+            let text = Hosts::without_credentials(&text);
             return Err(format!(
                 "server {number}: {text:?} is a whole ensemble, but a list has single servers; for a \
                  replicated cell write {{\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}}"
@@ -90,7 +91,7 @@ impl fmt::Display for Address {
 pub(super) fn parse_read_server(text: &str) -> Result<String, String> {
     hosts_and_ports(text.trim(), None).map(|hosts| hosts.join(",")).map_err(|why| {
         let why = safe_reason(text, why);
-        let text = without_credentials(text);
+        let text = Hosts::without_credentials(text);
         format!("{why} in {text:?}; expected \"host:port,host:port\"")
     })
 }

@@ -289,8 +289,7 @@ impl CellsBuilder {
     /// # Errors
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf> {
+    pub fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf> {
         let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
         let named = self.explicit_file().or(variable.map(PathBuf::from));
         let system_file = named.is_none().then_some(&self.environment.default_file);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::model::{
-    Acl, Auth, CellName, KERBEROS, Perms, Remedy, Result, Secret, StorePassword, Tls, ZkPath,
+    Acl, Auth, CellName, Perms, Remedy, Result, Secret, StorePassword, Tls, ZkPath,
     without_password,
 };
 
@@ -433,15 +433,16 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         *slot = Some(text);
     }
     let scheme = scheme.ok_or_else(|| format!("scheme is missing; {EXPECTED_AUTH}"))?;
-    if scheme == KERBEROS {
+    if scheme == Auth::KERBEROS {
         if file.is_some() || env.is_some() {
             return Err(
                 "kerberos takes no file or env; run kinit, or name a keytab in KRB5_CLIENT_KTNAME"
                     .into(),
             );
         }
-        return principal
-            .map_or(Ok(Auth::kerberos()), |name| Auth::with_secret(KERBEROS, Secret::new(name)));
+        return principal.map_or(Ok(Auth::kerberos()), |name| {
+            Auth::with_secret(Auth::KERBEROS, Secret::new(name))
+        });
     }
     if principal.is_some() {
         return Err(format!("server_principal is for the scheme kerberos; {EXPECTED_AUTH}"));

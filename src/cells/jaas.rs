@@ -46,8 +46,7 @@ impl Auth {
     }
 
     /// Reads the secret of `scheme` from `file`, and remembers that file. The error is one line.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn from_file(scheme: &str, file: &Path) -> Result<Auth, String> {
+    pub fn from_file(scheme: &str, file: &Path) -> Result<Auth, String> {
         let auth = Auth::configured(scheme, Secret::from_file(file)?)?;
         // The process may change its working directory.
         let path = std::path::absolute(file).unwrap_or_else(|_| file.into());

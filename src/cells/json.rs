@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::model::without_credentials;
+use crate::model::Hosts;
 
 /// A JSON value. `serde_json::Value` would silently accept duplicate keys.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl ConfigValue {
             ConfigValue::Bool(value) => value.to_string(),
             ConfigValue::Number(number) => format!("the number {number}"),
             ConfigValue::Text(text) => {
-                let start: String = without_credentials(text).chars().take(80).collect();
+                let start: String = Hosts::without_credentials(text).chars().take(80).collect();
                 format!("the string {start:?}")
             }
             other => other.kind().into(),

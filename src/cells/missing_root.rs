@@ -61,8 +61,7 @@ impl TopLevel {
 
 impl CellConfig {
     /// Whether the root of the cell can be missing, and is checked. `zk global init` sets up replicated cells.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn may_lack_root(&self) -> bool {
+    pub fn may_lack_root(&self) -> bool {
         match &self.address {
             _ if self.is_new => false,
             Address::Zk(hosts) => !hosts.on_servers(self.mount().to()).is_root(),
@@ -72,8 +71,7 @@ impl CellConfig {
     }
 
     /// Explains why the root of this cell should not be missing. Returns `None` if the cell is just new.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
+    pub fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
         let create = format!(
             "or start a new tree with {remedy} directly, not through a gateway",
             remedy = Remedy::CreateNode(Cells::path_of(&self.name).as_str())

@@ -101,7 +101,7 @@ use embedded::Embedded;
 use file::FileEntries;
 pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
-pub(crate) use missing_root::TopLevel;
+pub use missing_root::TopLevel;
 
 /// A snapshot of the configuration: the known cells, their addresses and settings.
 ///
@@ -246,14 +246,12 @@ impl Cells {
     }
 
     /// Returns the settings from which this configuration was built.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn settings(&self) -> CellsBuilder {
+    pub fn settings(&self) -> CellsBuilder {
         self.0.settings.clone()
     }
 
     /// Returns this configuration with other TLS settings and credentials for all cells, where they are given.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
+    pub fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.tls = tls.or(settings.tls);
         if !auth.is_empty() {
@@ -263,8 +261,7 @@ impl Cells {
     }
 
     /// Returns this configuration, in which `cells` are empty rather than wrong while their roots are missing.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells> {
+    pub fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.new_cells = cells;
         settings.build_with(self.0.embedded.clone())
@@ -325,8 +322,7 @@ impl Cells {
 
     /// Returns the children of `/zk`: the [known](Self::known) cells, and `global` if only an unknown local cell
     /// hides it. Searches then report that cell as failed, and do not leave it out silently.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn listed(&self) -> Vec<CellName> {
+    pub fn listed(&self) -> Vec<CellName> {
         let mut listed = self.known();
         if self.has_site_globals()
             && self.cell(&CellName::local()).is_err()
@@ -343,8 +339,7 @@ impl Cells {
     }
 
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn wrong_local_cell(&self) -> Option<Error> {
+    pub fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
 
@@ -504,7 +499,6 @@ impl Cells {
 }
 
 /// The log target of warnings about the configuration.
-#[cfg_attr(feature = "unstable", visibility::make(pub))]
 pub(crate) const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.

@@ -17,7 +17,7 @@ pub(crate) mod mounted;
 pub(crate) mod options;
 pub(crate) mod order;
 mod pending;
-pub(crate) mod rebase;
+mod rebase;
 pub(crate) mod receipt;
 pub(crate) mod scoped;
 pub(crate) mod zk;
@@ -26,12 +26,25 @@ pub(crate) mod zk;
 ///
 /// Programs that only use connections do not need them.
 pub mod plumbing {
-    pub use super::meta::dialer::{CellConnection, Dialer};
+    #[cfg(feature = "cache")]
+    pub use super::cached::subtree::Notification;
+    pub use super::meta::dialer::{CellConnection, Dialer, default_dialers};
     pub use super::pending::Responder;
+    pub use crate::model::limits::largest_request;
     pub use crate::model::{
         LeaseFrom, LeaseSender, LeaveWatch, MAX_REQUEST, Op, Rebase, Reply, Request, SessionSender,
-        TreeSender, Unclaimed, WatchSender,
+        TreeSender, Unclaimed, WatchKind, WatchSender, wall_clock,
     };
+    pub use crate::runtime::backoff::Backoff;
+}
+
+/// The single servers of an ensemble, for proxies and for tools that examine one server.
+///
+/// They share name lookup, probing and TLS with [`ZkConn`](crate::ZkConn). Programs that only use nodes do not need them.
+pub mod servers {
+    pub use super::zk::dial::servers::{ProbedEnsemble, ProbedServer, Servers, connect_to_host};
+    pub use super::zk::dial::stream::ServerStream;
+    pub use super::zk::server_session::ServerSession;
 }
 
 use std::fmt::{Debug, Display};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::{Conn, Pending, rebase};
+use super::{Conn, Pending};
 use crate::model::{
     Error, ErrorKind, Hosts, IntoPath, LeaveWatch, Mode, Op, Rebase, Reply, Request, Result, ZkPath,
 };
@@ -113,7 +113,7 @@ impl Chroot {
     ) -> Pending<Reply> {
         let creates_root = request.path.is_root() && matches!(request.op, Op::Create { .. });
         if self.exists.load(Ordering::Relaxed) && !creates_root {
-            return rebase::call(&self.rebase, request, |request| send(conn, request));
+            return self.rebase.call(request, |request| send(conn, request));
         }
         let send_subrequest =
             |op: Op, path: &ZkPath| send(conn, request.subrequest(op, path.clone()));
@@ -129,7 +129,7 @@ impl Chroot {
         let ancestors: Vec<_> =
             ancestors.iter().rev().map(|path| send_subrequest(create(), path)).collect();
         let check = request.subrequest(Op::Exists(LeaveWatch::No), self.rebase.to().clone());
-        let result = rebase::call(&self.rebase, request, |request| send(conn, request));
+        let result = self.rebase.call(request, |request| send(conn, request));
         let conn = conn.clone();
         let chroot = self.clone();
         Pending::new(async move {

@@ -5,23 +5,25 @@
 use super::Pending;
 use crate::model::{Error, ErrorKind, MultiReply, Rebase, Reply, Request, ZkPath};
 
-/// Sends `request` to `inner` with its paths mapped by `rebase`, and maps the paths of the reply back.
-pub fn call(
-    rebase: &Rebase,
-    request: Request,
-    inner: impl FnOnce(Request) -> Pending<Reply>,
-) -> Pending<Reply> {
-    let caller_path = request.path.clone();
-    let op = request.op.name();
-    let moved = match request.rebased(rebase) {
-        Ok(moved) => moved,
-        Err(path) => return Pending::ready(Err(Error::new(op, &path, ErrorKind::BadPath))),
-    };
-    let back = rebase.inverse();
-    let back_err = back.clone();
-    inner(moved)
-        .and_then(move |reply| Ok(rebase_reply(reply, &caller_path, &back)))
-        .map_err(move |err| rebase_error(err, &back_err))
+impl Rebase {
+    /// Sends `request` to `inner` with its paths mapped, and maps the paths of the reply back.
+    pub fn call(
+        &self,
+        request: Request,
+        inner: impl FnOnce(Request) -> Pending<Reply>,
+    ) -> Pending<Reply> {
+        let caller_path = request.path.clone();
+        let op = request.op.name();
+        let moved = match request.rebased(self) {
+            Ok(moved) => moved,
+            Err(path) => return Pending::ready(Err(Error::new(op, &path, ErrorKind::BadPath))),
+        };
+        let back = self.inverse();
+        let back_err = back.clone();
+        inner(moved)
+            .and_then(move |reply| Ok(rebase_reply(reply, &caller_path, &back)))
+            .map_err(move |err| rebase_error(err, &back_err))
+    }
 }
 
 /// Maps the paths of `reply` with `back`. `caller_path` is the path of the request, as the caller wrote it.

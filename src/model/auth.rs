@@ -9,9 +9,6 @@ use zkcells_os::files::others_may_write;
 
 use super::error::{Error, ErrorKind, Result};
 
-/// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
-pub const KERBEROS: &str = "kerberos";
-
 /// A larger file is not a password or a key.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
@@ -35,15 +32,13 @@ impl Secret {
     /// The error is one line.
     ///
     /// Rejects files that other users may write: they could replace the secret with their own.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn from_file(file: &Path) -> Result<Secret, String> {
+    pub fn from_file(file: &Path) -> Result<Secret, String> {
         let secret = Some(Self::from_file_or_empty(file)?).filter(|it| !it.expose().is_empty());
         secret.ok_or_else(|| format!("the file {} is empty", file.display()))
     }
 
     /// Like [`from_file`](Self::from_file), but an empty file is no error.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
+    pub fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");
         let open = File::open(file).map_err(unreadable)?;
@@ -99,20 +94,22 @@ pub(crate) struct AuthFile {
 }
 
 impl Auth {
+    /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
+    pub const KERBEROS: &str = "kerberos";
+
     /// Credentials for any scheme.
     pub fn new(scheme: impl Into<String>, secret: Secret) -> Self {
         Auth { scheme: scheme.into(), secret, file: None }
     }
 
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
+    pub fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
             "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),
             "digest" | "sasl" if !secret.expose().contains(':') => {
                 Err(format!("the secret of {scheme} has no colon; expected user:password"))
             }
-            KERBEROS => {
+            Auth::KERBEROS => {
                 service_and_host(secret.expose())?;
                 Ok(Auth::new(scheme, secret))
             }
@@ -136,7 +133,7 @@ impl Auth {
     /// assert_eq!(Auth::kerberos().scheme, "kerberos");
     /// ```
     pub fn kerberos() -> Self {
-        Auth::new(KERBEROS, Secret::new("zookeeper"))
+        Auth::new(Auth::KERBEROS, Secret::new("zookeeper"))
     }
 
     /// Like [`kerberos`](Self::kerberos), for servers with another principal.
@@ -154,8 +151,8 @@ impl Auth {
     ///
     /// `Config` for any other form. The realm follows from `krb5.conf`, and cannot be named.
     pub fn kerberos_for(server_principal: &str) -> Result<Self> {
-        Auth::with_secret(KERBEROS, Secret::new(server_principal))
-            .map_err(|why| Error::new(KERBEROS, "", ErrorKind::Config).with_detail(why))
+        Auth::with_secret(Auth::KERBEROS, Secret::new(server_principal))
+            .map_err(|why| Error::new(Auth::KERBEROS, "", ErrorKind::Config).with_detail(why))
     }
 }
 

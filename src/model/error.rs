@@ -214,8 +214,7 @@ impl Error {
     }
 
     /// A connection returned a reply that does not match the operation.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
+    pub fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
         err.with_detail("the reply does not match the request; this is a bug of the connection")
     }
@@ -241,8 +240,7 @@ impl Error {
 
     /// Sets or removes the index of the failed operation in a `multi`.
     #[must_use]
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn at_index(mut self, index: Option<usize>) -> Self {
+    pub fn at_index(mut self, index: Option<usize>) -> Self {
         Arc::make_mut(&mut self.0).index = index;
         self
     }
@@ -282,16 +280,14 @@ impl Error {
 
     /// Records that another request of the same call may have written something.
     #[must_use]
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn after_write(mut self) -> Self {
+    pub fn after_write(mut self) -> Self {
         Arc::make_mut(&mut self.0).is_after_write = true;
         self
     }
 
     /// Calls [`after_write`](Self::after_write) if `has_written`.
     #[must_use]
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn after_write_if(self, has_written: bool) -> Self {
+    pub fn after_write_if(self, has_written: bool) -> Self {
         if has_written { self.after_write() } else { self }
     }
 
@@ -366,8 +362,7 @@ impl Error {
     }
 
     /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn is_misconfigured_cell(&self) -> bool {
+    pub fn is_misconfigured_cell(&self) -> bool {
         matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
     }
 

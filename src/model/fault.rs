@@ -84,8 +84,7 @@ impl Target {
 }
 
 /// Removes the first target that matches a request. Returns whether there was one.
-#[cfg_attr(feature = "unstable", visibility::make(pub))]
-pub(crate) fn take(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
+pub fn take(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
     match targets.iter().position(|target| target.matches(kind, paths)) {
         Some(place) => {
             targets.remove(place);

@@ -11,9 +11,6 @@ use super::{
     error::{Error, ErrorKind, Result},
 };
 
-/// The cell name of an ensemble that is known only by its address.
-pub const UNNAMED_CELL: &str = "server";
-
 /// A ZooKeeper connect string: the servers of one ensemble, and a chroot.
 ///
 /// Hosts are separated by commas. The default port is 2181. IPv6 addresses are written in brackets.
@@ -42,23 +39,27 @@ impl Hosts {
     /// ZooKeeper's default port.
     pub const PORT: u16 = 2181;
 
+    /// The cell name of an ensemble that is known only by its address.
+    pub const UNNAMED_CELL: &str = "server";
+
+    /// Returns the address `text` for a message, with `***` in place of `user:password`.
+    pub fn without_credentials(text: &str) -> String {
+        text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
+    }
+
     /// The optional start of a connect string.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) const SCHEME: &str = "zk://";
+    pub const SCHEME: &str = "zk://";
 
     /// The start of a connect string whose servers are listed by SRV records.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) const SRV_SCHEME: &str = "dns-srv://";
+    pub const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn parse(text: &str) -> Result<Hosts, String> {
+    pub fn parse(text: &str) -> Result<Hosts, String> {
         Hosts::parse_parts(text).map_err(|why| safe_reason(text, why))
     }
 
     /// Returns `text` without `zk://`, `hbase+zk://` or BookKeeper's `zk+LAYOUT://`; `None` if it has none of them.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn after_scheme(text: &str) -> Option<&str> {
+    pub fn after_scheme(text: &str) -> Option<&str> {
         let (scheme, rest) = text.split_once("://")?;
         let layout = scheme.strip_prefix("zk+");
         let is_bookkeeper = layout.is_some_and(|it| it.bytes().all(|c| c.is_ascii_alphabetic()));
@@ -125,7 +126,7 @@ impl FromStr for Hosts {
     /// `Config` with the text and the part that is not valid.
     fn from_str(text: &str) -> Result<Self> {
         Hosts::parse(text).map_err(|why| {
-            let shown: String = without_credentials(text).escape_debug().take(200).collect();
+            let shown: String = Hosts::without_credentials(text).escape_debug().take(200).collect();
             Error::new("address", format!("\"{shown}\""), ErrorKind::Config)
                 .with_detail(format!("{why}; expected host:port,host:port/chroot"))
         })
@@ -172,11 +173,6 @@ impl fmt::Display for SrvName {
         write!(f, "{}{}", Hosts::SRV_SCHEME, self.name)?;
         self.dns_server.map_or(Ok(()), |server| write!(f, ",dns={server}"))
     }
-}
-
-/// Returns the address `text` for a message, with `***` in place of `user:password`.
-pub fn without_credentials(text: &str) -> String {
-    text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
 }
 
 /// Returns `why` the address `text` is bad, or another reason if `why` may quote a password.

@@ -186,8 +186,7 @@ impl Acl {
     }
 
     /// Whether both entries are for the same clients. If a hash is hidden, only users are compared.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn is_same_identity(&self, other: &Acl) -> bool {
+    pub fn is_same_identity(&self, other: &Acl) -> bool {
         if self.is_hidden() || other.is_hidden() {
             return self.scheme == other.scheme
                 && self.id.split(':').next() == other.id.split(':').next();

@@ -113,8 +113,7 @@ impl ZkPath {
     }
 
     /// Appends a name that came from a server, without validation.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn child(&self, name: &str) -> ZkPath {
+    pub fn child(&self, name: &str) -> ZkPath {
         ZkPath(self.concat(name).into())
     }
 

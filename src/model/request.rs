@@ -195,8 +195,7 @@ impl Op {
     }
 
     /// Returns the kind of one-shot watch that the operation sets, if any.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn watch_kind(&self) -> Option<WatchKind> {
+    pub fn watch_kind(&self) -> Option<WatchKind> {
         match self {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
             Op::Children(LeaveWatch::Yes) => Some(WatchKind::Children),
@@ -262,8 +261,7 @@ impl Read {
     }
 
     /// The operation that performs this read by itself, without a watch.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn op(&self) -> Op {
+    pub fn op(&self) -> Op {
         match self {
             Read::Get(_) => Op::Get(LeaveWatch::No),
             Read::Children(_) => Op::Children(LeaveWatch::No),
@@ -272,8 +270,7 @@ impl Read {
     }
 
     /// The result of this read, from the reply to its [`op`](Self::op).
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn reply(&self, reply: Reply) -> Result<ReadReply> {
+    pub fn reply(&self, reply: Reply) -> Result<ReadReply> {
         match reply {
             Reply::Node(node, _) => Ok(ReadReply::Node(node)),
             Reply::Children(children, _) => Ok(ReadReply::Children(children.names)),
@@ -479,6 +476,11 @@ impl Request {
         self.with_deadline(Moment::after(wait))
     }
 
+    /// Whether this is a `read_many` that must reach its server as one request.
+    pub fn is_atomic(&self) -> bool {
+        self.is_atomic
+    }
+
     /// Replaces the default timeout by `wait`. A deadline that was chosen before stays.
     pub(crate) fn with_default_timeout(mut self, wait: Duration) -> Self {
         if self.timing.is_default {
@@ -496,8 +498,7 @@ impl Request {
     }
 
     /// Declares that this request is independent of the requests before and after it.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn reorderable(self) -> Self {
+    pub fn reorderable(self) -> Self {
         Request { is_reorderable: true, turn: None, ..self }
     }
 

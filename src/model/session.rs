@@ -129,8 +129,7 @@ impl Session {
     }
 
     /// A number that grows whenever the session loses its connection or ends.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn interruptions(&self) -> u64 {
+    pub fn interruptions(&self) -> u64 {
         self.0.commits.lock().interruptions
     }
 

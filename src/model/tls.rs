@@ -73,8 +73,7 @@ impl From<Secret> for StorePassword {
 
 impl Tls {
     /// These settings, with missing values taken from `other`. A certificate never gets the key of another.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn or(self, other: Tls) -> Tls {
+    pub fn or(self, other: Tls) -> Tls {
         let either = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Tls {
             ca: self.ca.or(other.ca),

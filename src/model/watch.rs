@@ -247,8 +247,7 @@ impl TreeWatch {
     ///
     /// `receiver` runs on the thread of the connection, before any later reply. It must be fast and
     /// must not use the connection.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
+    pub fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
         let rebases = std::mem::take(&mut self.rebases);
         let mut receiver = move |event| receiver(rebase_event(&rebases, event));
         let mut direct = self.overflow.receiver.lock();

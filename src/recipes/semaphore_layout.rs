@@ -63,8 +63,7 @@ impl Layout {
     }
 
     /// The directory of the mutex for which the waiters of the semaphore at `dir` queue.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
+    pub fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
         match self {
             Layout::Curator => Some(dir.child(CURATOR_MUTEX)),
             Layout::Kazoo => ZkPath::new(format!("{dir}-__lock__")).ok(),

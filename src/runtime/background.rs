@@ -46,7 +46,7 @@ pub(crate) fn check_not_forked() -> Result<(), &'static str> {
 }
 
 /// Sleeps on any runtime, by the same clock as `Moment`.
-pub async fn sleep(wait: Duration) {
+pub(crate) async fn sleep(wait: Duration) {
     // Tokio's timers are bounded; deadlines are not.
     let wait = wait.min(Duration::from_secs(1 << 25));
     if paused_clock::is_followed() {

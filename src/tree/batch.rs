@@ -1,6 +1,6 @@
 //! Packs many writes into `multi` requests, for bulk operations such as `create_many` and `remove_all`.
 //!
-//! A `Batch` is one `multi`. A `Wave` is a set of batches that can be sent concurrently. `write` sends the
+//! A `Batch` is one `multi`. A `Wave` is a set of batches that can be sent concurrently. `write_in_batches` sends the
 //! waves and skips writes that other clients have already done.
 
 use std::cmp::Reverse;
@@ -136,7 +136,9 @@ fn add(wave: &mut Wave, op: MultiOp) {
 /// An operation that was not needed, and the reason.
 #[derive(Debug)]
 pub struct Skipped {
+    /// The path of the operation.
     pub path: ZkPath,
+    /// The error that it got, or would have got.
     pub kind: ErrorKind,
 }
 
@@ -154,7 +156,7 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
 ///
 /// Returns the operations that were skipped: nodes that exist already, are gone already, or cannot
 /// be deleted because they have children.
-pub async fn write(
+pub async fn write_in_batches(
     conn: &dyn Conn,
     ops: Vec<MultiOp>,
     operation: &'static str,
@@ -162,7 +164,7 @@ pub async fn write(
     write_pinned(conn, &TreePin::default(), ops, operation).await
 }
 
-/// Like [`write`], for the tree of `pin`.
+/// Like [`write_in_batches`], for the tree of `pin`.
 pub(super) async fn write_pinned(
     conn: &dyn Conn,
     pin: &TreePin,
@@ -202,7 +204,7 @@ async fn write_batch(
 ) -> Result<Vec<Skipped>> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
-        match send_batch(conn, pin, ops.clone()).await {
+        match pin.send_batch(conn, ops.clone()).await {
             Ok(_) => return Ok(skipped),
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
@@ -246,7 +248,7 @@ async fn write_individually(
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
     let mut replies: FuturesOrdered<_> =
-        ops.iter().map(|op| send_one(conn, pin, op.clone())).collect();
+        ops.iter().map(|op| pin.send_one(conn, op.clone())).collect();
     let mut skipped = Vec::new();
     for op in &ops {
         match replies.next().await {
@@ -258,19 +260,6 @@ async fn write_individually(
         }
     }
     Ok(skipped)
-}
-
-/// Sends `ops` as one multi. A later batch may overtake it, because a batch that depends on it fails without it.
-pub fn send_batch(conn: &dyn Conn, pin: &TreePin, ops: Vec<MultiOp>) -> Pending<Reply> {
-    let Some(path) = ops.first().map(|op| op.path().clone()) else {
-        return Pending::ready(Ok(Reply::Multi(Vec::new())));
-    };
-    pin.send(conn, Request::new(Op::Multi(ops), path).reorderable())
-}
-
-/// Sends `op` in a request of its own. It is reorderable, so the caller awaits it before a dependent write.
-pub fn send_one(conn: &dyn Conn, pin: &TreePin, op: MultiOp) -> Pending<Reply> {
-    pin.send(conn, to_request(op).reorderable())
 }
 
 fn to_request(op: MultiOp) -> Request {
@@ -296,4 +285,19 @@ pub fn attribute_error(err: Error, ops: &[MultiOp], operation: &'static str) -> 
 pub(super) fn fits_one_batch<'a>(ops: impl Iterator<Item = &'a MultiOp>) -> bool {
     let (count, bytes) = ops.fold((0, 0), |(count, bytes), op| (count + 1, bytes + op.wire_size()));
     count <= MAX_BATCH_OPS && bytes <= MAX_BATCH_BYTES
+}
+
+impl TreePin {
+    /// Sends `ops` as one multi. A later batch may overtake it, because a batch that depends on it fails without it.
+    pub fn send_batch(&self, conn: &dyn Conn, ops: Vec<MultiOp>) -> Pending<Reply> {
+        let Some(path) = ops.first().map(|op| op.path().clone()) else {
+            return Pending::ready(Ok(Reply::Multi(Vec::new())));
+        };
+        self.send(conn, Request::new(Op::Multi(ops), path).reorderable())
+    }
+
+    /// Sends `op` in a request of its own. It is reorderable, so the caller awaits it before a dependent write.
+    pub fn send_one(&self, conn: &dyn Conn, op: MultiOp) -> Pending<Reply> {
+        self.send(conn, to_request(op).reorderable())
+    }
 }

@@ -77,7 +77,7 @@ async fn create_with_ancestors(
     let leaf = MultiOp::Create { path: path.clone(), data, options: options.clone() };
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
-        match batch::send_one(conn, pin, leaf.clone()).await {
+        match pin.send_one(conn, leaf.clone()).await {
             Ok(Reply::Created(path, stat)) => return Ok((path, stat)),
             Ok(_) => return Err(Error::unexpected_reply(operation, &path)),
             Err(err) if err.kind() == ErrorKind::NoNode && has_ancestors => {}
@@ -95,7 +95,7 @@ async fn create_with_ancestors(
             continue;
         }
         ops.push(leaf.clone());
-        match batch::send_batch(conn, pin, ops.clone()).await {
+        match pin.send_batch(conn, ops.clone()).await {
             Ok(Reply::Multi(replies)) => {
                 return last_created(conn, replies, &path, operation)
                     .await
@@ -138,13 +138,8 @@ pub fn ensure_path(
     let path = path.into_path();
     async move {
         let path = path.map_err(|err| err.with_op(ENSURE_PATH))?;
-        ensure_path_pinned(conn, &TreePin::default(), &path).await
+        TreePin::default().ensure_path(conn, &path).await
     }
-}
-
-/// Like [`ensure_path`], for the tree of `pin`.
-pub async fn ensure_path_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
-    lost_write::repeat(|| create_if_missing(conn, pin, path)).await
 }
 
 const ENSURE_PATH: &str = "ensure_path";
@@ -253,7 +248,7 @@ pub fn put(
             backoff::after_conflicts(round, Duration::MAX).await;
             let set =
                 MultiOp::Set { path: path.clone(), data: data.clone(), version: Version::Any };
-            match batch::send_one(conn, &TreePin::default(), set).await {
+            match TreePin::default().send_one(conn, set).await {
                 Ok(Reply::Stat(stat)) => return Ok(stat),
                 Ok(_) => return Err(Error::unexpected_reply(OPERATION, &path)),
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
@@ -270,6 +265,13 @@ pub fn put(
         }
         let why = "other clients created and deleted it on every try; try again later";
         Err(Error::new(OPERATION, &path, ErrorKind::Contended).with_detail(why))
+    }
+}
+
+impl TreePin {
+    /// Like [`ensure_path`], for the pinned tree.
+    pub async fn ensure_path(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+        lost_write::repeat_if_lost(|| create_if_missing(conn, self, path)).await
     }
 }
 

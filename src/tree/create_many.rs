@@ -99,7 +99,10 @@ async fn create_missing(
     let directory = ancestors::directory_options(options);
     let implied = missing_ancestors(conn, &given, operation).await?;
     ops.extend(implied.into_iter().map(|path| ancestors::create(path, &directory)));
-    let skipped = batch::write(conn, ops, operation).await?.into_iter().map(|skipped| skipped.path);
+    let skipped = batch::write_in_batches(conn, ops, operation)
+        .await?
+        .into_iter()
+        .map(|skipped| skipped.path);
     existed.extend(skipped.filter(|path| given.contains(path)));
     Ok(Created { created: given.len() - (existed.len() - duplicates), existed })
 }
@@ -182,7 +185,7 @@ async fn create_or_set(
         let path = path.clone();
         Some(MultiOp::Set { path, data, version: Version::Any })
     });
-    let skipped = batch::write(conn, sets.collect(), operation).await;
+    let skipped = batch::write_in_batches(conn, sets.collect(), operation).await;
     for gone in skipped.map_err(|err| err.after_write_if(created.created > 0))? {
         if let Some(data) = data.get(&gone.path) {
             put(conn, &gone.path, data, options)

@@ -40,8 +40,7 @@ impl Scope {
     }
 
     /// The subtrees that belong to the ensemble whose root is at `root`.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn reserved(root: &ZkPath) -> [ZkPath; 2] {
+    pub fn reserved(root: &ZkPath) -> [ZkPath; 2] {
         ["zookeeper", "zkcells"].map(|name| root.child(name))
     }
 
@@ -166,8 +165,7 @@ pub struct Aspects {
 
 impl Aspects {
     /// Returns the aspects that both trees have.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn common(self, source: &dyn Source, target: &dyn Source) -> Self {
+    pub fn common(self, source: &dyn Source, target: &dyn Source) -> Self {
         let has_versions = source.has_stats() && target.has_stats();
         if has_versions { self } else { Aspects { versions: Versions::Ignored, ..self } }
     }
@@ -232,8 +230,7 @@ impl Pair {
     }
 
     /// Returns the pair without ephemeral nodes, if it then differs.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn into_difference(mut self, aspects: Aspects) -> Option<Pair> {
+    pub fn into_difference(mut self, aspects: Aspects) -> Option<Pair> {
         self.source.take_if(|entry| entry.stat.is_ephemeral());
         self.target.take_if(|entry| entry.stat.is_ephemeral());
         let differs = self.source.is_some() != self.target.is_some()

@@ -16,7 +16,7 @@ pub(super) fn is_interrupted(err: &Error) -> bool {
 }
 
 /// Calls `attempt` again after a lost write. It must be harmless to apply twice.
-pub async fn repeat<T, F>(attempt: impl Fn() -> F) -> Result<T>
+pub async fn repeat_if_lost<T, F>(attempt: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {

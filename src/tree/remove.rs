@@ -90,11 +90,6 @@ pub fn remove_all_if(
     }
 }
 
-/// Like [`remove_all`], with a `pin` that was taken at `path`.
-pub async fn remove_all_pinned(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<usize> {
-    remove_until_done(conn, pin, path, Version::Any).await
-}
-
 async fn remove_until_done(
     conn: &dyn Conn,
     pin: &TreePin,
@@ -163,7 +158,7 @@ async fn remove(
     tally: &mut Tally,
 ) -> Result<()> {
     let delete = MultiOp::Delete { path: path.clone(), version };
-    let deleted = batch::send_one(conn, pin, delete).await.map(drop);
+    let deleted = pin.send_one(conn, delete).await.map(drop);
     if deleted.as_ref().err().is_none_or(is_lost) {
         tally.maybe_removed.insert(path.clone());
     }
@@ -240,6 +235,13 @@ async fn remove_with_children(
 }
 
 const OPERATION: &str = "remove_all";
+
+impl TreePin {
+    /// Like [`remove_all`], if this pin was taken at `path`.
+    pub async fn remove_all(&self, conn: &dyn Conn, path: &ZkPath) -> Result<usize> {
+        remove_until_done(conn, self, path, Version::Any).await
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -69,8 +69,7 @@ impl Entry {
     }
 
     /// Returns the entry of a node whose ACL was not read.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
+    pub fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
         Entry::new(path, data, stat)
     }
 }
@@ -139,8 +138,7 @@ impl ScanOptions {
     }
 
     /// Whether `path` is in an excluded subtree.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn excludes(&self, path: &ZkPath) -> bool {
+    pub fn excludes(&self, path: &ZkPath) -> bool {
         self.excluded.iter().any(|excluded| path.is_in(excluded))
     }
 }

@@ -108,8 +108,7 @@ impl Pattern {
     /// Extends `path`, which matches the first components, by the components up to the next wildcard.
     ///
     /// All matching nodes in its subtree are at or below the result.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
+    pub fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
         let rest = self.components.iter().skip(path.components().count());
         let names = rest.map_while(|component| match component {
             Component::Name(name) => Some(name),

@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Op, Request};
+use zkcells::tree::plumbing::NODES_PER_REQUEST;
 use zkcells::tree::{self, Aspects, Consistency, Entry, ScanOptions, Source, Subtree, Versions};
-use zkcells::unstable::is_atomic;
-use zkcells::unstable::tree::NODES_PER_REQUEST;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
@@ -458,7 +457,7 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
         let reader = busy(&conn, move |request, writer| {
             // A real connection would split a `read_many`.
             let requests = match &request.op {
-                Op::ReadMany(reads) if !is_atomic(request) => {
+                Op::ReadMany(reads) if !request.is_atomic() => {
                     reads.len().div_ceil(NODES_PER_REQUEST)
                 }
                 _ => 1,

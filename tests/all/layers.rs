@@ -39,7 +39,6 @@ const LAYERS: &[&str] = &[
     "naming",
     "telemetry",
     "spy",
-    "unstable",
 ];
 
 /// The same for the servers. The HTTP interface comes before the gateway's cache and ports, so it cannot use them.

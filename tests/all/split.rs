@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::unstable::split::State;
+use zkcells::split::State;
 use zkcells::{
     Acl, Auth, CellConfig, CellName, Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind,
     EventKind, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms, ScopedConn, Secret,

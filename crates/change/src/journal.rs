@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use zkcells::unstable::tree::TreeIdentity;
+use zkcells::tree::plumbing::TreeIdentity;
 use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 

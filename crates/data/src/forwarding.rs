@@ -2,8 +2,8 @@
 //!
 //! Without them, a restored ensemble would serve the old copy of a cell that has moved.
 
+use zkcells::split::{SplitPaths, State};
 use zkcells::tree::{Entries, Entry, ScanOptions};
-use zkcells::unstable::split::{SplitPaths, State};
 use zkcells::{Acl, Error, ErrorKind, Perms, ZkPath};
 
 /// The forwarding addresses of one ensemble.

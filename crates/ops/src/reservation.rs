@@ -16,10 +16,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use zkcells::recipes::Owner;
-use zkcells::unstable::if_exists;
 use zkcells::{
     Acl, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Multi, Perms,
-    Version, ZkPath, tree,
+    Version, ZkPath, if_exists, tree,
 };
 
 use crate::model::text::{printable, rough};

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::unstable::dialer;
-use zkcells::unstable::servers::Servers;
+use zkcells::conn::servers::Servers;
 use zkcells::{CellConfig, ConnExt as _};
 use zkcells_wire::membership::CONFIG_NODE;
 
@@ -14,7 +13,7 @@ const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
 /// Keeps `servers` at the members of their ensemble, if `config` asks for that. Never returns.
 pub(crate) async fn follow(config: &CellConfig, servers: &Servers) {
     if config.follow_members
-        && let Ok((conn, _)) = dialer::whole_ensemble(config, None)
+        && let Ok((conn, _)) = config.connect_without_chroot(None)
     {
         loop {
             if let Ok((node, changed)) = conn.get_watch(CONFIG_NODE).await {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::unstable::{UNNAMED_CELL, dialer};
+use zkcells::conn::plumbing::default_dialers;
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::read_port::ReadPortAdvice;
@@ -19,7 +19,7 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    let dialers = dialer::defaults(give_up_after);
+    let dialers = default_dialers(give_up_after);
     if !is_single_ensemble {
         return Ok(Arc::new(MetaConn::with_dialers(cells, dialers)));
     }
@@ -39,6 +39,6 @@ pub(super) fn with_single_ensemble(
     if !addrs.starts_with("memory:") {
         addrs.parse::<Hosts>().map_err(|err| err.with_op("--server"))?;
     }
-    let config = json!({ UNNAMED_CELL: { "addrs": addrs, "root": "/" } });
-    Ok(builder.config_json(config.to_string()).local_cell(UNNAMED_CELL))
+    let config = json!({ (Hosts::UNNAMED_CELL): { "addrs": addrs, "root": "/" } });
+    Ok(builder.config_json(config.to_string()).local_cell(Hosts::UNNAMED_CELL))
 }

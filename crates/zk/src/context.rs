@@ -5,9 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::conn::plumbing::MAX_REQUEST;
-use zkcells::unstable::largest_request;
-use zkcells::unstable::tree::{BatchReader, Window};
+use zkcells::conn::plumbing::{MAX_REQUEST, largest_request};
+use zkcells::tree::plumbing::{BatchReader, Window};
 use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};

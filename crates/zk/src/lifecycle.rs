@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
 use zkcells::tree::{Consistency, Source};
-use zkcells::unstable::reports;
-use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
+use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn, telemetry};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::child::{signals, supervisor};
@@ -63,12 +62,12 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
             root,
             args.options.files.options(),
         ));
-        runtime.block_on(reports::flush());
+        runtime.block_on(telemetry::flush());
         return code;
     }
     let cells = args.cells()?;
     let code = runtime.block_on(run_subcommand(args, cells));
-    runtime.block_on(reports::flush());
+    runtime.block_on(telemetry::flush());
     // A signal may have interrupted a password prompt.
     terminal::restore();
     // Does not wait for threads that block on standard input or output.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
 use serde_json::{Map, Value, json};
-use zkcells::unstable::KERBEROS;
 use zkcells::{Auth, Cells, CellsBuilder, Error, ErrorKind, Secret, StorePassword, Tls};
 
 use super::connect::with_single_ensemble;
@@ -246,8 +245,8 @@ impl SecurityOptions {
     fn auth_setting(&self) -> Vec<Value> {
         let entry = |text: &String| match text.split_once(':') {
             None => json!({ "scheme": text }),
-            Some((KERBEROS, principal)) => {
-                json!({ "scheme": KERBEROS, "server_principal": principal })
+            Some((Auth::KERBEROS, principal)) => {
+                json!({ "scheme": Auth::KERBEROS, "server_principal": principal })
             }
             Some((scheme, file)) => json!({ "scheme": scheme, "file": absolute(Path::new(file)) }),
         };
@@ -271,8 +270,10 @@ impl SecurityOptions {
     /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
     fn credentials(&self) -> Result<Vec<Auth>, Error> {
         let read = |text: &String| match text.split_once(':') {
-            None if text == KERBEROS => Ok(Auth::kerberos()),
-            Some((KERBEROS, principal)) => Auth::with_secret(KERBEROS, Secret::new(principal)),
+            None if text == Auth::KERBEROS => Ok(Auth::kerberos()),
+            Some((Auth::KERBEROS, principal)) => {
+                Auth::with_secret(Auth::KERBEROS, Secret::new(principal))
+            }
             Some((scheme, file)) if Path::new(file).is_file() => {
                 Auth::from_file(scheme, Path::new(file))
             }

@@ -129,12 +129,7 @@ impl CachedConn {
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn with_listener(
-        conn: impl Conn,
-        options: CacheOptions,
-        listener: Listener,
-    ) -> CachedConn {
+    pub fn with_listener(conn: impl Conn, options: CacheOptions, listener: Listener) -> CachedConn {
         Self::start(Arc::new(conn), options, Callers::Independent, listener)
     }
 
@@ -173,13 +168,11 @@ impl CachedConn {
     }
 
     /// Whether changes of `path` are watched now, on a session that is connected.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn is_watched(&self, path: &ZkPath) -> bool {
+    pub fn is_watched(&self, path: &ZkPath) -> bool {
         self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
 
     /// Returns the size of the cached entries, as [`CacheOptions::with_max_bytes`] counts it.
-    #[cfg(feature = "unstable")]
     pub fn cached_bytes(&self) -> u64 {
         // `moka` updates its total lazily.
         self.0.entries.run_pending_tasks();
@@ -198,8 +191,7 @@ impl CachedConn {
     }
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn read_together(&self, reads: Vec<Read>) -> Pending<Vec<Result<CachedReply>>> {
+    pub fn read_together(&self, reads: Vec<Read>) -> Pending<Vec<Result<CachedReply>>> {
         let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
         let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
         let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);

@@ -213,14 +213,12 @@ impl GlobalConn {
     }
 
     /// Returns the state behind the metrics, which is read every 15 s.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn report(&self) -> Report {
+    pub fn report(&self) -> Report {
         self.0.reported.lock().clone()
     }
 
     /// Like [`status`](Self::status), without comparing trees.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) async fn recorded_status(&self) -> Vec<EnsembleStatus> {
+    pub async fn recorded_status(&self) -> Vec<EnsembleStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }
 }

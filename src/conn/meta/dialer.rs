@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::forwarding::{AddressHandle, Forwarding};
-use super::split::{self, MAX_FORWARDS, SplitPaths, State};
+use super::split::{self, SplitPaths, State};
 use crate::cells::{Address, CellConfig, Replicas};
 use crate::conn::Conn;
 use crate::conn::global::{GlobalConn, GlobalOptions};
@@ -87,8 +87,8 @@ impl fmt::Debug for CellConnection {
     }
 }
 
-/// The default list of dialers. For `give_up_after`, see [`SessionOptions`].
-pub fn defaults(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
+/// Returns the default list of dialers. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
+pub fn default_dialers(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
     vec![Arc::new(CellDialer { sessions: Arc::default(), give_up_after })]
 }
 
@@ -105,7 +105,7 @@ impl CellDialer {
         let give_up_after = self.give_up_after;
         let dial = move |cell: &CellConfig| match &cell.address {
             Address::Zk(hosts) => {
-                sessions.conn(hosts, cell.mount().to(), options(cell, give_up_after))
+                sessions.conn(hosts, cell.mount().to(), cell.session_options(give_up_after))
             }
             _ => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)),
         };
@@ -135,7 +135,8 @@ impl Dialer for CellDialer {
         Some(match &cell.address {
             Address::Zk(_) => self.on_servers(cell),
             Address::Memory(file) => in_memory(cell, file.as_deref()),
-            Address::Replicated(set) => replicated(cell, self.give_up_after, |_| {})
+            Address::Replicated(set) => cell
+                .connect_to_replicas(self.give_up_after, |_| {})
                 .map(|(conn, ensembles)| movable_replicated(conn, ensembles, set.clone())),
         })
     }
@@ -145,7 +146,7 @@ impl Dialer for CellDialer {
 fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection> {
     match &cell.address {
         Address::Zk(hosts) => {
-            ZkConn::with_hosts(hosts.clone(), options(cell, give_up_after)).map(movable)
+            ZkConn::with_hosts(hosts.clone(), cell.session_options(give_up_after)).map(movable)
         }
         Address::Memory(file) => in_memory(cell, file.as_deref()),
         address => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)
@@ -153,66 +154,8 @@ fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<C
     }
 }
 
-/// Connects to the servers of `cell` without a chroot. Also returns the root of the cell on those servers.
-pub fn whole_ensemble(
-    cell: &CellConfig,
-    give_up_after: Option<Duration>,
-) -> Result<(Arc<dyn Conn>, ZkPath)> {
-    let top = cell.mount().to().clone();
-    let (address, top) = match &cell.address {
-        Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
-        Address::Memory(_) => (cell.address.clone(), top),
-        Address::Replicated(_) => {
-            let err = Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported);
-            return Err(err.with_detail(format!(
-                "the cell has several ensembles; choose one with {remedy}",
-                remedy = Remedy::OneEnsemble
-            )));
-        }
-    };
-    Ok((dial_ensemble(&CellConfig { address, ..cell.clone() }, give_up_after)?.conn, top))
-}
-
-/// Returns `cell` with the address to which `zk split` has moved it, if any, and warns of a move.
-///
-/// Servers that do not tell within `wait` count as the cell's servers.
-///
-/// # Errors
-///
-/// `Config` if the forwarding address may not be followed.
-pub async fn locate(mut cell: CellConfig, wait: Duration) -> Result<CellConfig> {
-    let Some(paths) = SplitPaths::if_movable(&cell) else { return Ok(cell) };
-    for _ in 0..MAX_FORWARDS {
-        let (conn, _) = whole_ensemble(&cell, Some(Duration::ZERO))?;
-        let state = tokio::time::timeout(wait, split::read_state(&*conn, &paths)).await;
-        if state.is_ok() {
-            // Otherwise the session expires.
-            let _ = conn.close().await;
-        }
-        let Ok(Ok(Some(State::Moved { to, .. }))) = state else { break };
-        let refused = Error::new("cell", cell.name.as_str(), ErrorKind::Config);
-        cell = split::forwarded(&cell, &to).map_err(|why| refused.with_detail(why))?;
-        split::warn_of_move(&cell);
-    }
-    Ok(cell)
-}
-
-/// Connects to the single ensemble in the address of `cell`. Paths are relative to its chroot.
-pub fn ensemble(cell: &CellConfig) -> Result<Arc<dyn Conn>> {
-    Ok(dial_ensemble(cell, Some(Duration::ZERO))?.conn)
-}
-
-/// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`.
-pub fn memory_ensemble(cell: &CellConfig, file: Option<&Path>) -> Result<MemoryEnsemble> {
-    let key = (cell.name.clone(), cell.replica, cell.address.clone());
-    cell.embedded.ensemble(key, || match file {
-        None => Ok(MemoryEnsemble::new()),
-        Some(file) => MemoryEnsemble::load(file),
-    })
-}
-
 fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection> {
-    Ok(CellConnection::new(memory_ensemble(cell, file)?.connect_with(options(cell, None))))
+    Ok(CellConnection::new(cell.memory_ensemble(file)?.connect_with(cell.session_options(None))))
 }
 
 fn movable(conn: ZkConn) -> CellConnection {
@@ -259,91 +202,165 @@ fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
         })
 }
 
-/// Connects to the ensembles of a replicated cell.
-///
-/// Each ensemble keeps its identity in `home`, below the chroot of its address. Ensembles in memory
-/// are initialized at once.
-///
-/// # Errors
-///
-/// `BadArguments` if the cell has only one ensemble, and errors of the dialers.
-pub fn replicated(
-    cell: &CellConfig,
-    give_up_after: Option<Duration>,
-    adjust: impl FnOnce(&mut GlobalOptions),
-) -> Result<(GlobalConn, Vec<CellConnection>)> {
-    let Address::Replicated(set) = &cell.address else {
-        let err = Error::new("cell", cell.name.as_str(), ErrorKind::BadArguments);
-        return Err(err.with_detail(format!(
-            "it has one ensemble, {}; a replicated cell has \"replicas\" in the configuration",
-            cell.address
-        )));
-    };
-    let ensembles = set.ensembles.iter().enumerate().map(|(replica, address)| {
-        dial_ensemble(
-            &CellConfig {
-                address: address.clone(),
-                replica,
-                null_data: true,
-                allow_read_only: false,
-                ..cell.clone()
-            },
-            give_up_after,
-        )
-    });
-    let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_>>()?;
-    let top = cell.mount().to().clone();
-    let to_ensembles = Rebase::new(ZkPath::root(), top.clone());
-    let mut options = GlobalOptions {
-        require: set.require,
-        max_lease: set.max_lease,
-        reads: set.reads,
-        home: home(cell),
-        top,
-        excluded: set.excluded.iter().filter_map(|path| to_ensembles.apply(path)).collect(),
-        allow_stale_reads: cell.allow_read_only,
-        max_request: cell.max_request,
-        acl: cell.acl.clone().unwrap_or_default(),
-        auto_init: set.is_memory(),
-        has_chroots: set
-            .ensembles
-            .iter()
-            .all(|it| matches!(it, Address::Zk(hosts) if !hosts.chroot().is_root())),
-        ..GlobalOptions::default()
-    };
-    adjust(&mut options);
-    let conn = GlobalConn::new(ensembles.iter().map(|ensemble| ensemble.conn.clone()), options);
-    Ok((conn, ensembles))
-}
-
 /// Whether connections to both cells may share a session.
 pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
     match (&one.address, &other.address) {
         (Address::Zk(hosts), Address::Zk(others)) => {
             hosts.has_servers_of(others)
-                && options(one, None).opens_same_session(&options(other, None))
+                && one.session_options(None).opens_same_session(&other.session_options(None))
         }
         _ => false,
     }
 }
 
-/// Returns the options of the sessions of `cell`.
-pub fn options(cell: &CellConfig, give_up_after: Option<Duration>) -> SessionOptions {
-    let options = SessionOptions::default().with_label(cell.name.as_str());
-    let options = cell.auth.iter().cloned().fold(options, SessionOptions::with_auth);
-    SessionOptions {
-        session_timeout: cell.session_timeout.unwrap_or(options.session_timeout),
-        max_request: cell.max_request,
-        give_up_after,
-        tls: cell.tls.clone(),
-        null_data: cell.null_data,
-        allow_read_only: cell.allow_read_only,
-        follows_members: cell.follow_members,
-        may_have_local_sessions: cell.local_sessions,
-        merges_reads: cell.merge_reads,
-        max_read_bytes: cell.max_read_bytes,
-        acl: cell.acl.clone().unwrap_or(options.acl),
-        ..options
+/// Connections to the ensembles of a cell, for tools that need more than its tree.
+impl CellConfig {
+    /// Returns the options of the cell's sessions. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
+    pub fn session_options(&self, give_up_after: Option<Duration>) -> SessionOptions {
+        let options = SessionOptions::default().with_label(self.name.as_str());
+        let options = self.auth.iter().cloned().fold(options, SessionOptions::with_auth);
+        SessionOptions {
+            session_timeout: self.session_timeout.unwrap_or(options.session_timeout),
+            max_request: self.max_request,
+            give_up_after,
+            tls: self.tls.clone(),
+            null_data: self.null_data,
+            allow_read_only: self.allow_read_only,
+            follows_members: self.follow_members,
+            may_have_local_sessions: self.local_sessions,
+            merges_reads: self.merge_reads,
+            max_read_bytes: self.max_read_bytes,
+            acl: self.acl.clone().unwrap_or(options.acl),
+            ..options
+        }
+    }
+
+    /// Connects to the single ensemble in the address of the cell. Paths are relative to its chroot.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` for a replicated cell.
+    pub fn connect_to_ensemble(&self) -> Result<Arc<dyn Conn>> {
+        Ok(dial_ensemble(self, Some(Duration::ZERO))?.conn)
+    }
+
+    /// Connects to the servers of the cell without a chroot. Also returns the root of the cell on those servers.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` for a replicated cell.
+    pub fn connect_without_chroot(
+        &self,
+        give_up_after: Option<Duration>,
+    ) -> Result<(Arc<dyn Conn>, ZkPath)> {
+        let top = self.mount().to().clone();
+        let (address, top) = match &self.address {
+            Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
+            Address::Memory(_) => (self.address.clone(), top),
+            Address::Replicated(_) => {
+                let err = Error::new("cell", self.name.as_str(), ErrorKind::Unsupported);
+                return Err(err.with_detail(format!(
+                    "the cell has several ensembles; choose one with {remedy}",
+                    remedy = Remedy::OneEnsemble
+                )));
+            }
+        };
+        Ok((dial_ensemble(&CellConfig { address, ..self.clone() }, give_up_after)?.conn, top))
+    }
+
+    /// Connects to the ensembles of a replicated cell.
+    ///
+    /// Each ensemble keeps its identity in `home`, below the chroot of its address. Ensembles in memory
+    /// are initialized at once.
+    ///
+    /// # Errors
+    ///
+    /// `BadArguments` if the cell has only one ensemble, and errors of the dialers.
+    pub fn connect_to_replicas(
+        &self,
+        give_up_after: Option<Duration>,
+        adjust: impl FnOnce(&mut GlobalOptions),
+    ) -> Result<(GlobalConn, Vec<CellConnection>)> {
+        let Address::Replicated(set) = &self.address else {
+            let err = Error::new("cell", self.name.as_str(), ErrorKind::BadArguments);
+            return Err(err.with_detail(format!(
+                "it has one ensemble, {}; a replicated cell has \"replicas\" in the configuration",
+                self.address
+            )));
+        };
+        let ensembles = set.ensembles.iter().enumerate().map(|(replica, address)| {
+            dial_ensemble(
+                &CellConfig {
+                    address: address.clone(),
+                    replica,
+                    null_data: true,
+                    allow_read_only: false,
+                    ..self.clone()
+                },
+                give_up_after,
+            )
+        });
+        let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_>>()?;
+        let top = self.mount().to().clone();
+        let to_ensembles = Rebase::new(ZkPath::root(), top.clone());
+        let mut options = GlobalOptions {
+            require: set.require,
+            max_lease: set.max_lease,
+            reads: set.reads,
+            home: home(self),
+            top,
+            excluded: set.excluded.iter().filter_map(|path| to_ensembles.apply(path)).collect(),
+            allow_stale_reads: self.allow_read_only,
+            max_request: self.max_request,
+            acl: self.acl.clone().unwrap_or_default(),
+            auto_init: set.is_memory(),
+            has_chroots: set
+                .ensembles
+                .iter()
+                .all(|it| matches!(it, Address::Zk(hosts) if !hosts.chroot().is_root())),
+            ..GlobalOptions::default()
+        };
+        adjust(&mut options);
+        let conn = GlobalConn::new(ensembles.iter().map(|ensemble| ensemble.conn.clone()), options);
+        Ok((conn, ensembles))
+    }
+
+    /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`. Its connections share it.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`MemoryEnsemble::load`].
+    pub fn memory_ensemble(&self, file: Option<&Path>) -> Result<MemoryEnsemble> {
+        let key = (self.name.clone(), self.replica, self.address.clone());
+        self.embedded.ensemble(key, || match file {
+            None => Ok(MemoryEnsemble::new()),
+            Some(file) => MemoryEnsemble::load(file),
+        })
+    }
+
+    /// Returns the cell with the address to which a split has moved it, if any, and warns of a move.
+    ///
+    /// Servers that do not tell within `wait` count as the cell's servers.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if the forwarding address may not be followed.
+    pub async fn locate(self, wait: Duration) -> Result<CellConfig> {
+        let mut cell = self;
+        let Some(paths) = SplitPaths::if_movable(&cell) else { return Ok(cell) };
+        for _ in 0..SplitPaths::MAX_FORWARDS {
+            let (conn, _) = cell.connect_without_chroot(Some(Duration::ZERO))?;
+            let state = tokio::time::timeout(wait, paths.read_state(&*conn)).await;
+            if state.is_ok() {
+                // Otherwise the session expires.
+                let _ = conn.close().await;
+            }
+            let Ok(Ok(Some(State::Moved { to, .. }))) = state else { break };
+            let refused = Error::new("cell", cell.name.as_str(), ErrorKind::Config);
+            cell = cell.forwarded(&to).map_err(|why| refused.with_detail(why))?;
+            split::warn_of_move(&cell);
+        }
+        Ok(cell)
     }
 }
 

@@ -29,7 +29,7 @@ use futures::future::{AbortHandle, abortable};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::split::{self, MAX_FORWARDS, SplitPaths, State};
+use super::split::{self, SplitPaths, State};
 use crate::cells::{Address, CellConfig};
 use crate::conn::engine::unsent::{Unsent, UnsentCalls};
 use crate::conn::zk::ZkConn;
@@ -367,7 +367,7 @@ impl Cell {
                     if let Reply::Exists(None, _) =
                         servers.call(exists.with_deadline(deadline)).await?
                     {
-                        return Err(not_sent(split::LACKS_COPY.to_string()));
+                        return Err(not_sent(SplitPaths::LACKS_COPY.to_string()));
                     }
                 }
                 Ok(Found::Serving(watch))
@@ -484,12 +484,12 @@ impl Cell {
         if place.is_closed {
             return Err(ErrorKind::Closed.into());
         }
-        if place.trail.len() >= MAX_FORWARDS {
+        if place.trail.len() >= SplitPaths::MAX_FORWARDS {
             return Err(not_sent(
                 "its forwarding addresses form a loop; correct its address".into(),
             ));
         }
-        let config = split::forwarded(&place.config, to).map_err(not_sent)?;
+        let config = place.config.forwarded(to).map_err(not_sent)?;
         let conn = (self.dial)(&config)?;
         split::warn_of_move(&config);
         place.trail.push(Hop { from: place.config.address.clone(), copy, is_configured: false });

@@ -14,7 +14,7 @@ pub(crate) mod split;
 use std::fmt;
 use std::sync::Arc;
 
-use super::{Conn, Pending, rebase};
+use super::{Conn, Pending};
 use crate::cells::{CellConfig, Cells};
 use crate::model::{CellName, Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
 use dialer::Dialer;
@@ -72,7 +72,7 @@ impl CellRoute {
         if self.rebase.is_identity() {
             self.conn.call(request)
         } else {
-            rebase::call(&self.rebase, request, |request| self.conn.call(request))
+            self.rebase.call(request, |request| self.conn.call(request))
         }
     }
 }
@@ -120,6 +120,11 @@ impl MetaConn {
         Ok(self)
     }
 
+    /// Returns the configuration with the address to which a split has moved `cell`, if a call has followed it there.
+    pub fn moved_to(&self, cell: &CellName) -> Option<CellConfig> {
+        self.0.cache.moved_to(cell)
+    }
+
     /// The current cells.
     pub fn cells(&self) -> Cells {
         self.0.cache.cells()
@@ -138,11 +143,6 @@ impl MetaConn {
 
 fn no_cell(path: &ZkPath) -> Error {
     Error::new("cell", path, ErrorKind::UnknownCell).with_detail("expected /zk/<cell>/…")
-}
-
-/// Returns the configuration with the address to which `zk split` has moved `cell`, if `conn` has followed it there.
-pub fn moved_to(conn: &MetaConn, cell: &CellName) -> Option<CellConfig> {
-    conn.0.cache.moved_to(cell)
 }
 
 impl Conn for MetaConn {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::dialer::{self, CellConnection, Dialer};
+use super::dialer::{self, CellConnection, Dialer, default_dialers};
 use super::read_server::{ReadServer, ReadTarget};
 use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
@@ -79,7 +79,7 @@ impl ConnCache {
     /// Returns a pool for `cells` with the default dialers. Does no I/O.
     #[doc(alias = "NewConnCache")]
     pub fn new(cells: Cells) -> Self {
-        Self::with_dialers(cells, dialer::defaults(None))
+        Self::with_dialers(cells, default_dialers(None))
     }
 
     /// Returns a pool that uses the first of `dialers` that supports the address of a cell.

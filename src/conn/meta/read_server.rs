@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::dialer;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::zk::ZkConn;
-use crate::conn::{Conn, Pending, rebase};
+use crate::conn::{Conn, Pending};
 use crate::model::{LeaveWatch, Moment, Op, Rebase, Reply, Request, Result};
 
 /// How long reads go to the ensemble after the read server has failed.
@@ -67,7 +66,7 @@ impl ReadServer {
         target: Arc<Mutex<ReadTarget>>,
     ) -> Result<ReadServer> {
         // Credentials that the cell gets encrypted must not reach its read server as plain text.
-        let mut options = dialer::options(config, Some(Duration::ZERO));
+        let mut options = config.session_options(Some(Duration::ZERO));
         options.label = Some(format!("{}:_zkocc", config.name));
         options.allow_read_only = true;
         options.follows_members = false;
@@ -80,7 +79,7 @@ impl ReadServer {
 
 impl ReadRouter {
     fn through_server(&self, request: Request) -> Pending<Reply> {
-        rebase::call(&self.to_server, request, |request| self.server.call(request))
+        self.to_server.call(request, |request| self.server.call(request))
     }
 
     /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they already go there permanently.

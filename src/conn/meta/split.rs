@@ -26,18 +26,6 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{DEFAULT_TIMEOUT, Error, ErrorKind, Hosts, Moment, Result, ZkPath, if_exists};
 use crate::runtime::reports;
 
-/// The directory of all splits of an ensemble.
-pub const SPLITS: &str = "/zkcells/splits";
-
-/// How many forwarding addresses are followed in a row. More of them are a loop.
-pub const MAX_FORWARDS: usize = 8;
-
-/// Why a forwarding address is not followed to servers that lack the cell's [directory](SplitPaths::directory).
-///
-/// Every copy has that node. Without it, the servers may have been emptied after a revert that this process has missed.
-pub const LACKS_COPY: &str = "the servers at its forwarding address lack the copy that was moved there; if they were \
-    restored from a backup, put their address into the configuration";
-
 /// The nodes of one cell, with their paths on the servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitPaths {
@@ -56,6 +44,18 @@ pub struct SplitPaths {
 }
 
 impl SplitPaths {
+    /// The directory of all splits of an ensemble.
+    pub const PARENT: &str = "/zkcells/splits";
+
+    /// How many forwarding addresses are followed in a row. More of them are a loop.
+    pub const MAX_FORWARDS: usize = 8;
+
+    /// Why a forwarding address is not followed to servers that lack the cell's [directory](SplitPaths::directory).
+    ///
+    /// Every copy has that node. Without it, the servers may have been emptied after a revert that this process has missed.
+    pub const LACKS_COPY: &str = "the servers at its forwarding address lack the copy that was moved there; if they were \
+        restored from a backup, put their address into the configuration";
+
     /// Returns the nodes that the clients of `cell` obey; `None` unless it has `may_move_to` and can be split.
     pub fn if_movable(cell: &CellConfig) -> Option<SplitPaths> {
         cell.may_move_to.as_ref().and_then(|_| SplitPaths::of(cell))
@@ -83,6 +83,20 @@ impl SplitPaths {
     /// Returns the subtree whose [`directory`](Self::directory) has the name `name`.
     pub fn subtree_named(name: &str) -> Option<ZkPath> {
         ZkPath::new(format!("/{}", name.replace("%2F", "/").replace("%25", "%"))).ok()
+    }
+
+    /// Reads the state of a cell through `conn`, which has no chroot. `None` means that the cell is served there.
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if the node holds no state, and the errors of reads.
+    pub async fn read_state(&self, conn: &dyn Conn) -> Result<Option<State>> {
+        let (synced, node) = futures::join!(conn.sync("/"), conn.get(&self.state));
+        // A read-only server rejects `sync`, and confirms no write either.
+        synced.or_else(|err| if err.kind() == ErrorKind::ReadOnly { Ok(()) } else { Err(err) })?;
+        let Some(node) = if_exists(node)? else { return Ok(None) };
+        let unreadable = |why| Error::new("get", &self.state, ErrorKind::BadData).with_detail(why);
+        State::parse(&node.data).map(Some).map_err(unreadable)
     }
 
     /// Returns the node which records that the move to `copy` was reverted.
@@ -129,8 +143,9 @@ impl State {
     ///
     /// The reason, if `data` is not a state.
     pub fn parse(data: &[u8]) -> Result<State, String> {
-        serde_json::from_slice(data)
-            .map_err(|_| format!("its state below {SPLITS} cannot be read; is this version older?"))
+        serde_json::from_slice(data).map_err(|_| {
+            format!("its state below {} cannot be read; is this version older?", SplitPaths::PARENT)
+        })
     }
 
     /// Returns the data of the node.
@@ -155,31 +170,6 @@ impl State {
     }
 }
 
-/// Whether the configuration of `cell` names all servers of `to` in `may_move_to`.
-pub fn is_allowed(cell: &CellConfig, to: &Hosts) -> bool {
-    let allowed = cell.may_move_to.as_ref().map_or(&[][..], Hosts::hosts);
-    to.hosts().iter().all(|host| allowed.contains(host))
-}
-
-/// Returns the configuration of `cell` at the forwarding address `to`.
-///
-/// # Errors
-///
-/// The reason, if `to` is no address, or has a server that `may_move_to` lacks.
-pub fn forwarded(cell: &CellConfig, to: &str) -> Result<CellConfig, String> {
-    let Address::Zk(old) = &cell.address else { return Err("the cell cannot move".into()) };
-    let new = Hosts::parse(to).map_err(|why| format!("its forwarding address is wrong: {why}"))?;
-    let new = new.with_chroot(old.chroot());
-    if !is_allowed(cell, &new) {
-        return Err(format!(
-            "its forwarding address is {new}, which its may_move_to lacks; if the cell has moved there, change the \
-             address of {} in the configuration",
-            cell.name
-        ));
-    }
-    Ok(CellConfig { address: Address::Zk(new), ..cell.clone() })
-}
-
 /// Logs that the configuration of a cell, which is now at `moved`, is out of date.
 pub(crate) fn warn_of_move(moved: &CellConfig) {
     let text = format!(
@@ -195,18 +185,32 @@ pub(crate) fn warn_of_move(moved: &CellConfig) {
     reports::send(Level::WARN, move || warn!(target: LOG_TARGET, warning = text, "configuration"));
 }
 
-/// Reads the state of a cell through `conn`, which has no chroot. `None` means that the cell is served there.
-///
-/// # Errors
-///
-/// `BadData` if the node holds no state, and the errors of reads.
-pub async fn read_state(conn: &dyn Conn, paths: &SplitPaths) -> Result<Option<State>> {
-    let (synced, node) = futures::join!(conn.sync("/"), conn.get(&paths.state));
-    // A read-only server rejects `sync`, and confirms no write either.
-    synced.or_else(|err| if err.kind() == ErrorKind::ReadOnly { Ok(()) } else { Err(err) })?;
-    let Some(node) = if_exists(node)? else { return Ok(None) };
-    let unreadable = |why| Error::new("get", &paths.state, ErrorKind::BadData).with_detail(why);
-    State::parse(&node.data).map(Some).map_err(unreadable)
+impl CellConfig {
+    /// Whether the configuration of the cell names all servers of `to` in `may_move_to`.
+    pub fn allows_move_to(&self, to: &Hosts) -> bool {
+        let allowed = self.may_move_to.as_ref().map_or(&[][..], Hosts::hosts);
+        to.hosts().iter().all(|host| allowed.contains(host))
+    }
+
+    /// Returns the configuration of the cell at the forwarding address `to`.
+    ///
+    /// # Errors
+    ///
+    /// The reason, if `to` is no address, or has a server that `may_move_to` lacks.
+    pub fn forwarded(&self, to: &str) -> Result<CellConfig, String> {
+        let Address::Zk(old) = &self.address else { return Err("the cell cannot move".into()) };
+        let new =
+            Hosts::parse(to).map_err(|why| format!("its forwarding address is wrong: {why}"))?;
+        let new = new.with_chroot(old.chroot());
+        if !self.allows_move_to(&new) {
+            return Err(format!(
+                "its forwarding address is {new}, which its may_move_to lacks; if the cell has moved there, change the \
+                 address of {} in the configuration",
+                self.name
+            ));
+        }
+        Ok(CellConfig { address: Address::Zk(new), ..self.clone() })
+    }
 }
 
 #[cfg(test)]
@@ -234,7 +238,7 @@ mod tests {
     #[test]
     fn a_cell_follows_only_to_servers_that_the_configuration_names() {
         let nyc = cell(r#"{"addrs": "a:1/top", "may_move_to": "b:1,c:1"}"#);
-        assert_eq!(forwarded(&nyc, "c:1,b:1/other").unwrap().address.to_string(), "c:1,b:1/top");
-        assert!(forwarded(&nyc, "b:1,d:1").unwrap_err().contains("may_move_to"));
+        assert_eq!(nyc.forwarded("c:1,b:1/other").unwrap().address.to_string(), "c:1,b:1/top");
+        assert!(nyc.forwarded("b:1,d:1").unwrap_err().contains("may_move_to"));
     }
 }

@@ -44,8 +44,7 @@ pub struct Grant {
 
 impl Grant {
     /// Returns the connection, bound to the session of the grant. Its writes do not wait for replicas.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn session_conn(&self) -> &dyn crate::conn::Conn {
+    pub fn session_conn(&self) -> &dyn crate::conn::Conn {
         &self.conn
     }
 
@@ -122,8 +121,7 @@ impl Grant {
     }
 
     /// Same as [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
-    #[cfg_attr(feature = "unstable", visibility::make(pub))]
-    pub(crate) fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+    pub fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone(), ops)
     }
 
@@ -132,7 +130,6 @@ impl Grant {
     /// # Errors
     ///
     /// `NotReplicated`; `BadPath` if the cell excludes `path` from replication.
-    #[cfg(feature = "unstable")]
     pub async fn confirm_for_failover(&self, path: &ZkPath) -> crate::Result<()> {
         if self.token.epoch() > 0 {
             self.conn.clone().with_ack(Ack::EarlierWritesAlways).sync(path).await?;

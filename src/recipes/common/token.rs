@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::node_names::LockMode;
-use crate::model::{Error, ErrorKind, Hosts, Result, Session, UNNAMED_CELL};
+use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 
 /// The fencing token of a grant: a later grant of the same lock has a greater token.
 ///
@@ -51,7 +51,12 @@ impl Token {
     pub fn new(cell: impl Into<Arc<str>>, epoch: u64, mode: LockMode, zxid: i64) -> Self {
         let cell = cell.into();
         let is_address = cell.contains(':') && Hosts::parse(&cell).is_ok();
-        Token { cell: if is_address { UNNAMED_CELL.into() } else { cell }, epoch, mode, zxid }
+        Token {
+            cell: if is_address { Hosts::UNNAMED_CELL.into() } else { cell },
+            epoch,
+            mode,
+            zxid,
+        }
     }
 
     /// The token of a grant in the cell and the epoch of `session` by transaction `zxid`.

@@ -106,10 +106,11 @@ async fn exclusions_in_the_configuration_are_relative_to_the_cell() {
         r#"{"app": {"replicas": ["memory:", "memory:"], "root": "/srv", "exclude": ["/locks"]}}"#;
     let cells = Cells::builder().config_json(text).local_cell("app").build().unwrap();
     let config = cells.cell(&"app".parse().unwrap()).unwrap();
-    zkcells::unstable::dialer::replicated(&config, None, |options| {
-        assert_eq!(options.excluded, ["/srv/locks"]);
-    })
-    .unwrap();
+    config
+        .connect_to_replicas(None, |options| {
+            assert_eq!(options.excluded, ["/srv/locks"]);
+        })
+        .unwrap();
     for bad in
         [r#""/locks""#, r#"["/"]"#, r#"["/zk/app/locks"]"#, r#"["/*/locks"]"#, r#"["locks"]"#]
     {

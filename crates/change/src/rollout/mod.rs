@@ -61,7 +61,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
-use zkcells::unstable::tree::TreePin;
+use zkcells::tree::plumbing::TreePin;
 use zkcells::{Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use zkcells::tree::plumbing::{BatchReader, Window};
 use zkcells::tree::{self, Entry, ScanOptions};
-use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{BatchReader, Window};
 use zkcells::{
     Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Node, Read, ReadReply, Result, ZkPath,
+    if_exists,
 };
 
 use super::apply::{read_acl, read_acls};

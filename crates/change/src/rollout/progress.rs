@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
-use zkcells::unstable::tree::TreePin;
+use zkcells::tree::plumbing::TreePin;
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 

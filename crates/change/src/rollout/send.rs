@@ -5,15 +5,11 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::future::{OptionFuture, join_all};
 use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
-use zkcells::tree::Entry;
-use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{
-    Batch, TreePin, attribute_error, counter_step, ensure_path_pinned, get_all, remove_all_pinned,
-    send_batch, send_one,
-};
+use zkcells::tree::plumbing::{Batch, TreePin, attribute_error, counter_step};
+use zkcells::tree::{Entry, get_all};
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
-    Result, Version, ZkPath,
+    Result, Version, ZkPath, if_exists,
 };
 
 use super::progress::{is_half_created, is_stored_acl};
@@ -145,7 +141,7 @@ pub(super) async fn send_run(
 async fn create_cell_root(conn: &dyn Conn, pin: &TreePin, path: &ZkPath) -> Result<()> {
     match path.parent().filter(|parent| is_cell(parent) || is_cell(path)) {
         Some(parent) if conn.exists(&parent).await?.is_none() => {
-            ensure_path_pinned(conn, pin, &parent).await
+            pin.ensure_path(conn, &parent).await
         }
         _ => Ok(()),
     }
@@ -182,7 +178,7 @@ async fn send_transaction(
         ops.extend(operations(edit));
         last_ops.push(ops.len().saturating_sub(1));
     }
-    let sent = send_batch(conn, pin, ops.clone());
+    let sent = pin.send_batch(conn, ops.clone());
     // All nodes that one transaction creates have the same `czxid`, which its reply may lack.
     let created = group.iter().find(|edit| matches!(edit, Edit::Create(_)));
     let created = created.map(|edit| conn.exists(edit.path()));
@@ -208,7 +204,7 @@ async fn send_transaction(
 
 async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
     let sent = match (edit, operation(edit)) {
-        (_, Some(op)) => send_one(conn, pin, op),
+        (_, Some(op)) => pin.send_one(conn, op),
         (Edit::SetAcl { before, acl }, _) => {
             let op = Op::SetAcl { acl: acl.clone(), version: Version::Exact(before.stat.aversion) };
             pin.send(conn, Request::new(op, before.path.clone()))
@@ -217,7 +213,7 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
             // Pin the subtree before `sync`, so that `sync` verifies the session that sends the deletes.
             let subtree = TreePin::take(conn, path).await?;
             pin.sync(conn, path).await?;
-            return if_exists(remove_all_pinned(conn, &subtree, path).await).map(|_| None);
+            return if_exists(subtree.remove_all(conn, path).await).map(|_| None);
         }
         _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
     };
@@ -243,15 +239,15 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node:
     if !if_exists(read_with_acl(conn, &path).await)?.is_some_and(is_own) {
         let options = create_options(node);
         let create = MultiOp::Create { path: path.clone(), data: Bytes::new(), options };
-        send_one(conn, pin, create).await?;
+        pin.send_one(conn, create).await?;
     }
-    match send_one(conn, pin, set(&path, node.data.clone(), 0)).await {
+    match pin.send_one(conn, set(&path, node.data.clone(), 0)).await {
         Ok(Reply::Stat(stat)) => Ok(Receipt::of_result(edit, &stat)),
         Ok(_) => Err(Error::unexpected_reply(OPERATION, path).after_write()),
         Err(err) if err.kind() == ErrorKind::TooLarge => {
             // The data does not fit into a `set` either, so the empty node must not stay.
             let delete = MultiOp::Delete { path, version: Version::Exact(0) };
-            send_one(conn, pin, delete).await.map_err(Error::after_write).and(Err(err))
+            pin.send_one(conn, delete).await.map_err(Error::after_write).and(Err(err))
         }
         Err(err) => Err(err.after_write()),
     }
@@ -300,8 +296,8 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Op
 /// Sends `ops` as one request. A single operation is sent as it is, because it may be too large for a `multi`.
 pub(crate) fn send_ops(conn: &dyn Conn, pin: &TreePin, ops: Vec<MultiOp>) -> Pending<Reply> {
     match &ops[..] {
-        [op] => send_one(conn, pin, op.clone()),
-        _ => send_batch(conn, pin, ops),
+        [op] => pin.send_one(conn, op.clone()),
+        _ => pin.send_batch(conn, ops),
     }
 }
 

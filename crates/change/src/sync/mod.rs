@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source, Subtree};
-use zkcells::unstable::tree::{COUNTER_STEP, Reserved, compared_scope, pairs};
+use zkcells::tree::plumbing::{COUNTER_STEP, Reserved, compared_scope};
+use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source, Subtree, pairs};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{check_root_identity, root_identity};

@@ -4,11 +4,10 @@
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
+use zkcells::tree::plumbing::{common_scope, is_mount, repeat_if_lost};
 use zkcells::tree::{Scope, Source, Subtree};
-use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::{common_scope, is_mount, repeat};
 use zkcells::{
-    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
+    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath, if_exists,
 };
 use zkcells_data::sources::is_one_cell;
 
@@ -223,7 +222,7 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
             _ => Err(Error::unexpected_reply(OPERATION, target.path)),
         }
     };
-    let written = repeat(rewrite).await.map_err(|err| match err.kind() {
+    let written = repeat_if_lost(rewrite).await.map_err(|err| match err.kind() {
         ErrorKind::NoAuth => err.with_op(OPERATION).with_detail(format!(
             "it may be the same node as {}; the permission ADMIN is needed to find out",
             source.path

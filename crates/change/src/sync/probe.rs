@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::tree::Entry;
-use zkcells::unstable::tree::{COUNTER_STEP, TreePin, counter_step, repeat};
+use zkcells::tree::plumbing::{COUNTER_STEP, TreePin, counter_step, repeat_if_lost};
 use zkcells::{
     Acl, Conn, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Perms, Result, Version,
     ZkPath,
@@ -142,7 +142,7 @@ impl<'a> Prober<'a> {
 
 /// Returns the error with which the server rejects `ops`. Fails if it does not respond.
 pub(crate) async fn rejection(conn: &dyn Conn, ops: Vec<MultiOp>) -> Result<Error> {
-    match repeat(|| send_ops(conn, &TreePin::default(), ops.clone())).await {
+    match repeat_if_lost(|| send_ops(conn, &TreePin::default(), ops.clone())).await {
         Err(err) if err.is_unavailable() || err.kind() == ErrorKind::OutcomeUnknown => Err(err),
         Err(err) => Ok(err),
         Ok(_) => Err(Error::unexpected_reply(OPERATION, "")),

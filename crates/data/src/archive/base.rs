@@ -4,8 +4,8 @@ use std::iter::Peekable;
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Entries, Entry, ScanOptions, scan};
-use zkcells::unstable::tree::{depth_first, scan_all};
+use zkcells::tree::plumbing::depth_first;
+use zkcells::tree::{Entries, Entry, ScanOptions, scan, scan_all};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use super::Archive;

@@ -11,11 +11,11 @@ use std::{fmt, io};
 use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
-use zkcells::tree::{Consistency, Entries, Entry, Origin, Place, ScanOptions, Scope, Source, scan};
-use zkcells::unstable::tree::{
+use zkcells::tree::plumbing::{
     CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
     depth_first, is_large, looks_virtual, some_of, stats_by_size,
 };
+use zkcells::tree::{Consistency, Entries, Entry, Origin, Place, ScanOptions, Scope, Source, scan};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;

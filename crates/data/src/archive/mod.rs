@@ -33,8 +33,8 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use futures::stream;
+use zkcells::tree::plumbing::{depth_first, is_mount};
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
-use zkcells::unstable::tree::{depth_first, is_mount};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 

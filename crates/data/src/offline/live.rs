@@ -136,7 +136,7 @@ impl LiveTree {
             let why = "it has no transaction logs; give the server's dataLogDir as --log-dir";
             return Err(file_error(log_directory, why));
         };
-        let since = zkcells::unstable::wall_clock().saturating_sub(lately).as_millis();
+        let since = zkcells::conn::plumbing::wall_clock().saturating_sub(lately).as_millis();
         let mut tail = LogTail::new(log_directory, first.clone());
         let mut writers = HashMap::new();
         let mut deadline = None;

@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::conn::plumbing::Rebase;
+use zkcells::conn::plumbing::{Rebase, wall_clock};
 use zkcells::recipes::{NodeKind, mixed_names_warning};
 use zkcells::tree::Entry;
-use zkcells::unstable::tree::{BatchReader, Window};
-use zkcells::unstable::wall_clock;
+use zkcells::tree::plumbing::{BatchReader, Window};
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 use zkcells_data::inspect::recipes::is_contender;
 

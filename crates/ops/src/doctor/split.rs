@@ -1,6 +1,6 @@
 //! Finds a cell that `zk split` has paused, closed or moved. Its servers may be healthy all the same.
 
-use zkcells::unstable::split::{SplitPaths, State, read_state};
+use zkcells::split::{SplitPaths, State};
 use zkcells::{Conn, Error, ErrorKind};
 
 use crate::model::{Check, Finding, Severity, Target};
@@ -22,7 +22,7 @@ pub(super) async fn check_state(
     let paths = SplitPaths::of(&target.config).filter(|_| target.ensemble.is_none());
     let Some(paths) = paths else { return Ok(None) };
     let is_movable = target.config.may_move_to.is_some();
-    let finding = match read_state(conn, &paths).await {
+    let finding = match paths.read_state(conn).await {
         Ok(None) => None,
         Ok(Some(state @ State::Moved { .. })) => {
             let advice = "this configuration still leads to the old copy; if the move was intended, set the new address";

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
-use zkcells::unstable::servers::ServerSession;
+use zkcells::conn::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Version, ZkPath};
 use zkcells_wire::membership::{CONFIG_NODE, Member, Membership, is_loopback};
 

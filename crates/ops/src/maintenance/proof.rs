@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::sleep;
-use zkcells::unstable::dialer;
-use zkcells::unstable::servers::ServerSession;
+use zkcells::conn::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts};
 use zkcells_wire::membership::Membership;
 
@@ -548,7 +547,7 @@ impl Proof {
     }
 
     async fn open_at(&self, index: usize, target: &Target) -> Result<ServerSession, Error> {
-        let options = dialer::options(&target.config, None).with_session_timeout(SESSION_TIMEOUT);
+        let options = target.config.session_options(None).with_session_timeout(SESSION_TIMEOUT);
         self.surveyed.open(index, &options).await
     }
 

@@ -18,9 +18,9 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::unstable::servers::{ProbedServer, ServerSession, Servers};
-use zkcells::unstable::split::SPLITS;
-use zkcells::unstable::{dialer, wall_clock};
+use zkcells::conn::plumbing::wall_clock;
+use zkcells::conn::servers::{ProbedServer, ServerSession, Servers};
+use zkcells::split::SplitPaths;
 use zkcells::{
     Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, ScopedConn, SessionOptions, ZkPath,
 };
@@ -123,7 +123,7 @@ pub(crate) async fn survey(
     let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
     let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
     if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
-        let splits = timeout(options.probe_timeout, session.exists(SPLITS));
+        let splits = timeout(options.probe_timeout, session.exists(SplitPaths::PARENT));
         let (listed, splits) =
             futures::join!(timeout(options.probe_timeout, reservation::list(session)), splits);
         survey.has_splits = !matches!(splits, Ok(Ok(None)));
@@ -155,7 +155,7 @@ pub(crate) async fn survey_listed(target: &Target, options: &CheckOptions) -> Su
 
 impl<'a> Surveyor<'a> {
     fn new(target: &'a Target, options: &'a CheckOptions, reach: Reach) -> Self {
-        Surveyor { reach, target, options, session_options: dialer::options(&target.config, None) }
+        Surveyor { reach, target, options, session_options: target.config.session_options(None) }
     }
 
     fn record(&self, all: &[Tried]) -> Survey {
@@ -711,7 +711,7 @@ impl Surveyed {
         }
         let root = target.hosts().ok_or(ErrorKind::NotSent)?.on_servers(target.config.mount().to());
         // A connection that reconnects would reach any member.
-        let session = self.open(index, &dialer::options(&target.config, None)).await?;
+        let session = self.open(index, &target.config.session_options(None)).await?;
         Ok((Arc::new(ScopedConn::new(session).with_timeout(options.read_timeout)), root))
     }
 }

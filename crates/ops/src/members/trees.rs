@@ -5,10 +5,8 @@
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Entry, Subtree};
-use zkcells::unstable::if_exists;
-use zkcells::unstable::tree::pairs;
-use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
+use zkcells::tree::{Aspects, Entry, Subtree, pairs};
+use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath, if_exists};
 
 use super::observed::TreeComparison;
 use super::pace::Pace;

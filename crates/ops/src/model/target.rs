@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::unstable::{dialer, largest_request};
+use zkcells::conn::plumbing::largest_request;
 use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, ScopedConn, ZkPath};
 use zkcells_wire::membership::Transport;
 
@@ -84,7 +84,7 @@ impl Target {
         if self.ensemble.is_some() {
             return Ok(self.clone());
         }
-        let config = dialer::locate(self.config.clone(), wait).await?;
+        let config = self.config.clone().locate(wait).await?;
         let moved_from = Some(self.config.address.clone()).filter(|old| *old != config.address);
         Ok(Target { config, moved_from, ..self.clone() })
     }
@@ -117,7 +117,7 @@ impl Target {
 
     /// Connects to the whole tree of the ensemble. Also returns the root of the cell in it.
     pub(crate) fn connect(&self, timeout: Duration) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
-        let (conn, root) = dialer::whole_ensemble(&self.config, Some(Duration::ZERO))?;
+        let (conn, root) = self.config.connect_without_chroot(Some(Duration::ZERO))?;
         Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
     }
 
@@ -126,7 +126,7 @@ impl Target {
         &self,
         timeout: Duration,
     ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
-        let (conn, root) = dialer::whole_ensemble(&self.config, None)?;
+        let (conn, root) = self.config.connect_without_chroot(None)?;
         Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
     }
 }

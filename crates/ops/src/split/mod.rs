@@ -24,9 +24,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-use zkcells::unstable::dialer;
-use zkcells::unstable::servers::ServerSession;
-use zkcells::unstable::split::{SplitPaths, State, is_allowed};
+use zkcells::conn::servers::ServerSession;
+use zkcells::split::{SplitPaths, State};
 use zkcells::{
     Address, CellConfig, Cells, Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, Hosts, Moment,
     ScopedConn, ZkPath,
@@ -236,7 +235,7 @@ fn may_not_move(to: &Hosts) -> SplitError {
 ///
 /// `Invalid`.
 pub fn check_destination(config: &CellConfig, to: &Hosts) -> Result<(), SplitError> {
-    if SplitPaths::of(config).is_some() && !is_allowed(config, to) {
+    if SplitPaths::of(config).is_some() && !config.allows_move_to(to) {
         return Err(may_not_move(&to.without_chroot()));
     }
     paths_of(config).map(drop)
@@ -583,7 +582,7 @@ impl Split {
         let mut config = config.clone();
         config.session_timeout = Some(SESSION_TIMEOUT);
         config.allow_read_only = false;
-        Ok(dialer::whole_ensemble(&config, None)?.0)
+        Ok(config.connect_without_chroot(None)?.0)
     }
 
     /// Plans the move of the cell `config`, which is one of `cells`. It writes only below `/zkcells/splits`.
@@ -763,7 +762,7 @@ impl Split {
     /// Closes the ACLs on the new servers, which have the same permissions as the old copy will have.
     async fn close_rehearsed_copy(&self) -> Result<Closed, SplitError> {
         let moved = at_servers(&self.config, &self.options.to.to_string())?;
-        let (conn, subtree) = dialer::whole_ensemble(&moved, None)?;
+        let (conn, subtree) = moved.connect_without_chroot(None)?;
         // This session began while the claim was held, so the live copy of a later run does not have it.
         let bound = ScopedConn::new(conn.clone()).with_session(&conn.session("/").await?);
         self.claim.mark().await?;
@@ -892,7 +891,7 @@ async fn read_tree(
     members: &[Prober],
     options: &SplitOptions,
 ) -> Result<LiveTree, SplitError> {
-    let session_options = dialer::options(config, None);
+    let session_options = config.session_options(None);
     let mut probes = Vec::new();
     for member in members {
         probes.push(timeout(

@@ -23,12 +23,12 @@ use futures::future::{BoxFuture, join_all, try_join_all};
 use futures::stream::{self, StreamExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use zkcells::unstable::servers::{ServerSession, Servers};
-use zkcells::unstable::split::{SplitPaths, State, read_state};
-use zkcells::unstable::{dialer, if_exists, wall_clock};
+use zkcells::conn::plumbing::wall_clock;
+use zkcells::conn::servers::{ServerSession, Servers};
+use zkcells::split::{SplitPaths, State};
 use zkcells::{
     Address, Bytes, CellConfig, Conn as _, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Hosts, Mode,
-    Moment, Stat,
+    Moment, Stat, if_exists,
 };
 use zkcells_data::offline::CopiedNode;
 use zkcells_wire::SrvrReply;
@@ -271,7 +271,7 @@ impl NewServer {
             return Ok(());
         }
         let session = self.connect(config, None).await?;
-        let state = read_state(&session, paths).await;
+        let state = paths.read_state(&session).await;
         // Otherwise the session expires.
         let _ = session.close().await;
         if matches!(state?, Some(State::Arriving { .. })) { Ok(()) } else { Err(self.is_in_use()) }
@@ -424,7 +424,7 @@ impl NewServer {
         config: &CellConfig,
         other: Option<&ServerSession>,
     ) -> Result<ServerSession, SplitError> {
-        let options = dialer::options(config, None);
+        let options = config.session_options(None);
         let deadline = Moment::after(DEFAULT_TIMEOUT);
         // A name may have addresses at which the server does not listen.
         for prober in self.probers.iter().cycle() {

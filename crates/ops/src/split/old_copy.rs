@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use zkcells::split::{SplitPaths, State};
 use zkcells::tree::{self, ScanOptions};
-use zkcells::unstable::split::{MAX_FORWARDS, SplitPaths, State, forwarded, read_state};
-use zkcells::unstable::{dialer, if_exists};
 use zkcells::{
     CellConfig, Cells, Conn, ConnExt as _, Error, ErrorKind, Hosts, Multi, Perms, Stat, Version,
-    ZkPath,
+    ZkPath, if_exists,
 };
 
 use super::acls::{self, Saving};
@@ -73,7 +72,7 @@ enum Subtree {
 /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
 pub fn connect_for_status(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
     paths_of(config)?;
-    Ok(dialer::whole_ensemble(config, Some(Duration::ZERO))?.0)
+    Ok(config.connect_without_chroot(Some(Duration::ZERO))?.0)
 }
 
 pub(super) async fn has_subtree(conn: &dyn Conn, paths: &SplitPaths) -> Result<bool, Error> {
@@ -91,7 +90,7 @@ impl SplitStatus {
     /// `Invalid` if the cell cannot be split. `Failed` for the errors of reads.
     pub async fn read(conn: &dyn Conn, config: &CellConfig) -> Result<SplitStatus, SplitError> {
         let paths = paths_of(config)?;
-        let state = read_state(conn, &paths).await?;
+        let state = paths.read_state(conn).await?;
         let plan = if_exists(conn.get(&paths.plan).await)?;
         let running = plan.and_then(|node| serde_json::from_slice::<RunInfo>(&node.data).ok());
         let running =
@@ -115,7 +114,7 @@ impl CommittedMove {
     /// `Refused` unless the cell has moved away from the servers in `config`, and the errors of [`SplitClaim::take`].
     pub async fn claim(conn: Arc<dyn Conn>, config: CellConfig) -> Result<Self, SplitError> {
         // A claim creates nodes, which must not happen on the wrong servers.
-        let Some(State::Moved { to, .. }) = read_state(&*conn, &paths_of(&config)?).await? else {
+        let Some(State::Moved { to, .. }) = paths_of(&config)?.read_state(&*conn).await? else {
             return Err(has_not_moved(&config));
         };
         let claim = SplitClaim::take_in_any_state(conn, &config, &to).await?;
@@ -157,7 +156,7 @@ impl CommittedMove {
 
     /// Returns the cell at its forwarding address, if the configuration allows the credentials to go there.
     pub(super) fn destination(&self) -> Result<CellConfig, SplitError> {
-        forwarded(&self.config, &self.to).map_err(SplitError::Refused)
+        self.config.forwarded(&self.to).map_err(SplitError::Refused)
     }
 
     /// Fails unless `new` leads to another ensemble, with a copy of this cell. Returns its state. `to` names it.
@@ -170,7 +169,7 @@ impl CommittedMove {
         to: &str,
     ) -> Result<Option<State>, SplitError> {
         let paths = self.claim.paths();
-        let state = read_state(new, paths).await?;
+        let state = paths.read_state(new).await?;
         let plan = new.exists(&paths.plan).await?;
         self.claim.mark().await?;
         if plan.is_some_and(|plan| plan.ephemeral_owner == self.claim.session()) {
@@ -361,7 +360,7 @@ impl CommittedMove {
             written = Some((stat.mzxid, stat.mtime));
         }
         let mut address = self.to.clone();
-        for hop in 0..MAX_FORWARDS {
+        for hop in 0..SplitPaths::MAX_FORWARDS {
             let config = at_servers(&self.config, &address)?;
             // Servers that are gone are the usual reason for a new address.
             if running_server(&config).await.is_none() {
@@ -394,7 +393,8 @@ impl CommittedMove {
             }
         }
         Err(SplitError::Refused(format!(
-            "the cell has moved more than {MAX_FORWARDS} times, or in a circle"
+            "the cell has moved more than {} times, or in a circle",
+            SplitPaths::MAX_FORWARDS
         )))
     }
 
@@ -405,13 +405,13 @@ impl CommittedMove {
         address: &str,
     ) -> Result<(Option<State>, Subtree), SplitError> {
         // Credentials may go only to the servers that the configuration allows. These reads need none.
-        if forwarded(&self.config, address).is_err() {
+        if self.config.forwarded(address).is_err() {
             config.auth.clear();
         }
         let conn = connect_for_status(&config)?;
         let paths = self.claim.paths();
         let look = async {
-            let state = read_state(&*conn, paths).await?;
+            let state = paths.read_state(&*conn).await?;
             let directory = conn.exists(&paths.directory).await?;
             let is_there = has_subtree(&*conn, paths).await?;
             Ok((state, if is_there { Subtree::Present(directory) } else { Subtree::Missing }))

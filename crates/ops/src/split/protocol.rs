@@ -1,4 +1,4 @@
-//! The writes with which `zk split` pauses a cell, and commits its move. `zkcells::unstable::split` has the nodes.
+//! The writes with which `zk split` pauses a cell, and commits its move. `zkcells::split` has the nodes.
 //!
 //! ```text
 //!              pause: an ephemeral node              commit: one transaction
@@ -22,11 +22,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::Owner;
-use zkcells::unstable::if_exists;
-use zkcells::unstable::split::{SPLITS, SplitPaths, State, read_state};
+use zkcells::split::{SplitPaths, State};
 use zkcells::{
     Acl, Auth, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Moment,
-    Multi, Perms, ScopedConn, Version, ZkPath,
+    Multi, Perms, ScopedConn, Version, ZkPath, if_exists,
 };
 use zkcells_data::offline::Marker;
 
@@ -227,7 +226,7 @@ impl SplitClaim {
         to: &str,
     ) -> Result<SplitClaim, SplitError> {
         let claim = SplitClaim::take_in_any_state(conn, config, to).await?;
-        match read_state(&claim.bound, &claim.paths).await? {
+        match claim.paths.read_state(&claim.bound).await? {
             None => Ok(claim),
             Some(state) => Err(SplitError::Refused(state.explain())),
         }
@@ -260,7 +259,7 @@ impl SplitClaim {
         let credentials = own_credentials(config)?;
         let session = conn.session("/").await?;
         let bound = ScopedConn::new(conn.clone()).with_session(&session);
-        let splits = ZkPath::new(SPLITS)?;
+        let splits = ZkPath::new(SplitPaths::PARENT)?;
         for path in splits.parent().iter().chain([&splits]) {
             create_if_missing(&bound, path, directory_acl(config)).await?;
         }
@@ -524,7 +523,7 @@ impl SplitClaim {
                 _ => {}
             }
         }
-        read_state(&*self.conn, &self.paths).await
+        self.paths.read_state(&*self.conn).await
     }
 }
 

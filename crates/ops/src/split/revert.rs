@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use zkcells::split::State;
 use zkcells::tree::{self, ScanOptions};
-use zkcells::unstable::if_exists;
-use zkcells::unstable::split::State;
 use zkcells::{
     Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Moment, Perms, ScopedConn, Stat, ZkPath,
+    if_exists,
 };
 
 use super::acls::{self, SavedAcls, Saving};

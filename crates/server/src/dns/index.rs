@@ -7,8 +7,7 @@ use std::collections::HashMap;
 
 use tracing::{Level, warn};
 use zkcells::naming::{Service, ServiceEntry, is_label, is_member};
-use zkcells::unstable::reports;
-use zkcells::{Node, ZkPath};
+use zkcells::{Node, ZkPath, telemetry};
 
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
@@ -144,7 +143,7 @@ fn warn_about_name(path: &ZkPath, labels: &str, is_member: bool) {
 /// Logs a `warning` about `path` on another thread, because a blocked subscriber would stall all queries, which wait for the index.
 fn report(path: &ZkPath, warning: impl FnOnce(&str) + Send + 'static) {
     let path = path.clone();
-    reports::send(Level::WARN, move || warning(path.as_str()));
+    telemetry::send(Level::WARN, move || warning(path.as_str()));
 }
 
 #[cfg(test)]

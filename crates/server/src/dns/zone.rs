@@ -11,10 +11,10 @@ use parking_lot::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{Level, warn};
+use zkcells::conn::plumbing::wall_clock;
 use zkcells::naming::{ServiceEntry, is_label};
-use zkcells::unstable::{reports, wall_clock};
 use zkcells::view::{Change, State, TreeView, ViewOptions};
-use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
+use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath, telemetry};
 
 use super::index::Index;
 
@@ -309,7 +309,7 @@ impl ZoneData {
                 }
                 if let Some(reason) = state.failure().cloned() {
                     let root = root.clone();
-                    reports::send(Level::WARN, move || {
+                    telemetry::send(Level::WARN, move || {
                         warn!(root = root.as_str(), %reason, "names not followed");
                     });
                 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{dialer, if_exists};
+use zkcells::conn::plumbing::default_dialers;
+use zkcells::conn::servers::Servers;
 use zkcells::{
     Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn,
-    Moment, Tls, ZkPath, tree,
+    Moment, Tls, ZkPath, if_exists, tree,
 };
 use zkcells_wire::rules::in_network;
 
@@ -37,7 +37,7 @@ pub(super) enum AclScope {
 
 /// Returns the problems of the cells `names`.
 pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> Vec<Error> {
-    let conn = MetaConn::with_dialers(cells.clone(), dialer::defaults(Some(Duration::ZERO)));
+    let conn = MetaConn::with_dialers(cells.clone(), default_dialers(Some(Duration::ZERO)));
     let check_one = async |cell: &CellName| {
         let mut problems = Vec::new();
         let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;
@@ -100,7 +100,7 @@ async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
     anonymous.address = address;
     anonymous.tls = tls;
     anonymous.auth.clear();
-    let conn = dialer::ensemble(&anonymous)?;
+    let conn = anonymous.connect_to_ensemble()?;
     let read = conn.exists("/").await;
     // If the server is unreachable, the session expires.
     let _ = conn.close().await;

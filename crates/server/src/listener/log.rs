@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{Level, debug, info, warn};
-use zkcells::Moment;
-use zkcells::unstable::reports;
+use zkcells::{Moment, telemetry};
 use zkcells_wire::{ErrorCode, OpCode};
 
 /// How long an event is not logged again.
@@ -52,7 +51,7 @@ pub(crate) struct Warnings(Recent<String>);
 impl Warnings {
     pub(crate) fn emit(&self, text: String) {
         if self.0.admits(text.clone()) {
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", warning = text.as_str(), "gateway"),
             );
@@ -80,12 +79,12 @@ impl ClientLog {
     /// Logs that the gateway refuses a connection or a request of `client`.
     pub(crate) fn refused(&self, client: SocketAddr, reason: String) {
         if self.refused.admits((client.ip(), reason.clone())) {
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", %client, reason, "client refused"),
             );
         } else {
-            reports::send(
+            telemetry::send(
                 Level::DEBUG,
                 move || debug!(target: "zkcells::gateway", %client, reason, "client refused"),
             );
@@ -96,7 +95,7 @@ impl ClientLog {
     pub(crate) fn prefixed_write(&self, client: SocketAddr, root: &str) {
         if self.prefixed.admits(client.ip()) {
             let advice = format!("leave out {root} in paths");
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", %client, advice, "read port's path on a cell port"),
             );
@@ -105,7 +104,7 @@ impl ClientLog {
 
     pub(crate) fn throttled(&self, client: SocketAddr) {
         if self.throttled.admits(client.ip()) {
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", %client, "client slowed by the rate limit"),
             );
@@ -124,7 +123,7 @@ impl ClientLog {
             let op = op.map_or("unknown", OpCode::name);
             let result = code.name().unwrap_or("Unknown");
             let took_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
-            reports::send(Level::WARN, move || {
+            telemetry::send(Level::WARN, move || {
                 warn!(target: "zkcells::gateway", %client, session, op, path, took_ms, result, "slow request");
             });
         }
@@ -149,12 +148,12 @@ impl OutageLog {
         let is_due = self.reminders.admits(());
         if self.lost.is_none() {
             self.lost = Some(since);
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", cell, reason, "cell lost"),
             );
         } else if is_due {
-            reports::send(
+            telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", cell, reason, "cell still unreachable"),
             );
@@ -165,7 +164,7 @@ impl OutageLog {
         if let Some(since) = self.lost.take() {
             let cell = self.cell.clone();
             let away_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            reports::send(
+            telemetry::send(
                 Level::INFO,
                 move || info!(target: "zkcells::gateway", cell, away_ms, "cell back"),
             );

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use zkcells::unstable::servers::Stream;
+use zkcells::conn::servers::ServerStream;
 use zkcells::{Error, Tls};
 use zkcells_os::net;
 
@@ -50,7 +50,7 @@ impl ClientStream {
     }
 
     /// Finishes the handshake, and returns the stream for data.
-    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
+    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ServerStream>>> {
         if let ClientStream::Handshaking(handshake) = self {
             *self = match ready!(handshake.as_mut().poll(cx)) {
                 Ok(inner) => ClientStream::Encrypted(Box::new(WriteThrough { inner, taken: 0 })),

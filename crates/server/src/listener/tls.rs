@@ -20,8 +20,7 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error as TlsError, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{Level, info};
-use zkcells::unstable::reports;
-use zkcells::{Error, ErrorKind, StorePassword, Tls};
+use zkcells::{Error, ErrorKind, StorePassword, Tls, telemetry};
 use zkcells_os::files::Stamp;
 use zkcells_tls::{self as tls, Unlock};
 
@@ -135,7 +134,7 @@ impl ListenerTls {
         let loaded = load(&self.settings)
             .map_err(|why| config_error(format!("{why}; the old certificates stay in use")))?;
         *self.loaded.lock() = loaded;
-        reports::send(
+        telemetry::send(
             Level::INFO,
             || info!(target: "zkcells::gateway", "reloaded the TLS certificates"),
         );

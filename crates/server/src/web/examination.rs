@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use zkcells::CellConfig;
-use zkcells::unstable::servers::Servers;
+use zkcells::conn::servers::Servers;
 use zkcells_ops::{CheckOptions, Report, Target, Verdict, check_servers};
 
 /// The time between two checks of an ensemble.

@@ -7,8 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use zkcells::replication::Replicate;
-use zkcells::unstable::{Primary, ReplicationReport, dialer, moved_to};
+use zkcells::replication::{Primary, Replicate, Report as ReplicationReport};
 use zkcells::{Address, CellConfig, CellName, Cells, ConnExt as _, ErrorKind, GlobalConn, Moment};
 
 use super::monitor::EnsembleMonitor;
@@ -200,7 +199,7 @@ impl WatchedCell {
                 }
                 _ => RootProbe::Answered,
             };
-            let moved = moved_to(&source.uncached, &name);
+            let moved = source.uncached.moved_to(&name);
             let mut findings = findings.lock();
             let has_moved = moved.is_some() && moved != findings.moved;
             if has_moved {
@@ -224,7 +223,7 @@ impl WatchedCell {
         if !matches!(self.config.address, Address::Replicated(_)) {
             return;
         }
-        let dialled = dialer::replicated(&self.config, None, |it| it.replicate = Replicate::Never);
+        let dialled = self.config.connect_to_replicas(None, |it| it.replicate = Replicate::Never);
         let Ok((global, _)) = dialled else { return };
         let conn = Arc::new(global);
         let global = conn.clone();

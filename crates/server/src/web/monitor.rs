@@ -17,8 +17,8 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use zkcells::unstable::servers::{ProbedServer, Servers};
-use zkcells::unstable::{dialer, wall_clock};
+use zkcells::conn::plumbing::wall_clock;
+use zkcells::conn::servers::{ProbedServer, Servers};
 use zkcells::{Address, CellConfig};
 use zkcells_ops::Verdict;
 use zkcells_wire::SrvrReply;
@@ -268,7 +268,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
                 .collect(),
             Err(why) => missing(why),
         },
-        (Address::Memory(file), _) => match dialer::memory_ensemble(config, file.as_deref()) {
+        (Address::Memory(file), _) => match config.memory_ensemble(file.as_deref()) {
             Ok(quorum) => vec![("memory".into(), PollTarget::Memory(Served::of(&quorum)))],
             Err(err) => missing(err.to_string()),
         },

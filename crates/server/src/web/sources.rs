@@ -11,9 +11,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
-use zkcells::conn::plumbing::{CellConnection, Dialer};
+use zkcells::conn::plumbing::{CellConnection, Dialer, Notification, default_dialers};
 use zkcells::replication::Replicate;
-use zkcells::unstable::{Notification, dialer};
 use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Error, MetaConn, Moment, ZkPath,
 };
@@ -43,7 +42,7 @@ impl Dialer for UserDialer {
         }
         // A replicator without credentials could not copy private nodes.
         let dialled =
-            dialer::replicated(&cell, None, |options| options.replicate = Replicate::Never);
+            cell.connect_to_replicas(None, |options| options.replicate = Replicate::Never);
         Some(dialled.map(|(conn, _)| CellConnection::new(conn)))
     }
 }
@@ -157,7 +156,7 @@ impl HttpSource {
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> HttpSource {
         let of_user = |dialer| Arc::new(UserDialer(dialer, auth.clone())) as Arc<dyn Dialer>;
-        let dialers = dialer::defaults(None).into_iter().map(of_user).collect();
+        let dialers = default_dialers(None).into_iter().map(of_user).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };

@@ -7,7 +7,7 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::unstable::tree::write_in_batches;
+use zkcells::tree::plumbing::write_in_batches;
 use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Mode, MultiOp, Version, ZkPath, tree};
 use zkcells_wire::OpCode;
 

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::plumbing::depth_first;
 use zkcells::tree::{Entry, ScanOptions, Source as _};
-use zkcells::unstable::tree::depth_first;
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::applied;
 use zkcells_change::rollout::{Edit, Evidence};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::Rebase;
-use zkcells::unstable::tree::{Recognition, TreePin};
+use zkcells::tree::plumbing::{Recognition, TreePin};
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::{CellPlan, Edit};

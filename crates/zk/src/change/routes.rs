@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
-use zkcells::unstable::{call_rebased, dialer};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Pending, ScopedConn, Version, ZkPath};
 
 use super::targets::cell_of;
@@ -37,8 +36,8 @@ impl Route {
             (_, Some(rename)) => (Cells::cell_of(rename.to())?, rename.from().clone()),
             (_, None) => CellName::new(cell).map(|name| (name.clone(), Cells::path_of(&name)))?,
         };
-        let config = dialer::locate(context.cells.cell(&name)?, context.timeout).await?;
-        let (conn, top) = dialer::whole_ensemble(&config, context.give_up_after)?;
+        let config = context.cells.cell(&name)?.locate(context.timeout).await?;
+        let (conn, top) = config.connect_without_chroot(context.give_up_after)?;
         let conn = Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(context.timeout));
         let directory =
             top.components().fold(quota_root(), |directory, name| directory.child(name));
@@ -70,7 +69,7 @@ impl Route {
         let create = || Op::Create { data: Default::default(), options: Default::default() };
         let creates: Vec<_> = to_create.map(|path| send(create(), path.clone())).collect();
         let to_delete = if has("delete") { directories } else { Vec::new() };
-        let reply = call_rebased(&self.rebase, request, |request| self.conn.call(request));
+        let reply = self.rebase.call(request, |request| self.conn.call(request));
         Pending::new(async move {
             // Their errors show in the reply, if they matter.
             join_all(creates).await;

@@ -21,8 +21,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use zkcells::recipes::{Grant, Guard, Owner, Token};
-use zkcells::unstable::if_exists;
-use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
 use zkcells_data::inspect::who::LAST_RUN;
 
 use super::guarded;

@@ -1,12 +1,10 @@
 //! `zk elock`: holds an ephemeral node until interrupted.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::Owner;
-use zkcells::unstable::sleep;
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
+    ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
 };
 
 use crate::child::signals::{SignalHandler, Signals};
@@ -130,7 +128,7 @@ async fn create(
         }
         tokio::select! {
             _ = changed => {}
-            () = sleep(deadline.remaining()) => {}
+            () = tokio::time::sleep(deadline.remaining()) => {}
         }
     }
 }

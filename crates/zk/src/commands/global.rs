@@ -10,7 +10,6 @@ use zkcells::replication::{
     EnsembleStatus, Existing, Progress, Promotion, PromotionPlan, Replicate, Risk, Role, Setup,
 };
 use zkcells::tree::{Aspects, Pair};
-use zkcells::unstable::dialer;
 use zkcells::{
     Address, CellConfig, CellName, Cells, ConnExt as _, Error, ErrorKind, GlobalConn, ZkPath,
 };
@@ -245,7 +244,7 @@ fn connect(
         CellName::new(text)?
     };
     let config = context.cells.cell(&name)?;
-    let (conn, _) = dialer::replicated(&config, context.give_up_after, |it| {
+    let (conn, _) = config.connect_to_replicas(context.give_up_after, |it| {
         it.replicate = replicate;
         it.wait = context.timeout;
     })?;

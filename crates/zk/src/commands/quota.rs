@@ -8,9 +8,9 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use zkcells::tree::{self, Entry};
-use zkcells::unstable::if_exists;
 use zkcells::{
     Address, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath,
+    if_exists,
 };
 use zkcells_change::Depth;
 use zkcells_change::journal::Change;

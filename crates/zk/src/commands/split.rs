@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::io::AsyncWriteExt as _;
-use zkcells::unstable::split::State;
+use zkcells::split::State;
 use zkcells::{Address, Bytes, CellConfig, Conn, Error, ErrorKind, Hosts, ZkPath};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::split::{

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::plumbing::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _};
-use zkcells::unstable::tree::{Reserved, common_scope, compared_scope, some_of};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::PathFilter;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use zkcells::recipes::wait_for;
-use zkcells::unstable::if_exists;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, EventKind, Node, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 
 use clap::{ArgMatches, Command};
-use zkcells::unstable::without_credentials;
 use zkcells::{Error, ErrorKind, Hosts};
 
 /// The ids of the PATH arguments of all subcommands.
@@ -18,7 +17,7 @@ pub(crate) fn is_address(text: &str) -> bool {
 
 /// Returns a file name for a message. An address in place of a file may contain a password.
 pub(crate) fn safe_file_name(name: &str) -> String {
-    if is_address(name) { without_credentials(name) } else { name.into() }
+    if is_address(name) { Hosts::without_credentials(name) } else { name.into() }
 }
 
 /// Returns the servers and the path of an address, or `None` for other text.

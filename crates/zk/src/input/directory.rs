@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream;
+use zkcells::tree::plumbing::depth_first;
 use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
-use zkcells::unstable::tree::depth_first;
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
 

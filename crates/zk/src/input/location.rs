@@ -9,8 +9,8 @@ use futures::{FutureExt as _, stream};
 use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{
     Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
+    scan_all,
 };
-use zkcells::unstable::tree::scan_all;
 use zkcells::{Address, CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::archive::Archive;
 use zkcells_data::offline;

@@ -16,7 +16,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
-use zkcells::unstable::wall_clock;
+use zkcells::conn::plumbing::wall_clock;
 
 use super::names::display_name;
 use super::progress;
@@ -142,9 +142,7 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
-            (None, DefaultEvents::Off) => {
-                is_warning && metadata.target() == zkcells::unstable::LOG_TARGET
-            }
+            (None, DefaultEvents::Off) => is_warning && metadata.target() == "zkcells::cells",
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "away_ms"),
         };

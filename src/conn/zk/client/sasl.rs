@@ -2,7 +2,7 @@
 
 use zookeeper_client as zk;
 
-use crate::model::{Auth, KERBEROS, service_and_host};
+use crate::model::{Auth, service_and_host};
 
 /// The SASL mechanism for one server, ready for an exchange.
 pub(crate) struct Sasl {
@@ -24,7 +24,7 @@ pub(crate) enum Unprepared {
 impl Sasl {
     /// Whether `auth` is for SASL, rather than for an `auth` request.
     pub(crate) fn uses(auth: &Auth) -> bool {
-        auth.scheme == "sasl" || auth.scheme == KERBEROS
+        auth.scheme == "sasl" || auth.scheme == Auth::KERBEROS
     }
 
     /// Whether the exchange may block on DNS or the KDC. Then it runs on its own thread, which cannot be cancelled.
@@ -41,7 +41,7 @@ impl Sasl {
     ) -> Result<Option<Sasl>, Unprepared> {
         let Some(auth) = credentials.iter().rfind(|auth| Sasl::uses(auth)) else { return Ok(None) };
         let secret = auth.secret.expose();
-        if auth.scheme == KERBEROS {
+        if auth.scheme == Auth::KERBEROS {
             let (service, host) = service_and_host(secret).map_err(Unprepared::Failed)?;
             let own = server.rsplit_once(':').map_or(server, |(host, _)| host);
             return kerberos(service, host.unwrap_or(own.trim_matches(['[', ']']))).await.map(Some);

@@ -16,7 +16,7 @@ use super::probe::{Avoided, Candidate, HostFailures, survey};
 use super::probe_result::ProbeResult;
 use super::resolve::{self, HostResolver};
 use super::rounds::{DialEffort, DialStep, Rounds};
-use super::stream::{self, Stream};
+use super::stream::{self, ServerStream};
 use super::tls::Encryption;
 use crate::model::{Hosts, Moment, Tls};
 
@@ -113,7 +113,7 @@ impl Servers {
     /// The failures of all hosts, in one line.
     pub async fn dial<T, F>(
         &self,
-        handshake: impl Fn(Box<dyn Stream>) -> F,
+        handshake: impl Fn(Box<dyn ServerStream>) -> F,
         mut on_survey: impl FnMut(&ProbedEnsemble),
     ) -> Result<(T, SocketAddr), String>
     where
@@ -252,14 +252,17 @@ impl ProbedServer {
     }
 
     /// Opens a connection. It has no deadline of its own.
-    pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    pub async fn connect(&self) -> io::Result<Box<dyn ServerStream>> {
         stream::connect(self.candidate.clone(), self.encryption.clone()).await
     }
 
     /// Does the TLS handshake on `stream`, if this server has TLS. It has no deadline of its own.
     ///
     /// Also returns when the server's certificate expires, in seconds since 1970.
-    pub async fn handshake(&self, stream: TcpStream) -> io::Result<(Box<dyn Stream>, Option<u64>)> {
+    pub async fn handshake(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(Box<dyn ServerStream>, Option<u64>)> {
         let Some(tls) = &self.encryption else { return Ok((Box::new(stream), None)) };
         let stream = tls.handshake(self.host(), stream).await?;
         let expiry = tls.peer_expiry(&stream);
@@ -290,7 +293,10 @@ impl ProbedServer {
 }
 
 /// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
-pub async fn connect_to_host(host: &str, tls: Option<Tls>) -> Result<Box<dyn Stream>, String> {
+pub async fn connect_to_host(
+    host: &str,
+    tls: Option<Tls>,
+) -> Result<Box<dyn ServerStream>, String> {
     let stream = TcpStream::connect(host).await;
     let stream = stream.map_err(|err| resolve::error_text(&err))?;
     let Some(tls) = tls else { return Ok(Box::new(stream)) };

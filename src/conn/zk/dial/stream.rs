@@ -9,14 +9,14 @@ use super::probe::Candidate;
 use super::tls::Encryption;
 
 /// A connection to a server, encrypted or not.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait ServerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ServerStream for S {}
 
 pub(super) async fn connect(
     server: Candidate,
     encryption: Option<Encryption>,
-) -> io::Result<Box<dyn Stream>> {
+) -> io::Result<Box<dyn ServerStream>> {
     let stream = TcpStream::connect(server.address).await?;
     stream.set_nodelay(true)?;
     Ok(match encryption {

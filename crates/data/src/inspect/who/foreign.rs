@@ -2,7 +2,7 @@
 
 use crate::inspect::recipes::{is_group, member_id};
 use zkcells::recipes::{NodeKind, Owner};
-use zkcells::unstable::tree::{read_batch, stats};
+use zkcells::tree::plumbing::{read_batch, stats};
 use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
 
 use super::{Holder, systems};

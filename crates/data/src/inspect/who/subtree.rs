@@ -7,7 +7,7 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::recipes::NodeKind;
-use zkcells::unstable::tree::{read_batch, stats};
+use zkcells::tree::plumbing::{read_batch, stats};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
 };

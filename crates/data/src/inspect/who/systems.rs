@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
-use zkcells::unstable::tree::read_batch;
+use zkcells::tree::plumbing::read_batch;
 use zkcells::wildcard::Pattern;
 use zkcells::{Conn, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
-use zkcells::unstable::split::{SplitPaths, State, read_state};
+use zkcells::split::{SplitPaths, State};
 use zkcells::{
     Acl, Auth, CellConfig, CellName, ConnExt as _, MemoryConn, MemoryEnsemble, Mode,
     SessionOptions, Version, tree,
@@ -415,7 +415,7 @@ async fn execute(case: Case) -> (bool, BTreeSet<Violation>) {
     futures::future::join_all((0..CLIENTS).map(work)).await;
 
     let paths = SplitPaths::of(&run.config()).unwrap();
-    let has_moved = read_state(&fleet.cells[OLD].direct, &paths).await.unwrap().is_some();
+    let has_moved = paths.read_state(&fleet.cells[OLD].direct).await.unwrap().is_some();
     if reported.borrow().is_some_and(|reported| reported != has_moved) {
         run.violated(Violation::WrongOutcome);
     }

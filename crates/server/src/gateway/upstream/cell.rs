@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use zkcells::unstable::servers::Servers;
-use zkcells::unstable::{Backoff, Primary, dialer, split};
+use zkcells::conn::plumbing::Backoff;
+use zkcells::conn::servers::Servers;
+use zkcells::replication::Primary;
 use zkcells::{
     Acl, Address, CacheOptions, CellConfig, CellName, Cells, ConnExt as _, DEFAULT_TIMEOUT, Error,
     ErrorKind, MetaConn, Moment,
@@ -187,7 +188,7 @@ impl Upstream {
                 hosts.chroot().as_str(),
             ),
             Address::Memory(file) => {
-                let ensemble = dialer::memory_ensemble(&config, file.as_deref())?;
+                let ensemble = config.memory_ensemble(file.as_deref())?;
                 let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
                 (
                     LinkDialer::Memory(ServerState::new(
@@ -357,7 +358,7 @@ impl Upstream {
         let is_open = if self.is_enforcing() {
             let Some(conn) = fence.authenticated().await else { return Ok(()) };
             let is_open = async {
-                let is_served = split::read_state(conn, &fence.paths).await?.is_none();
+                let is_served = fence.paths.read_state(conn).await?.is_none();
                 let has_copy =
                     !fence.is_forwarded() || conn.exists(&fence.paths.directory).await?.is_some();
                 Ok::<_, zkcells::Error>(is_served && has_copy)

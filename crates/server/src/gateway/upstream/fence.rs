@@ -1,4 +1,4 @@
-//! The gateway's part in `zk split`. `zkcells::unstable::split` describes the nodes, and why the fence holds.
+//! The gateway's part in `zk split`. `zkcells::split` describes the nodes, and why the fence holds.
 //!
 //! | what | where |
 //! |---|---|
@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell};
-use zkcells::unstable::dialer;
-use zkcells::unstable::split::{self, MAX_FORWARDS, SplitPaths};
+use zkcells::split::SplitPaths;
 use zkcells::{Address, CellConfig, Conn, Hosts, Moment, ZkPath};
 
 /// How many sessions without a link are remembered while a `zk split` runs.
@@ -204,7 +203,7 @@ impl Fence {
         if config.auth.is_empty() {
             return None;
         }
-        let connect = async || dialer::whole_ensemble(&config, None).map(|(conn, _)| conn);
+        let connect = async || config.connect_without_chroot(None).map(|(conn, _)| conn);
         self.authenticated.get_or_try_init(connect).await.ok().map(|conn| &**conn)
     }
 
@@ -215,11 +214,11 @@ impl Fence {
 
     pub(super) fn destination(&self, to: &str, copy: String) -> Result<Destination, String> {
         let forwards = self.arrival.as_ref().map_or(0, |arrival| arrival.forwards) + 1;
-        if forwards > MAX_FORWARDS {
+        if forwards > SplitPaths::MAX_FORWARDS {
             return Err("its forwarding addresses form a loop; correct its address".into());
         }
         let config = self.config();
-        Ok((split::forwarded(&config, to)?, Arrival { from: config.address, copy, forwards }))
+        Ok((config.forwarded(to)?, Arrival { from: config.address, copy, forwards }))
     }
 
     /// Returns the cell at the servers whose forwarding address has led here, and the node that records a revert there.

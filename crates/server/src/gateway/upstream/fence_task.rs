@@ -7,11 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::Owner;
-use zkcells::unstable::if_exists;
-use zkcells::unstable::split::{self, State};
+use zkcells::split::{SplitPaths, State};
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, Mode, Moment, Perms,
-    Version, ZkPath,
+    Version, ZkPath, if_exists,
 };
 use zkcells_ops::split::{GatewayReport, RunInfo};
 use zkcells_wire::raw::RawReply;
@@ -174,7 +173,7 @@ async fn report(
     }
     let sessions = fence.sessions();
     let Owner { hostname, pid, .. } = Owner::here("");
-    let moved = split::forwarded(&fence.config(), &run_info.to).ok();
+    let moved = fence.config().forwarded(&run_info.to).ok();
     *probe = earlier.filter(|earlier| run_info.wants_probe && earlier.plan == czxid);
     if let Some(moved) = moved.as_ref().filter(|_| run_info.wants_probe && probe.is_none()) {
         let needs = Needs {
@@ -224,8 +223,8 @@ async fn check_copy(fence: &Fence, access: &mut Access<'_>) -> Result<(), Refusa
     if fence.is_forwarded()
         && access.read(&fence.paths.directory).await.map_err(|_| unreadable())?.is_none()
     {
-        fence.set_closed(Some(split::LACKS_COPY.into()));
-        return Err(Refusal::new(split::LACKS_COPY));
+        fence.set_closed(Some(SplitPaths::LACKS_COPY.into()));
+        return Err(Refusal::new(SplitPaths::LACKS_COPY));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use zkcells::Moment;
-use zkcells::unstable::servers::{ProbedEnsemble, Servers, Stream};
+use zkcells::conn::servers::{ProbedEnsemble, ServerStream, Servers};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, Hidden, Request, WatchEvent, parse_version, raw,
@@ -29,7 +29,7 @@ const PIPE_BYTES: usize = 64 << 10;
 
 /// A connection after its handshake.
 pub(crate) struct ServerLink {
-    pub(crate) socket: Socket<Box<dyn Stream>>,
+    pub(crate) socket: Socket<Box<dyn ServerStream>>,
     /// The server's reply to the handshake.
     pub(crate) greeting: Bytes,
     /// The server, unless the cell is in memory.
@@ -96,7 +96,10 @@ pub(crate) fn explain_full(hosts: &[String]) -> String {
 }
 
 impl ServerLink {
-    async fn open(stream: Box<dyn Stream>, request: &ConnectRequest) -> io::Result<ServerLink> {
+    async fn open(
+        stream: Box<dyn ServerStream>,
+        request: &ConnectRequest,
+    ) -> io::Result<ServerLink> {
         let mut socket = Socket::new(stream);
         socket.put(&request.encode());
         socket.flush().await?;

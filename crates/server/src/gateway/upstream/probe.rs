@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
-use zkcells::unstable::dialer;
-use zkcells::unstable::servers::Servers;
+use zkcells::conn::servers::Servers;
 use zkcells::{Address, CellConfig, ConnExt as _, Hosts, Moment};
 use zkcells_wire::{ErrorCode, Hidden, OpCode, Request, Response};
 
@@ -85,7 +84,7 @@ async fn open_all(
         links.push(held);
     }
     if needs.is_enforcing && !config.auth.is_empty() {
-        let (conn, _) = dialer::whole_ensemble(config, None).map_err(|err| err.to_string())?;
+        let (conn, _) = config.connect_without_chroot(None).map_err(|err| err.to_string())?;
         let synced = conn.sync("/").await;
         // Otherwise the session expires.
         let _ = conn.close().await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
-use zkcells::unstable::{Primary, dialer};
+use zkcells::replication::Primary;
 use zkcells::{Address, CellConfig, Error, GlobalConn, Moment};
 
 use super::cell::{GatewaySettings, Origin, Upstream};
@@ -27,7 +27,7 @@ impl RunningCell {
         let first = Upstream::new(config.clone(), Origin::Configuration, settings)?;
         let current = Arc::new(Mutex::new(first.clone()));
         let global = match &config.address {
-            Address::Replicated(_) => Some(Arc::new(dialer::replicated(&config, None, |_| {})?.0)),
+            Address::Replicated(_) => Some(Arc::new(config.connect_to_replicas(None, |_| {})?.0)),
             _ => None,
         };
         let task = match global {

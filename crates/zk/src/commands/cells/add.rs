@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Map, Value, json};
-use zkcells::unstable::{TopLevel, if_exists};
-use zkcells::{CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath};
+use zkcells::cells::TopLevel;
+use zkcells::{
+    CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath, if_exists,
+};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

@@ -91,7 +91,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     }
     let progress = Progress::new("nodes compared");
     progress.add_total(source.node_count().max(target.node_count()));
-    let mut pairs = zkcells::unstable::tree::pairs(&source, &target, aspects);
+    let mut pairs = zkcells::tree::pairs(&source, &target, aspects);
     while let Some(pair) = pairs.next().await {
         progress.add(1);
         match pair.map(|pair| pair.into_difference(aspects)) {

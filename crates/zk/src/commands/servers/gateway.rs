@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tracing::{Level, info};
-use zkcells::unstable::reports;
-use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
+use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind, telemetry};
 use zkcells_server::dns::{Dns, Zone, ZoneOptions};
 use zkcells_server::{Gateway, GatewayBuilder};
 
@@ -205,7 +204,7 @@ pub(super) async fn run(
     print(&lines)?;
     let version = env!("CARGO_PKG_VERSION");
     let ports = lines.trim_end().replace('\n', ", ");
-    reports::send(
+    telemetry::send(
         Level::INFO,
         move || info!(target: "zkcells::serve", version, ports, local_cell, "started"),
     );
@@ -224,7 +223,7 @@ pub(super) async fn run(
             () = stop.recv() => break,
         }
     }
-    reports::send(Level::INFO, || info!(target: "zkcells::serve", "stopping"));
+    telemetry::send(Level::INFO, || info!(target: "zkcells::serve", "stopping"));
     notify_systemd(ServiceState::Stopping);
     gateway.shutdown().await;
     Ok(0)
@@ -241,7 +240,7 @@ fn reload(gateway: &Gateway) {
     match gateway.reload() {
         Ok(()) => {
             let cell_ports = cell_ports(gateway).join(", ");
-            reports::send(
+            telemetry::send(
                 Level::INFO,
                 move || info!(target: "zkcells::serve", cell_ports, "reloaded"),
             );

@@ -16,8 +16,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tracing::{Level, warn};
-use zkcells::unstable::reports;
-use zkcells::{CellName, Cells, Error, ErrorKind};
+use zkcells::{CellName, Cells, Error, ErrorKind, telemetry};
 use zkcells_data::offline::OfflineOptions;
 use zkcells_os::process;
 use zkcells_os::process::Parent;
@@ -242,5 +241,5 @@ fn at(address: SocketAddr) -> impl Fn(Error) -> Error {
 /// Logs an error that does not stop the server.
 fn log_problem(what: &'static str, err: &Error) {
     let error = with_causes(err);
-    reports::send(Level::WARN, move || warn!(target: "zkcells::gateway", error, "{what}"));
+    telemetry::send(Level::WARN, move || warn!(target: "zkcells::gateway", error, "{what}"));
 }
