@@ -17,7 +17,7 @@
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
+//! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:

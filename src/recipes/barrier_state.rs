@@ -21,6 +21,8 @@ pub enum BarrierState {
 
 impl BarrierState {
     /// Reads the state of the barrier at `path`; `None` if there is no barrier.
+    ///
+    /// It takes several reads, so the result is not an atomic snapshot. It is cancel safe.
     pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         let node = match conn.get(path).await {
             Ok(node) => node,

@@ -54,7 +54,7 @@ fn encode(layout: Layout, value: i64) -> Option<Bytes> {
 /// ```
 ///
 /// The counter is one persistent node, which clients of Curator and Kazoo can share: choose their
-/// [`Layout`]. Their own adds count twice after a lost reply.
+/// [layout](Self::with_layout). Their own adds count twice after a lost reply.
 ///
 /// An add takes two round trips. It also creates a child of the node, the receipt, and deletes it in the
 /// background. If the process exits without [closing](Conn::close) its connection, the receipt can stay until an

@@ -189,7 +189,7 @@ impl Group {
         self.dirs = self.dirs.and_then(|dirs| {
             layout.check("group", &[Layout::Curator, Layout::Kazoo], dirs.as_str()).map(|()| dirs)
         });
-        self.layout = layout.or(Layout::Curator);
+        self.layout = if layout == Layout::Native { Layout::Curator } else { layout };
         self
     }
 

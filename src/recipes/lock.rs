@@ -61,10 +61,10 @@ impl Lock {
     /// A contender waits for nodes with any of the names below, whichever it uses itself. Kazoo and Curator do not: they
     /// acquire the lock despite a holder whose name they do not recognize.
     ///
-    /// Without this call, a contender therefore adopts the names of the contenders that it finds, keeps them for
-    /// later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
-    /// empty queue does not show who else uses it, so always set the layout of a shared path.** A layout that
-    /// was set is never changed; mixed names are then only logged.
+    /// With `Native`, the default, a contender therefore adopts the names of the contenders that it finds, keeps them
+    /// for later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
+    /// empty queue does not show who else uses it, so always set the layout of a shared path.** Any other
+    /// layout is never changed; mixed names are then only logged.
     ///
     /// - `Native`, `Vitess`: `lock-0000000007`. If clients of `go/zk` use the directory, it must not have other
     ///   children: they wait for any name that sorts before their own. Today's Vitess does not wait for these names.
@@ -88,7 +88,7 @@ impl Lock {
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.queue.dir = layout.checked("lock", &LOCK_LAYOUTS, self.queue.dir);
-        self.queue.names = NameChoice::fixed(layout.or(Layout::Vitess));
+        self.queue.names = NameChoice::chosen(layout, Layout::Vitess);
         self
     }
 

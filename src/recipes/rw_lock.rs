@@ -21,10 +21,10 @@
 //! it would wait for each other.
 //!
 //! When a session ends, its node is deleted, which releases the lock. Children that are not contenders (see
-//! [`Layout`]) are ignored here; clients of zksync fail on them.
+//! [`Lock::with_layout`](super::Lock::with_layout)) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
-//! path with this lock under the names of [`Layout`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
+//! path with this lock if it has their [`Layout`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
 //! `Lock` cannot: it waits for writers only, and ignores readers.
 
 use std::ops::Deref;
@@ -88,7 +88,9 @@ impl RwLock {
     /// fails with `BadArguments`.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
-        self.queue.names = NameChoice::fixed(layout.or(Layout::Zksync));
+        let supported = [Layout::Zksync, Layout::Curator, Layout::Kazoo];
+        self.queue.dir = layout.checked("read-write lock", &supported, self.queue.dir);
+        self.queue.names = NameChoice::chosen(layout, Layout::Zksync);
         self
     }
 

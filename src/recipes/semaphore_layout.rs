@@ -34,7 +34,7 @@ const CURATOR_MUTEX: &str = "locks";
 const MUTEX_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The layouts that a semaphore can have.
-pub(crate) const LAYOUTS: [Layout; 3] = [Layout::Native, Layout::Curator, Layout::Kazoo];
+const LAYOUTS: [Layout; 3] = [Layout::Native, Layout::Curator, Layout::Kazoo];
 
 /// What a layout means for a semaphore.
 impl Layout {
@@ -63,7 +63,7 @@ impl Layout {
     }
 
     /// The directory of the mutex for which the waiters of the semaphore at `dir` queue.
-    pub fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
+    pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
         match self {
             Layout::Curator => Some(dir.child(CURATOR_MUTEX)),
             Layout::Kazoo => ZkPath::new(format!("{dir}-__lock__")).ok(),
@@ -224,7 +224,7 @@ impl Semaphore {
         if found.is_some_and(|found| found.names.is_empty()) {
             refuse_idle_kazoo(&self.queue.conn, wait).await?;
         }
-        let mutex = self.acquire_mutex(wait, layout, Layout::Curator).await?;
+        let mutex = self.acquire_mutex(wait, layout).await?;
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
         if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
@@ -282,7 +282,7 @@ impl Semaphore {
         let layout = Layout::Kazoo;
         let dir = &wait.path;
         self.kazoo_directory(&self.queue.conn, wait).await?;
-        let mutex = self.acquire_mutex(wait, layout, Layout::Kazoo).await?;
+        let mutex = self.acquire_mutex(wait, layout).await?;
         let conn = mutex.conn.clone();
         let session = mutex.session().clone();
         let mut is_watching = false;
@@ -385,14 +385,9 @@ impl Semaphore {
 
     /// Acquires the mutex. Even a contender that may not wait tries again while a permit is free, because the
     /// holder of the mutex is then about to release it.
-    async fn acquire_mutex(
-        &self,
-        wait: &WaitLimit,
-        layout: Layout,
-        names: Layout,
-    ) -> Result<Guard> {
+    async fn acquire_mutex(&self, wait: &WaitLimit, layout: Layout) -> Result<Guard> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
-        let (queue, in_queue) = self.queue_in(dir, names, wait);
+        let (queue, in_queue) = self.queue_in(dir, layout, wait);
         if wait.may_wait {
             return queue.acquire(&in_queue).await;
         }

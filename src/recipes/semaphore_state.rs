@@ -2,7 +2,6 @@
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::recipes::common::Layout;
-use crate::recipes::semaphore_layout::LAYOUTS;
 
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::common::contenders;
@@ -12,7 +11,7 @@ use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::{CURATOR_LEASES, Directory, curator_lease_number};
 use crate::tree::read::read_batch;
 
-/// The limit, the holders and the waiters of a semaphore. It takes several reads, so it is no snapshot of one moment.
+/// The limit, the holders and the waiters of a semaphore. It takes several reads, so it is not an atomic snapshot.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -51,6 +50,8 @@ pub struct PermitContender {
 
 impl SemaphoreState {
     /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
+    ///
+    /// It only reads, so it is cancel safe.
     pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         match SemaphoreState::read(conn, path).await {
             // Directly below /zk are only cells.
@@ -71,7 +72,9 @@ impl SemaphoreState {
         let has_signs_of = |layout: Layout| {
             layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
         };
-        let Some(layout) = LAYOUTS.into_iter().find(|layout| has_signs_of(*layout)) else {
+        // Curator comes last: a semaphore of Kazoo may have a stray child with one of its two names.
+        let layouts = [Layout::Native, Layout::Kazoo, Layout::Curator];
+        let Some(layout) = layouts.into_iter().find(|layout| has_signs_of(*layout)) else {
             return Ok(None);
         };
         let limit = layout.stored_limit(&node.data);
@@ -157,6 +160,11 @@ impl SemaphoreState {
             unknown.is_before(one.path.name(), czxid)
         };
         self.contenders.iter().position(is_younger).unwrap_or(self.contenders.len())
+    }
+
+    /// Returns the directory of the mutex for which the waiters of the semaphore at `path` queue, if its layout has one.
+    pub fn mutex_dir(&self, path: &ZkPath) -> Option<ZkPath> {
+        self.layout.mutex_dir(path)
     }
 
     /// How many permits are held.

@@ -36,7 +36,7 @@ pub struct Contender {
 
 /// Lists the holders and waiters of the lock at `path`, in queue order.
 ///
-/// Recognizes every [`Layout`], including read-write locks. An ephemeral child with another name that ends
+/// Recognizes the [`Layout`] of every lock, including read-write locks. An ephemeral child with another name that ends
 /// in ten digits is an exclusive contender, in the order of its creation. Other children are ignored.
 ///
 /// ```

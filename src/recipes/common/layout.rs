@@ -11,8 +11,8 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// | recipe | `Native` is | other layouts |
 /// |---|---|---|
-/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess` | all but `CuratorInteger` |
-/// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync` | `Curator`, `Kazoo` |
+/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess`, unless the path shows another layout | all but `CuratorInteger` |
+/// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync`, unless the path shows another layout | `Curator`, `Kazoo` |
 /// | [`Semaphore`](crate::recipes::Semaphore::with_layout), [`Queue`](crate::recipes::Queue::with_layout) | this crate's own | `Curator`, `Kazoo` |
 /// | [`Group`](crate::recipes::Group::with_layout) | `Curator` | `Kazoo` |
 /// | [`Counter`](crate::recipes::Counter::with_layout) | `Kazoo` | `Curator`, `CuratorInteger` |
@@ -60,11 +60,6 @@ impl Layout {
             Layout::Kazoo => "kazoo",
             Layout::Zksync => "zksync",
         }
-    }
-
-    /// Replaces `Native` by the layout that it means for a recipe.
-    pub(crate) fn or(self, native: Layout) -> Layout {
-        if self == Layout::Native { native } else { self }
     }
 
     /// Fails unless this layout is `Native`, or one of the layouts that the `recipe` at `path` supports.
@@ -140,7 +135,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_queue_of_curator_needs_a_lock_path() {
+    async fn a_native_lock_still_adopts_the_names_of_kazoo() {
+        let conn = Arc::new(MemoryConn::new());
+        let lock = |layout| Lock::new(conn.clone(), "/lock").with_layout(layout);
+        let holder = lock(Layout::Kazoo).acquire().await.unwrap();
+        let native = lock(Layout::Native);
+        let mut waiter = native.acquire();
+        assert!(futures::poll!(&mut waiter).is_pending());
+        drop(holder);
+        assert!(waiter.await.unwrap().path().name().contains("__lock__"));
+    }
+
+    #[tokio::test]
+    async fn a_queue_in_curators_layout_needs_a_lock_path() {
         let queue = Queue::new(MemoryConn::new(), "/q").with_layout(Layout::Curator);
         let err = queue.put("job").await.unwrap_err();
         assert!(err.to_string().contains("with_lock_path"), "{err}");

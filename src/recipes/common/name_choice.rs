@@ -158,6 +158,11 @@ impl NameChoice {
         NameChoice { may_adopt: false, ..NameChoice::by_default(names) }
     }
 
+    /// Always uses `layout`, unless it is `Native`, which means [`by_default`](Self::by_default) with `default`.
+    pub(crate) fn chosen(layout: Layout, default: Layout) -> Self {
+        if layout == Layout::Native { Self::by_default(default) } else { Self::fixed(layout) }
+    }
+
     /// The names that were given to the constructor.
     pub(crate) fn configured(&self) -> Layout {
         self.configured

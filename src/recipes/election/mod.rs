@@ -126,7 +126,7 @@ impl Election {
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.path = layout.checked("election", &LOCK_LAYOUTS, self.path);
-        self.queue.names = NameChoice::fixed(layout.or(Layout::Vitess));
+        self.queue.names = NameChoice::chosen(layout, Layout::Vitess);
         self.with_directories()
     }
 

@@ -103,7 +103,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// The servers keep all items in memory: a queue suits
 /// thousands of small jobs, not a stream of events.
 ///
-/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`Layout`] for sharing a queue with Kazoo
+/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`with_layout`](Self::with_layout) for sharing a queue with Kazoo
 /// or Curator.
 #[derive(Clone)]
 #[doc(alias = "LockingQueue", alias = "DistributedQueue")]

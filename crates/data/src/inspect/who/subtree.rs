@@ -94,7 +94,7 @@ impl WhoReport {
         }
         // The waiters of a semaphore are listed with it.
         let mutexes = places.iter().filter_map(|(path, found)| match found {
-            Finding::Semaphore(semaphore) => semaphore.layout.mutex_dir(path),
+            Finding::Semaphore(semaphore) => semaphore.mutex_dir(path),
             _ => None,
         });
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
