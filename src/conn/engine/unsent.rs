@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::job::Job;
-use crate::model::{ErrorKind, Moment, Request, Result};
+use crate::model::{Error, ErrorKind, Moment, Request, Result};
 
 /// The maximum number of calls in a queue. Further calls fail with `NotSent`.
 pub(crate) const MAX_CALLS: usize = 64 * 1024;
@@ -11,6 +11,12 @@ pub(crate) const MAX_CALLS: usize = 64 * 1024;
 pub(crate) const SWEEP_AFTER_CALLS: usize = 1024;
 /// They are also removed after new calls of this total size.
 const SWEEP_AFTER_BYTES: usize = 8 << 20;
+
+/// Returns the error of a `request` that finds its queue full.
+pub(crate) fn queue_is_full(request: &Request) -> Error {
+    let why = "too many requests are queued for this cell already; send fewer at once";
+    request.error(ErrorKind::NotSent).with_detail(why)
+}
 
 /// A call that can wait in [`UnsentCalls`].
 pub(crate) trait Unsent {
@@ -63,26 +69,30 @@ impl<T> Default for UnsentCalls<T> {
 }
 
 impl<T: Unsent> UnsentCalls<T> {
-    /// Fails with `NotSent` if the queue has no room for `request`.
+    /// Removes the abandoned calls at the front. Fails with `NotSent` if the queue then has no room for `request`.
     pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
-        // A full queue gets no inserts, so nothing else would remove its abandoned calls.
         while self.first().is_some_and(T::is_withdrawn) {
             self.pop();
         }
-        if self.calls.len() < MAX_CALLS {
-            return Ok(());
+        if self.calls.len() >= MAX_CALLS {
+            // A full queue gets no inserts, so refused calls must lead to its next sweep.
+            self.count_new_call(0);
         }
-        let why =
-            format!("{MAX_CALLS} requests are queued for this cell already; send fewer at once");
-        Err(request.error(ErrorKind::NotSent).with_detail(why))
+        if self.calls.len() < MAX_CALLS { Ok(()) } else { Err(queue_is_full(request)) }
     }
 
     /// Inserts a call at `position`, which no other call has.
     pub(crate) fn insert(&mut self, position: u64, call: T) {
-        self.new_calls += 1;
-        self.new_bytes += call.size();
+        let size = call.size();
         self.deadlines.insert((call.deadline(), position));
         self.calls.insert(position, call);
+        self.count_new_call(size);
+    }
+
+    /// Counts a call of `size` bytes, and sweeps if that is due.
+    fn count_new_call(&mut self, size: usize) {
+        self.new_calls += 1;
+        self.new_bytes += size;
         if self.new_calls >= SWEEP_AFTER_CALLS || self.new_bytes >= SWEEP_AFTER_BYTES {
             self.sweep();
         }
@@ -184,8 +194,8 @@ mod tests {
             callers.push(caller);
         }
         assert_eq!(callers.len(), MAX_CALLS);
-        drop(callers);
-        queue.check_room(&request).unwrap();
-        assert!(queue.is_empty() && queue.deadline().is_none());
+        callers.truncate(1);
+        assert!((0..SWEEP_AFTER_CALLS).any(|_| queue.check_room(&request).is_ok()));
+        assert_eq!(queue.iter().count(), 1);
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::conn::engine::job;
 use crate::conn::engine::meters::Meters;
 use crate::conn::engine::owned_node::Call;
-use crate::conn::engine::unsent::MAX_CALLS;
+use crate::conn::engine::unsent::{MAX_CALLS, queue_is_full};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Hosts, Reply, Request, ZkPath};
 
@@ -97,11 +97,7 @@ impl CallQueue {
     /// Queues `request` before it returns.
     pub(super) fn push(&self, request: Request) -> Pending<Reply> {
         let Some(slot) = QueueSlot::take(&self.waiting, request.wire_size()) else {
-            let refusal = Err(request.error(ErrorKind::NotSent).with_detail(format!(
-                "{MAX_CALLS} requests or {} MiB are queued for this cell already; \
-                 send fewer at once",
-                MAX_BYTES >> 20
-            )));
+            let refusal = Err(queue_is_full(&request));
             self.meters.answered(request.op.name(), Duration::ZERO, &refusal);
             return Pending::ready(refusal);
         };
