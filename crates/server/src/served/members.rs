@@ -132,16 +132,18 @@ impl Frontend for Clients {
         self.0.lock().has_sasl()
     }
 
-    fn clock_moved(&self, store: &mut EnsembleState, millis: i64) {
+    fn clock_advanced(&self, store: &mut EnsembleState, millis: i64) {
         let mut state = State::new(store, &self.0);
-        for client in state.served.clients.values_mut() {
-            // A connected client would have sent pings during an advance. A reset shortens no timeout, and extends none.
-            if client.link.is_some() || millis < 0 {
-                client.last_request += millis;
-            }
+        // A connected client would have sent pings meanwhile.
+        for client in state.served.clients.values_mut().filter(|client| client.link.is_some()) {
+            client.last_request += millis;
         }
-        if millis > 0 {
-            state.expire_network_sessions(1);
+        state.expire_network_sessions(1);
+    }
+
+    fn clock_rewound(&self, millis: i64) {
+        for client in self.0.lock().clients.values_mut() {
+            client.last_request -= millis;
         }
     }
 

@@ -122,7 +122,7 @@ impl MemoryEnsemble {
     /// ```
     pub fn restore(&self, snapshot: &MemorySnapshot) {
         let mut state = self.state();
-        if let Some(frontend) = state.frontend.clone() {
+        for frontend in state.frontends.clone() {
             frontend.end_sessions(&mut state);
         }
         let sessions: Vec<i64> = state.clients.keys().copied().collect();

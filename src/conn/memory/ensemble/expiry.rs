@@ -172,7 +172,7 @@ impl EnsembleState {
 
     /// Only a served ensemble can lose its quorum.
     fn has_quorum(&self) -> bool {
-        self.frontend.as_ref().is_none_or(|it| it.has_quorum())
+        self.frontends.iter().all(|it| it.has_quorum())
     }
 
     /// The time until `expire_due` may have something to do; `None` if nothing can expire.

@@ -29,9 +29,11 @@ pub trait Frontend: Any + Send + Sync {
     /// Whether ACLs may name SASL users.
     fn has_sasl(&self) -> bool;
 
-    /// Reports that the clock has jumped by `millis`: forward at an [advance](MemoryEnsemble::advance), and back at a
-    /// [reset](EnsembleState::reset).
-    fn clock_moved(&self, state: &mut EnsembleState, millis: i64);
+    /// Reports an [advance](MemoryEnsemble::advance) of the clock by `millis`.
+    fn clock_advanced(&self, state: &mut EnsembleState, millis: i64);
+
+    /// Reports that a [reset](EnsembleState::reset) has turned the clock back by `millis`.
+    fn clock_rewound(&self, millis: i64);
 
     /// Ends all sessions, before a [restore](MemoryEnsemble::restore).
     fn end_sessions(&self, state: &mut EnsembleState);
@@ -51,12 +53,17 @@ impl MemoryEnsemble {
 }
 
 impl EnsembleState {
-    /// Returns the ensemble's frontend, which is created on first use. It replaces a frontend of another type.
+    /// Returns the ensemble's frontend of the type `F`, which is created on first use.
     pub fn frontend<F: Frontend + Default>(&mut self) -> Arc<F> {
-        let known = self.frontend.clone().map(|it| it as Arc<dyn Any + Send + Sync>);
-        let frontend: Arc<F> = known.and_then(|it| it.downcast().ok()).unwrap_or_default();
-        self.frontend = Some(frontend.clone());
-        frontend
+        let of_type = |known: &Arc<dyn Frontend>| {
+            (known.clone() as Arc<dyn Any + Send + Sync>).downcast().ok()
+        };
+        if let Some(known) = self.frontends.iter().find_map(of_type) {
+            return known;
+        }
+        let new = Arc::<F>::default();
+        self.frontends.push(new.clone());
+        new
     }
 
     /// Returns the time of the ensemble's clock, in milliseconds since 1970.
@@ -69,7 +76,7 @@ impl EnsembleState {
         self.zxid
     }
 
-    /// Uses up `count` zxids, as transactions do that change no node.
+    /// Uses up `count` zxids, like transactions that change no node.
     pub fn skip_zxids(&mut self, count: i64) {
         self.zxid += count;
     }
@@ -134,18 +141,13 @@ impl EnsembleState {
         if self.clients.is_empty() {
             let millis = self.clock.rewind();
             self.next_container_check -= millis;
-            self.report_clock(-millis);
+            for frontend in &self.frontends {
+                frontend.clock_rewound(millis);
+            }
         }
         self.restore(saved)?;
         self.fill(nodes)?;
         self.age_tree();
         Ok(())
-    }
-
-    /// Tells the frontend that the clock has jumped by `millis`.
-    pub(super) fn report_clock(&mut self, millis: i64) {
-        if let Some(frontend) = self.frontend.clone() {
-            frontend.clock_moved(self, millis);
-        }
     }
 }

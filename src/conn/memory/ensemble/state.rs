@@ -47,8 +47,8 @@ pub struct EnsembleState {
     /// The seed of `MemoryEnsemble::with_age`.
     pub(super) age: Option<u64>,
     pub(crate) local_sessions: LocalSessions,
-    /// The clients of a server.
-    pub(super) frontend: Option<Arc<dyn Frontend>>,
+    /// The clients of servers.
+    pub(super) frontends: Vec<Arc<dyn Frontend>>,
     /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],
     /// Whether writes of clients are checked against the hard limits of quotas.
@@ -73,7 +73,7 @@ impl EnsembleState {
             first_server_id: 1,
             age: None,
             local_sessions: LocalSessions::Disabled,
-            frontend: None,
+            frontends: Vec::new(),
             version: [3, 8, 0],
             enforces_quotas: false,
             next_container_check,
@@ -93,7 +93,9 @@ impl EnsembleState {
         let before = self.clock.now();
         self.clock.advance(by);
         let millis = self.clock.now() - before;
-        self.report_clock(millis);
+        for frontend in self.frontends.clone() {
+            frontend.clock_advanced(self, millis);
+        }
         self.expire_due();
     }
 
@@ -297,7 +299,8 @@ impl EnsembleState {
 
     /// Runs one transaction for a client with the identities `who`: everything that `work` does, or nothing if it fails.
     ///
-    /// Ephemeral nodes belong to `session`. Watches fire before this returns.
+    /// Ephemeral nodes belong to `session`. Watches fire before this returns. [`Transaction::set_acl`] cannot be undone,
+    /// so it must be the only write of its transaction, as in ZooKeeper.
     pub fn write_as<T, E>(
         &mut self,
         who: &[ClientIdentity],
@@ -310,12 +313,12 @@ impl EnsembleState {
         // An initial tree is loaded without a session, and may exceed its quotas.
         transaction.enforces_quotas = self.enforces_quotas && session != 0;
         transaction.refuses_ephemerals = self.local_sessions == LocalSessions::NotUpgrading;
-        transaction.has_sasl = self.frontend.as_ref().is_some_and(|it| it.has_sasl());
+        transaction.has_sasl = self.frontends.iter().any(|it| it.has_sasl());
         let done = work(&mut transaction)?;
         let clients = &self.clients;
         for change in transaction.commit() {
             self.watches.notify(&change, |session| identities(clients, session));
-            if let Some(frontend) = &self.frontend {
+            for frontend in &self.frontends {
                 let may_read =
                     |who: &[ClientIdentity]| access::allows(&change.acl, Perms::READ, who);
                 frontend.changed(&change.event, stamp.zxid, &may_read);

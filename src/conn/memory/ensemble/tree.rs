@@ -97,7 +97,7 @@ impl DataNode {
     ///
     /// # Errors
     ///
-    /// `NoAuth` without `READ` and `ADMIN`.
+    /// `NoAuth` unless the client has `READ` or `ADMIN`.
     pub fn acl_for(&self, who: &[ClientIdentity]) -> Result<Vec<Acl>> {
         access::check(&self.acl, Perms::READ | Perms::ADMIN, who)?;
         let is_admin = access::allows(&self.acl, Perms::ADMIN, who);
