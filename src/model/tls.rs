@@ -51,20 +51,6 @@ pub enum StorePassword {
     File(PathBuf),
 }
 
-impl StorePassword {
-    /// Returns the password in plain text. It blocks while it reads a file.
-    ///
-    /// # Errors
-    ///
-    /// One line that says why the file cannot be used.
-    pub fn expose(&self) -> Result<String, String> {
-        match self {
-            StorePassword::Text(secret) => Ok(secret.expose().into()),
-            StorePassword::File(file) => Ok(Secret::from_file(file)?.expose().into()),
-        }
-    }
-}
-
 impl From<Secret> for StorePassword {
     fn from(secret: Secret) -> Self {
         StorePassword::Text(secret)

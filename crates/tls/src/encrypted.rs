@@ -13,7 +13,7 @@ use super::key_store::{CONVERT_KEY, CONVERT_STORE, DAMAGED, StoreContent, StoreP
 
 impl Unlock<'_> {
     fn read(self) -> Result<String, String> {
-        self.password.cloned().unwrap_or(Ok(String::new()))
+        self.password.map_or(Ok(String::new()), |password| password.read())
     }
 
     fn failure(self) -> String {

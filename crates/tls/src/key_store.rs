@@ -49,11 +49,17 @@ pub(crate) struct StoreContent {
     pub(crate) keys: Vec<PrivateKeyDer<'static>>,
 }
 
+/// The source of a password. It is asked only for a file that needs one.
+pub trait Password {
+    /// Returns the password, or one line that says why it cannot be read.
+    fn read(&self) -> Result<String, String>;
+}
+
 /// A password, and the setting that error messages name for it.
 #[derive(Clone, Copy)]
 pub struct Unlock<'a> {
-    /// The password, if one is configured. An error of reading it counts only for a file that needs a password.
-    pub password: Option<&'a Result<String, String>>,
+    /// The password, if one is configured.
+    pub password: Option<&'a dyn Password>,
     /// The name of its setting.
     pub setting: &'a str,
 }

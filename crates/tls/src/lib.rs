@@ -14,7 +14,7 @@ use tokio_rustls::rustls::crypto::{self, CryptoProvider};
 use tokio_rustls::rustls::{AlertDescription, SupportedProtocolVersion, version};
 
 use self::key_store::read_trusted;
-pub use self::key_store::{Unlock, read_identity};
+pub use self::key_store::{Password, Unlock, read_identity};
 pub use self::verifier::{TrustStore, check_own_certificate, expiry_of, explain_certificate};
 
 /// The message about a peer without a common algorithm.

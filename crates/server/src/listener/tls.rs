@@ -253,8 +253,8 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
     let stamps = stamps(settings);
     let cert = settings.cert.as_deref().ok_or("the gateway needs a certificate to accept TLS")?;
     let (provider, versions) = tls::algorithms(&settings.protocols, &settings.cipher_suites);
-    let password = settings.password.as_ref().map(StorePassword::expose);
-    let unlock = Unlock { password: password.as_ref(), setting: "--listen-password-file" };
+    let password = settings.password.as_ref().map(|it| it as _);
+    let unlock = Unlock { password, setting: "--listen-password-file" };
     let identity = tls::read_identity(cert, settings.key.as_deref(), unlock, &provider)?;
     let expiry = identity.cert.first().map_or(Ok(0), tls::check_own_certificate);
     let expiry = expiry
@@ -276,8 +276,8 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
         None => monitoring.clone(),
         Some(ca) => {
             let setting = "--client-ca-password-file";
-            let password = settings.ca_password.as_ref().map(StorePassword::expose);
-            let unlock = Unlock { password: password.as_ref(), setting };
+            let password = settings.ca_password.as_ref().map(|it| it as _);
+            let unlock = Unlock { password, setting };
             acceptor(tls::read_trust_store(ca, unlock, &provider)?)?
         }
     };

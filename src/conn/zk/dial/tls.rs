@@ -15,11 +15,20 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore,
 };
 use zkcells_tls::{
-    INCOMPATIBLE, NO_ALGORITHMS, Unlock, algorithms, describe_alert, expiry_of,
+    INCOMPATIBLE, NO_ALGORITHMS, Password, Unlock, algorithms, describe_alert, expiry_of,
     explain_certificate, read_identity, read_trust_store,
 };
 
-use crate::model::{Remedy, StorePassword, Tls};
+use crate::model::{Remedy, Secret, StorePassword, Tls};
+
+impl Password for StorePassword {
+    fn read(&self) -> Result<String, String> {
+        match self {
+            StorePassword::Text(secret) => Ok(secret.expose().into()),
+            StorePassword::File(file) => Ok(Secret::from_file(file)?.expose().into()),
+        }
+    }
+}
 
 /// Makes encrypted connections to the servers of one ensemble.
 #[derive(Clone)]
@@ -153,8 +162,8 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
             let setting = &format!("tls.ca_password or {remedy}", remedy = Remedy::TlsCaPassword);
-            let password = settings.ca_password.as_ref().map(StorePassword::expose);
-            let unlock = Unlock { password: password.as_ref(), setting };
+            let password = settings.ca_password.as_ref().map(|it| it as _);
+            let unlock = Unlock { password, setting };
             read_trust_store(file, unlock, &provider)?
         }
         None => system_verifier(zkcells_os::trusted_certificates(), &provider)?,
@@ -169,8 +178,8 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
         (Some(cert), key) => {
             let setting = &format!("tls.password or {remedy}", remedy = Remedy::TlsPassword);
-            let password = settings.password.as_ref().map(StorePassword::expose);
-            let unlock = Unlock { password: password.as_ref(), setting };
+            let password = settings.password.as_ref().map(|it| it as _);
+            let unlock = Unlock { password, setting };
             let identity = read_identity(cert, key, unlock, &provider)?;
             let expiry = expiry_of(&identity.cert);
             let resolver = Arc::new(SingleCertAndKey::from(identity));
