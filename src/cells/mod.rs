@@ -499,7 +499,7 @@ impl Cells {
 }
 
 /// The log target of warnings about the configuration.
-pub(crate) const LOG_TARGET: &str = "zkcells::cells";
+pub const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
 fn warn_once(warning: &str) {

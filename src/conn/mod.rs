@@ -38,7 +38,7 @@ pub mod plumbing {
     pub use crate::runtime::backoff::Backoff;
 }
 
-/// The single servers of an ensemble, for proxies and for tools that examine one server.
+/// The individual servers of an ensemble, for proxies and for tools that examine one server.
 ///
 /// They share name lookup, probing and TLS with [`ZkConn`](crate::ZkConn). Programs that only use nodes do not need them.
 pub mod servers {

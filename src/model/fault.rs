@@ -73,6 +73,17 @@ impl From<OpKind> for Target {
 }
 
 impl Target {
+    /// Removes the first target that matches a request. Returns whether there was one.
+    pub fn take_first_match(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
+        match targets.iter().position(|target| target.matches(kind, paths)) {
+            Some(place) => {
+                targets.remove(place);
+                true
+            }
+            None => false,
+        }
+    }
+
     pub(crate) fn matches(&self, kind: OpKind, paths: &[String]) -> bool {
         let is_below = |path: &String, top: &str| {
             let rest = path.strip_prefix(top.trim_end_matches('/'));
@@ -80,17 +91,6 @@ impl Target {
         };
         self.kind.includes(kind)
             && self.below.as_ref().is_none_or(|top| paths.iter().any(|path| is_below(path, top)))
-    }
-}
-
-/// Removes the first target that matches a request. Returns whether there was one.
-pub fn take(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
-    match targets.iter().position(|target| target.matches(kind, paths)) {
-        Some(place) => {
-            targets.remove(place);
-            true
-        }
-        None => false,
     }
 }
 
@@ -150,9 +150,9 @@ mod tests {
     #[test]
     fn a_target_is_met_once() {
         let mut targets = vec![OpKind::Create.into(), OpKind::Create.into()];
-        assert!(!take(&mut targets, OpKind::Delete, &[]));
-        assert!(take(&mut targets, OpKind::Create, &[]));
-        assert!(take(&mut targets, OpKind::Create, &[]));
-        assert!(!take(&mut targets, OpKind::Create, &[]));
+        assert!(!Target::take_first_match(&mut targets, OpKind::Delete, &[]));
+        assert!(Target::take_first_match(&mut targets, OpKind::Create, &[]));
+        assert!(Target::take_first_match(&mut targets, OpKind::Create, &[]));
+        assert!(!Target::take_first_match(&mut targets, OpKind::Create, &[]));
     }
 }

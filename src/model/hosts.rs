@@ -54,7 +54,7 @@ impl Hosts {
     pub const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
-    pub fn parse(text: &str) -> Result<Hosts, String> {
+    pub(crate) fn parse(text: &str) -> Result<Hosts, String> {
         Hosts::parse_parts(text).map_err(|why| safe_reason(text, why))
     }
 

@@ -112,7 +112,9 @@ impl ZkPath {
         ZkPath::new(self.concat(relative.as_ref()))
     }
 
-    /// Appends a name that came from a server, without validation.
+    /// Appends a `name` that a server has listed, or that is a literal. For any other text, use [`join`](Self::join).
+    ///
+    /// The name is not checked. If it is empty, `.` or `..`, or has a `/`, the result is invalid or names another node.
     pub fn child(&self, name: &str) -> ZkPath {
         ZkPath(self.concat(name).into())
     }

@@ -135,6 +135,7 @@ fn add(wave: &mut Wave, op: MultiOp) {
 
 /// An operation that was not needed, and the reason.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Skipped {
     /// The path of the operation.
     pub path: ZkPath,

@@ -76,6 +76,7 @@ pub type Value = Result<Option<Entry>>;
 
 /// The result of [`Tracker::cut`].
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Changes {
     /// The zxid of the cut.
     pub zxid: i64,

@@ -100,6 +100,7 @@ impl fmt::Display for Progress {
 
 /// The state behind the metrics.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Report {
     /// The state of each ensemble, without a comparison of trees. It is empty at first.
     pub ensembles: Vec<EnsembleStatus>,

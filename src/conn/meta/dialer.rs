@@ -3,7 +3,6 @@
 //! `CellDialer` is the default. It supports ZooKeeper servers, in-memory ensembles and replicated cells.
 
 use std::fmt::{self, Debug};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,7 +133,7 @@ impl Dialer for CellDialer {
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>> {
         Some(match &cell.address {
             Address::Zk(_) => self.on_servers(cell),
-            Address::Memory(file) => in_memory(cell, file.as_deref()),
+            Address::Memory(_) => in_memory(cell),
             Address::Replicated(set) => cell
                 .connect_to_replicas(self.give_up_after, |_| {})
                 .map(|(conn, ensembles)| movable_replicated(conn, ensembles, set.clone())),
@@ -148,14 +147,14 @@ fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<C
         Address::Zk(hosts) => {
             ZkConn::with_hosts(hosts.clone(), cell.session_options(give_up_after)).map(movable)
         }
-        Address::Memory(file) => in_memory(cell, file.as_deref()),
+        Address::Memory(_) => in_memory(cell),
         address => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)
             .with_detail(format!("{address} cannot be an ensemble of a replicated cell"))),
     }
 }
 
-fn in_memory(cell: &CellConfig, file: Option<&Path>) -> Result<CellConnection> {
-    Ok(CellConnection::new(cell.memory_ensemble(file)?.connect_with(cell.session_options(None))))
+fn in_memory(cell: &CellConfig) -> Result<CellConnection> {
+    Ok(CellConnection::new(cell.memory_ensemble()?.connect_with(cell.session_options(None))))
 }
 
 fn movable(conn: ZkConn) -> CellConnection {
@@ -237,6 +236,8 @@ impl CellConfig {
 
     /// Connects to the single ensemble in the address of the cell. Paths are relative to its chroot.
     ///
+    /// Calls do not wait for servers that are down; see [`SessionOptions::with_give_up_after`].
+    ///
     /// # Errors
     ///
     /// `Unsupported` for a replicated cell.
@@ -270,7 +271,7 @@ impl CellConfig {
 
     /// Connects to the ensembles of a replicated cell.
     ///
-    /// Each ensemble keeps its identity in `home`, below the chroot of its address. Ensembles in memory
+    /// Each ensemble keeps its identity in [`GlobalOptions::home`], below the chroot of its address. Ensembles in memory
     /// are initialized at once.
     ///
     /// # Errors
@@ -329,8 +330,12 @@ impl CellConfig {
     ///
     /// # Errors
     ///
-    /// The errors of [`MemoryEnsemble::load`].
-    pub fn memory_ensemble(&self, file: Option<&Path>) -> Result<MemoryEnsemble> {
+    /// `Unsupported` for another address, and the errors of [`MemoryEnsemble::load`].
+    pub fn memory_ensemble(&self) -> Result<MemoryEnsemble> {
+        let Address::Memory(file) = &self.address else {
+            let err = Error::new("cell", self.name.as_str(), ErrorKind::Unsupported);
+            return Err(err.with_detail("it is not in memory"));
+        };
         let key = (self.name.clone(), self.replica, self.address.clone());
         self.embedded.ensemble(key, || match file {
             None => Ok(MemoryEnsemble::new()),
@@ -340,7 +345,7 @@ impl CellConfig {
 
     /// Returns the cell with the address to which a split has moved it, if any, and warns of a move.
     ///
-    /// Servers that do not tell within `wait` count as the cell's servers.
+    /// If the servers do not reply within `wait`, the address stays unchanged.
     ///
     /// # Errors
     ///

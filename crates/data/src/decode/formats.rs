@@ -2,7 +2,7 @@
 //!
 //! To add a format, add a row to [`FORMATS`]: a name, the paths where it occurs, and a decoder.
 
-use PathFilter::{Anywhere, Below, Named};
+use FormatPaths::{Anywhere, Below, Named};
 use bytes::Buf as _;
 use zkcells::ZkPath;
 
@@ -11,7 +11,7 @@ use super::protobuf::{Fields, Type};
 use super::{Compression, java, protobuf};
 
 /// The paths at which a format is tried.
-enum PathFilter {
+enum FormatPaths {
     Anywhere,
     /// The nodes with one of these names.
     Named(&'static [&'static str]),
@@ -22,10 +22,10 @@ enum PathFilter {
 /// Returns the text for data, or `None` if the data has another format.
 type Decoder = fn(&[u8]) -> Option<String>;
 
-const HADOOP: PathFilter = Named(&["ActiveStandbyElectorLock", "ActiveBreadCrumb"]);
+const HADOOP: FormatPaths = Named(&["ActiveStandbyElectorLock", "ActiveBreadCrumb"]);
 
 /// The formats with their names. The first one that fits is used.
-const FORMATS: &[(&str, PathFilter, Decoder)] = &[
+const FORMATS: &[(&str, FormatPaths, Decoder)] = &[
     ("flink", Named(&["connection_info"]), java::flink_leader),
     ("flink", Named(&["checkpoint_id_counter"]), int32),
     ("java", Anywhere, java::strings),

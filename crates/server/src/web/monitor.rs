@@ -268,7 +268,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
                 .collect(),
             Err(why) => missing(why),
         },
-        (Address::Memory(file), _) => match config.memory_ensemble(file.as_deref()) {
+        (Address::Memory(_), _) => match config.memory_ensemble() {
             Ok(quorum) => vec![("memory".into(), PollTarget::Memory(Served::of(&quorum)))],
             Err(err) => missing(err.to_string()),
         },

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use zkcells::fault::{OpKind, take};
+use zkcells::fault::{OpKind, Target};
 use zkcells_wire::{
     ClientFrame, ConnectRequest, ConnectResponse, Dialogue, ErrorCode, OpCode, Request, Response,
     ServerFrame, frame, xid,
@@ -131,11 +131,14 @@ impl Interceptor {
                 entry.op = Some(request.op());
                 entry.kind = Some(kind);
                 entry.paths = paths.clone();
-                let dropped = self.change(|faults| take(&mut faults.drop, kind, &paths));
+                let dropped =
+                    self.change(|faults| Target::take_first_match(&mut faults.drop, kind, &paths));
                 if dropped {
                     FrameAction::Break(CountedFault::Dropped)
                 } else {
-                    let swallow = self.change(|faults| take(&mut faults.swallow, kind, &paths));
+                    let swallow = self.change(|faults| {
+                        Target::take_first_match(&mut faults.swallow, kind, &paths)
+                    });
                     let asked = Asked { op: request.op(), kind, paths, swallow };
                     state.asked.insert(xid, asked);
                     FrameAction::Pass

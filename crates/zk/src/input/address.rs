@@ -23,7 +23,7 @@ pub(crate) fn safe_file_name(name: &str) -> String {
 /// Returns the servers and the path of an address, or `None` for other text.
 pub(crate) fn split(text: &str) -> Result<Option<(&str, &str)>, Error> {
     let Some((servers, path)) = parts(text) else { return Ok(None) };
-    if !servers.starts_with("memory:") && Hosts::parse(servers).is_err() {
+    if !servers.starts_with("memory:") && servers.parse::<Hosts>().is_err() {
         // A password may contain a slash, so only the error about the whole text is sure to hide it.
         text.parse::<Hosts>()?;
     }

@@ -142,7 +142,9 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
-            (None, DefaultEvents::Off) => is_warning && metadata.target() == "zkcells::cells",
+            (None, DefaultEvents::Off) => {
+                is_warning && metadata.target() == zkcells::cells::LOG_TARGET
+            }
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "away_ms"),
         };

@@ -32,7 +32,7 @@ use crate::conn::engine::late_copy::Origin;
 use crate::conn::engine::owned_node::{Call, unclaimed};
 use crate::conn::engine::unsent::UnsentCalls;
 use crate::conn::engine::zxids::SeenZxids;
-use crate::model::fault::{FaultCounts, OpKind, Target, take};
+use crate::model::fault::{FaultCounts, OpKind, Target};
 use crate::model::{
     ErrorKind, Moment, MultiOp, Op, Reply, Request, Result, Session, SessionState, largest_request,
     paused_clock,
@@ -212,7 +212,8 @@ impl MemoryLink {
             let paths: Vec<String> =
                 job.request.paths().into_iter().map(ToString::to_string).collect();
             let take_fault = |targets: &mut Vec<Target>| {
-                !targets.is_empty() && kind.is_some_and(|kind| take(targets, kind, &paths))
+                !targets.is_empty()
+                    && kind.is_some_and(|kind| Target::take_first_match(targets, kind, &paths))
             };
             // The session may have ended with a restore of the ensemble.
             if state.session.state().is_over() {

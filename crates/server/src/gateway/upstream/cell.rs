@@ -187,8 +187,8 @@ impl Upstream {
                 LinkDialer::Servers(Servers::new(hosts, config.tls.clone())),
                 hosts.chroot().as_str(),
             ),
-            Address::Memory(file) => {
-                let ensemble = config.memory_ensemble(file.as_deref())?;
+            Address::Memory(_) => {
+                let ensemble = config.memory_ensemble()?;
                 let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
                 (
                     LinkDialer::Memory(ServerState::new(
