@@ -68,7 +68,8 @@ impl Layout {
             return Ok(());
         }
         let names: Vec<_> = supported.iter().map(|layout| layout.name()).collect();
-        let why = format!("{self} has no {recipe}; use {}", names.join(" or "));
+        let (last, others) = names.split_last().unwrap_or((&"native", &[]));
+        let why = format!("{self} has no {recipe}; use {} or {last}", others.join(", "));
         Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
     }
 

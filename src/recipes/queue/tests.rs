@@ -201,7 +201,7 @@ async fn a_path_with_another_layout_is_refused_by_name() {
         let (conn, queue, _) = pair(&theirs);
         queue.put("a").await.unwrap();
         for ours in layouts().into_iter().filter(|ours| *ours != theirs) {
-            let queue = Queue::new(conn.clone(), "/q").with_layout(ours);
+            let queue = Queue::new(conn.clone(), "/q").with_layout(ours).with_lock_path("/locks");
             for err in [queue.put("b").await.unwrap_err(), queue.take().await.unwrap_err()] {
                 assert!(
                     err.kind() == ErrorKind::BadArguments && err.to_string().contains(name),
