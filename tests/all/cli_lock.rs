@@ -299,7 +299,8 @@ fn an_unconfirmed_release_keeps_the_exit_code_of_the_command() {
     running.up();
     proxy.down();
     File::create(zk.dir.join("done")).unwrap();
-    let warning = "warning: no server confirmed the release; others wait until the session expires";
+    let warning = "warning: the release was not confirmed (no server replied, or an ACL forbids the delete); \
+                   others wait until the session ends";
     assert_eq!(running.ended(), (Some(7), format!("zk: lock {}: {warning}\n", zk.path("l"))));
 }
 

@@ -57,8 +57,8 @@ pub enum Released {
     /// It was lost before the release. This client's node is deleted in the background, as long as the session
     /// is alive.
     WasLost,
-    /// It was valid when the release began, but no server confirmed the release in time. This client's node is
-    /// deleted in the background, or when the session ends. Other clients wait until then.
+    /// It was valid when the release began, but no server confirmed the release in time, or the directory's ACL forbids
+    /// the delete. This client's node is deleted in the background, or when the session ends. Other clients wait until then.
     Unconfirmed,
 }
 

@@ -87,8 +87,8 @@ pub(crate) async fn run_and_report(
         context.exit_with(code);
     } else if released == Released::Unconfirmed {
         print_message(format_args!(
-            "{} {}: warning: no server confirmed the release; \
-             others wait until the session expires",
+            "{} {}: warning: the release was not confirmed (no server replied, or an ACL forbids the delete); \
+             others wait until the session ends",
             context.subcommand(),
             display_name(path)
         ));
