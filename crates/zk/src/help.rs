@@ -10,7 +10,7 @@ use super::options::{CommonOptions, program};
 use super::parser::Args;
 
 /// The subcommands of `zk -h`.
-const EVERYDAY: &str = "ls cat tree find watch set rm backup lock status doctor ui";
+const EVERYDAY: &str = "cells ls cat find set rm diff patch undo backup restore status ui";
 
 /// The headings and subcommands of `zk --help`.
 const GROUPS: [(&str, &str); 9] = [

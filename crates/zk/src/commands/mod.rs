@@ -136,7 +136,7 @@ pub(super) enum Subcommand {
     Restore(sync::RestoreArgs),
     /// Make one subtree match another, even across ensembles
     Sync(sync::SyncArgs),
-    /// Compare subtrees and backups, or the fields of a node in all cells
+    /// Compare subtrees, backups, or the fields of a node in all cells
     Diff(diff::DiffArgs),
     /// Save node data to a zip archive, in the format of Vitess
     #[cfg(feature = "backups")]
