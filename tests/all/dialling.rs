@@ -294,6 +294,7 @@ async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
     let new = rotate(&old).await;
     *front.server.lock() = new.address();
     printed("rejected the credentials").await;
+    printed("zookeeper.fips-mode=false").await;
 }
 
 /// The deadline is an hour away, so a cell that waits for the turn of another is never dialled.

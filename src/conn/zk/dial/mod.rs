@@ -445,7 +445,10 @@ pub(super) fn explain_rejection(
             )
         }
         None if sasl.is_some() => {
-            format!("{host} rejected the credentials; if this is a gateway, SASL needs a cell port")
+            format!(
+                "{host} rejected the credentials; if the password is right, the server may need \
+                 zookeeper.fips-mode=false for DIGEST-MD5, or this is a gateway, where SASL needs a cell port"
+            )
         }
         None => format!("{host} rejected the credentials"),
     }
