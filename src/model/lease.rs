@@ -17,7 +17,7 @@ use super::session::Session;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Loss {
-    /// The node was deleted by another client.
+    /// The node was deleted by another client, or by the servers just before they reported the end of the session.
     Deleted,
     /// The session ended.
     SessionEnded,

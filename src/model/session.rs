@@ -38,6 +38,18 @@ impl SessionState {
     }
 }
 
+impl fmt::Display for SessionState {
+    /// Writes the name in lower case, such as `connected`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SessionState::Connected => "connected",
+            SessionState::Disconnected => "disconnected",
+            SessionState::Expired => "expired",
+            SessionState::Closed => "closed",
+        })
+    }
+}
+
 /// A session with one ensemble.
 ///
 /// Clones refer to the same session. They do not keep it alive.

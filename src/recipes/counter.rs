@@ -187,7 +187,7 @@ impl Counter {
             let old = self.value(&path, &node)?;
             let new = old.checked_add(delta).and_then(|new| Some((new, encode(self.layout, new)?)));
             let Some((new, data)) = new else {
-                let why = format!("{old} + {delta} does not fit the layout {:?}", self.layout);
+                let why = format!("{old} + {delta} does not fit the layout {}", self.layout);
                 return Err(Error::new("add", &path, ErrorKind::BadArguments).with_detail(why));
             };
             match self.write(&path, data, &node).await {
@@ -228,7 +228,7 @@ impl Counter {
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {
         decode(self.layout, &node.data).ok_or_else(|| {
             Error::new("get", path, ErrorKind::BadData).with_detail(format!(
-                "its {} bytes are not an integer in the layout {:?}; choose the layout of its other clients",
+                "its {} bytes are not an integer in the layout {}; choose the layout of its other clients",
                 node.data.len(),
                 self.layout
             ))

@@ -546,7 +546,8 @@ impl Take<'_> {
                 backlog.lock().await.invalidate();
             }
             Ok(Choice::Wait(reasons)) => {
-                let timeout = limit.set_wait_reason("no item is ready");
+                // A watch does not fire at a disconnect, so an outage looks the same from here.
+                let timeout = limit.set_wait_reason("no item is ready, or the cell is unreachable");
                 if !limit.may_wait {
                     return Err(timeout);
                 }

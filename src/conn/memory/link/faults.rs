@@ -72,9 +72,9 @@ impl MemoryConn {
 
     /// Breaks the connection until [`accept`](Self::accept), as if all servers were down.
     ///
-    /// Calls wait, and fail with `NotSent` at their deadlines, in real time. The session is
+    /// Calls wait, and fail with `NotSent` at their deadlines. The session is
     /// `Disconnected`, and watches wait. Leases are lost as [`Unproven`](crate::Loss::Unproven)
-    /// after half a session timeout, and the session expires after a full timeout, in real time or when
+    /// after half a session timeout, and the session expires after a full timeout, as time passes or when
     /// the [clock is advanced](crate::MemoryEnsemble::advance).
     ///
     /// ```
@@ -133,7 +133,7 @@ impl MemoryConn {
     /// A `delay` of zero turns the fault off for later calls.
     ///
     /// Watch events are not delayed. The delay uses the ensemble's clock, so a test can advance
-    /// it instead of waiting. Call deadlines use real time.
+    /// it instead of waiting. Call deadlines ignore that advance.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
