@@ -182,12 +182,8 @@ impl ContenderQueue {
     /// Creates this client's node, and lists the directory in the same round trip.
     async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children>)> {
         let stem = |id: &str| {
-            self.names.stem(self.role, id).ok_or_else(|| {
-                limit.error(ErrorKind::BadArguments).with_detail(format!(
-                    "{:?} has no names for readers; use zksync, Curator or Kazoo names",
-                    self.names.current()
-                ))
-            })
+            // `with_layout` and `NameChoice::check` accept only names that have this role.
+            self.names.stem(self.role, id).ok_or_else(|| limit.error(ErrorKind::BadArguments))
         };
         self.enter_as(limit, stem, |conn| conn.children(&limit.path)).await
     }
