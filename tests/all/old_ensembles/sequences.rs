@@ -158,7 +158,7 @@ async fn a_queue_lock_refuses_a_node_with_the_last_number() {
 async fn a_queue_refuses_puts_until_it_is_empty_and_then_keeps_its_order() {
     for (layout, lane) in [(Layout::Native, "/q/items/100"), (Layout::Kazoo, "/q/entries")] {
         let conn = Arc::new(aged_ensemble().connect());
-        let open = || Queue::new(conn.clone(), "/q").with_layout(layout.clone());
+        let open = || Queue::new(conn.clone(), "/q").with_layout(layout);
         open().put("old").await.unwrap();
         conn.ensemble().set_sequence(lane, i32::MAX - 2).unwrap();
         let queue = open();
