@@ -665,6 +665,12 @@ impl FieldValues {
         let total: usize = self.values.iter().map(|(_, cells)| cells.len()).sum();
         self.values.first().is_some_and(|(_, cells)| cells.len() * 2 > total)
     }
+
+    /// Whether the field differs. If each of three or more cells has its own value, that is taken for the intention.
+    pub fn is_drift(&self) -> bool {
+        let has_shared_value = self.values.iter().any(|(_, cells)| cells.len() > 1);
+        self.values.len() == 2 || (self.values.len() > 2 && has_shared_value)
+    }
 }
 
 /// Returns the fields of the node `path` as [`fields_of`] does, or else its decoded data as the field [`WHOLE_DATA`].

@@ -7,6 +7,7 @@
 //! This crate belongs to the command `zk`. Its API may change in any release.
 
 pub mod damage;
+pub mod drift;
 pub mod executor;
 pub mod fields;
 mod fingerprint;

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::tree::{self, Entry, ScanOptions, Source as _};
-use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells::{Error, ErrorKind};
+use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
-use zkcells_change::plans::{Secrets, below_cell, one_line};
+use zkcells_change::plans::{Secrets, one_line};
 use zkcells_data::inspect::item::Item;
 
 use super::DiffArgs;
@@ -36,20 +36,9 @@ const MAX_TREES_OF_SESSION: usize = 8;
 const MAX_BYTES: usize = 1 << 30;
 
 /// The nodes of all cells.
-#[derive(Default)]
 struct Fleet {
-    /// The copies of each node, by its path below the cell.
-    copies: BTreeMap<String, Vec<CellNode>>,
-    /// The subtrees that could not be read.
-    unread: Vec<String>,
+    comparison: Comparison,
     has_children: bool,
-    bytes: usize,
-}
-
-/// A node in one cell.
-struct CellNode {
-    cell: String,
-    data: Bytes,
 }
 
 impl Fleet {
@@ -60,28 +49,11 @@ impl Fleet {
         read: Result<Entry, Error>,
     ) -> Result<(), Error> {
         if let Some(err) = read.as_ref().err().filter(|err| err.kind() != ErrorKind::NoNode) {
-            self.unread.push(err.path().into());
+            self.comparison.add_unread(err.path())?;
         }
         let Some(node) = context.check(missing, read) else { return Ok(()) };
         self.has_children |= node.stat.num_children > 0;
-        let cell = cell_of(node.path.as_str());
-        let copies = self.copies.entry(below_cell(&node.path, cell).into()).or_default();
-        // Equal data is kept once. Other data is copied, because it may share its buffer with a whole reply.
-        let data = match copies.iter().find(|other| other.data == node.data) {
-            Some(other) => other.data.clone(),
-            None => {
-                self.bytes += node.data.len();
-                Bytes::copy_from_slice(&node.data)
-            }
-        };
-        self.bytes += node.path.as_str().len() + size_of::<CellNode>();
-        copies.push(CellNode { cell: cell.into(), data });
-        if self.bytes > MAX_BYTES {
-            let why =
-                format!("they have more than {} MiB; compare smaller subtrees", MAX_BYTES >> 20);
-            return Err(Error::new("", "the matches", ErrorKind::TooLarge).with_detail(why));
-        }
-        Ok(())
+        self.comparison.add(&node)
     }
 
     async fn read_nodes(
@@ -130,26 +102,10 @@ impl Fleet {
             let mut entries = stream::iter(scans).flatten_unordered(MAX_CONCURRENT_TREES);
             while let Some(read) = entries.next().await {
                 progress.add(1);
-                if !read.as_ref().is_ok_and(|node| node.stat.is_ephemeral()) {
-                    self.add(context, Missing::Ignore, read)?;
-                }
+                self.add(context, Missing::Ignore, read)?;
             }
         }
-        self.copies
-            .values_mut()
-            .for_each(|copies| copies.sort_by(|one, other| one.cell.cmp(&other.cell)));
         Ok(())
-    }
-
-    /// Whether `cell` is known to lack the node `below`, whose `copies` are given.
-    fn lacks(&self, cell: &str, below: &str, copies: &[CellNode]) -> bool {
-        let may_have_it = || {
-            let path = format!("/zk/{cell}{below}/");
-            self.unread.iter().any(|top| {
-                path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/'))
-            })
-        };
-        !copies.iter().any(|copy| copy.cell == cell) && !may_have_it()
     }
 }
 
@@ -178,9 +134,10 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let is_recursive = args.filter.recursive.is_given;
     let nodes = PathArgs { force: false, paths: vec![text.clone()] };
     let (targets, failures) = target::resolve_all(context, &nodes).await;
-    let mut fleet = Fleet::default();
+    let extent = if is_recursive { Extent::Subtrees } else { Extent::Matches };
+    let mut fleet = Fleet { comparison: Comparison::new(extent, MAX_BYTES), has_children: false };
     for err in failures {
-        fleet.unread.push(err.path().into());
+        fleet.comparison.add_unread(err.path())?;
         context.report(err);
     }
     if is_recursive {
@@ -196,77 +153,54 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
         context.cells.listed().iter().map(ToString::to_string).collect()
     };
     cells.dedup();
-    // The global cell holds other nodes than the sites do, so it never lacks one.
-    cells.retain(|it| it != "global" && pattern.matches_name(1, it));
-    let is_one_node = fleet.copies.len() == 1;
+    cells.retain(|it| pattern.matches_name(1, it));
+    let paths = fleet.comparison.path_count();
+    let is_one_node = paths == 1;
     let mut drifted = 0;
-    for (below, copies) in &fleet.copies {
-        let parent = below.rsplit_once('/').map(|(parent, _)| parent).filter(|_| is_recursive);
-        let parents = parent.and_then(|parent| fleet.copies.get(parent));
-        // A missing subtree is reported at its top only.
-        let has_parent =
-            |cell: &str| parents.is_none_or(|all| all.iter().any(|it| it.cell == cell));
-        let missing =
-            cells.iter().filter(|cell| fleet.lacks(cell, below, copies) && has_parent(cell));
-        let missing: Vec<String> = missing.cloned().collect();
-        let is_equal =
-            copies.windows(2).all(|two| matches!(two, [one, other] if one.data == other.data));
-        if is_recursive && !is_one_node && is_equal && missing.is_empty() {
+    for node in fleet.comparison.nodes(&cells) {
+        let below = node.below;
+        let missing = &node.missing;
+        if is_recursive && !is_one_node && node.has_equal_data() && missing.is_empty() {
             continue;
         }
-        let fields = compare(below, copies, args.shown.secrets());
-        let has_drifted = !missing.is_empty() || fields.iter().any(is_drift);
+        let fields = compare(&node, args.shown.secrets());
+        let has_drifted = !missing.is_empty() || fields.iter().any(FieldValues::is_drift);
         if has_drifted {
             drifted += 1;
             context.count_difference();
         }
-        context.out.item(|| item(below, &fields, &missing))?;
+        context.out.item(|| item(below, &fields, missing))?;
         if has_drifted
             || (!args.brief && (is_one_node || fields.iter().any(|it| it.values.len() > 1)))
         {
             context.out.line(format!(
                 "{}: in {}",
                 display_name(below),
-                counted(copies.len(), "cell")
+                counted(node.cells().len(), "cell")
             ))?;
-            print_fields(&mut context.out, &fields, &missing, args.brief)?;
+            print_fields(&mut context.out, &fields, missing, args.brief)?;
         }
     }
     context.out.flush()?;
     if fleet.has_children && !is_recursive {
         print_message("children are not compared; add -r for those");
     }
-    if fleet.copies.len() > 1 {
-        print_message(format!(
-            "{} compared, {drifted} with drift",
-            counted(fleet.copies.len(), "path")
-        ));
+    if paths > 1 {
+        print_message(format!("{} compared, {drifted} with drift", counted(paths, "path")));
     }
     Ok(())
 }
 
-/// Compares the fields of the `copies` of the node `below`.
-fn compare(below: &str, copies: &[CellNode], secrets: Secrets) -> Vec<FieldValues> {
-    let fields = |copy: &CellNode| {
-        // The decoder recognizes some formats by their paths.
-        let path =
-            ZkPath::new(format!("/zk/{}{below}", copy.cell)).unwrap_or_else(|_| ZkPath::root());
-        (copy.cell.clone(), fields::fields_or_data(&path, &copy.data))
-    };
-    let mut fields = fields::compare(&copies.iter().map(fields).collect::<Vec<_>>());
+/// Compares the fields of `node`, and masks their secrets.
+fn compare(node: &ComparedNode, secrets: Secrets) -> Vec<FieldValues> {
+    let mut fields = node.fields(fields::fields_or_data);
     for FieldValues { name, values } in &mut fields {
         let values = values.iter_mut().flat_map(|(value, _)| value);
         values
-            .filter(|value| secrets.hides(below, name, value))
+            .filter(|value| secrets.hides(node.below, name, value))
             .for_each(|value| *value = "***".into());
     }
     fields
-}
-
-/// Whether `field` differs. If each of three or more cells has its own value, that is taken for the intention.
-fn is_drift(field: &FieldValues) -> bool {
-    let has_shared_value = field.values.iter().any(|(_, cells)| cells.len() > 1);
-    field.values.len() == 2 || (field.values.len() > 2 && has_shared_value)
 }
 
 fn item(below: &str, fields: &[FieldValues], missing: &[String]) -> Item {
@@ -292,7 +226,7 @@ fn print_fields(
     // Each row is whether it is an outlier, a field, a value, and cells.
     let mut rows = Vec::new();
     let shown =
-        fields.iter().filter(|field| is_drift(field) || (!is_brief && field.values.len() > 1));
+        fields.iter().filter(|field| field.is_drift() || (!is_brief && field.values.len() > 1));
     for field in shown {
         let limit = if field.has_majority() || field.values.len() == MAX_VALUES + 1 {
             usize::MAX
