@@ -246,6 +246,7 @@ async fn only_the_right_credentials_show_and_change_a_private_node() {
     fleet.create_private().await;
     let scans = [
         "match?pattern=/zk/*/app/*/*",
+        "drift?pattern=/zk/*/app&descendants=true",
         "search?pattern=/zk&data=ana",
         "usage?pattern=/zk/nyc/app/*/*",
     ];

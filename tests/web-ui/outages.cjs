@@ -104,6 +104,10 @@ module.exports = {
     put("/zk/nyc/far/node", "second");
     await column("nyc").getByText("second").waitFor({ timeout: 8000 });
     await inspect(page, "compare-outage");
+    await page.goto(`${url}#/zk/*/far/*`);
+    await page.getByRole("row", { name: "slow loading" }).waitFor();
+    await page.shows("1 path compared in 4 cells, 1 with drift");
+    await page.getByRole("row", { name: "dead down" }).waitFor();
     await page.goto(`${url}#/zk/*/far?view=locks`);
     await page.shows("Searched 4 of 5 cells");
     await page.goto(`${url}#/zk/*/far?view=search&name=node`);

@@ -113,10 +113,10 @@ module.exports = {
     await inspect(page, "compare");
     put("/zk/nyc/app/flags", "");
     await page.enter("/zk/*/app/*");
-    await page.shows("2 paths, of which 2 differ");
-    await inspect(page, "matrix");
+    await page.shows("2 paths compared in 3 cells, 2 with drift");
+    await inspect(page, "drift-3");
     put("/zk/sjc/app/config", settings(20));
-    await page.shows("2 paths, of which 1 differ");
+    await page.shows("2 paths compared in 3 cells, 1 with drift");
     await page.enter("/zk/[");
     await page.says("not live");
   },

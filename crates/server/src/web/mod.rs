@@ -5,6 +5,7 @@
 
 mod admission;
 mod cells;
+mod drift;
 mod examination;
 mod extract;
 mod fleet;
@@ -70,6 +71,7 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
     "diff.js",
     "directory.js",
     "dom.js",
+    "drift.js",
     "editor.js",
     "fleet.js",
     "locks.js",
@@ -136,6 +138,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         .route("/v1/get", post(nodes::nodes))
         .route("/v1/stat", post(nodes::stats))
         .route("/v1/match", get(searches::matching))
+        .route("/v1/drift", get(drift::compare))
         .route("/v1/locks", get(searches::locks))
         .route("/v1/search", get(searches::search))
         .route("/v1/usage", get(searches::usage))
@@ -216,6 +219,10 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
         Ok(text) => ("data", text.to_string()),
         Err(_) => ("data_base64", STANDARD.encode(bytes)),
     }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 async fn readiness(State(app): State<AppState>) -> (StatusCode, String) {

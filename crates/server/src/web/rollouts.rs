@@ -23,7 +23,7 @@ use super::admission::HttpUser;
 use super::extract::Source;
 use super::sources::HttpSource;
 use super::writes::Writer;
-use super::{AppState, Reply, error_reply};
+use super::{AppState, Reply, error_reply, hex};
 
 /// The body of the request.
 #[derive(Deserialize)]
@@ -61,7 +61,7 @@ impl Planned {
             // An edit has only strings and numbers, so it always converts.
             digest.update(&serde_json::to_vec(&edit).unwrap_or_default());
         }
-        digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex(digest.finish().as_ref())
     }
 }
 

@@ -12,7 +12,8 @@ use axum::response::Response;
 use axum::response::sse::Event;
 use futures::channel::mpsc;
 use futures::future::{BoxFuture, join_all, ready};
-use futures::{FutureExt as _, SinkExt as _, StreamExt as _, stream};
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, SinkExt as _, Stream, StreamExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -22,9 +23,10 @@ use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
+use super::slots::Slot;
 use super::sources::HttpClient;
 use super::streams::{cells_of, respond};
-use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes};
+use super::{AppState, MAX_PATHS, Reply, describe, error_reply, hex, nodes};
 
 /// How often a scan reports the number of nodes that it has read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,11 +53,13 @@ pub(super) struct SearchQuery {
 }
 
 /// The work on one cell.
-struct CellSearch {
-    conn: Arc<dyn Conn>,
-    cell: String,
+pub(super) struct CellSearch {
+    pub(super) conn: Arc<dyn Conn>,
+    pub(super) cell: String,
     /// The matching paths.
-    roots: Vec<ZkPath>,
+    pub(super) roots: Vec<ZkPath>,
+    /// The errors that may hide further matches.
+    pub(super) unresolved: Vec<Error>,
     /// Whether the pattern has no wildcard below the cell.
     is_literal: bool,
     events: mpsc::Sender<Event>,
@@ -70,7 +74,7 @@ impl CellSearch {
         let _ = self.events.send(Event::default().event(name).data(body.to_string())).await;
     }
 
-    async fn fail(&mut self, err: &Error) {
+    pub(super) async fn fail(&mut self, err: &Error) {
         self.errors += 1;
         if self.errors <= MAX_ERRORS || err.kind() == ErrorKind::TooLarge || err.is_unavailable() {
             let body = json!({
@@ -90,7 +94,7 @@ impl CellSearch {
     }
 
     /// Counts a node of a scan, or reports its error.
-    async fn count(&mut self, found: Result<Entry, Error>) -> Option<Entry> {
+    pub(super) async fn count(&mut self, found: Result<Entry, Error>) -> Option<Entry> {
         if self.reported.elapsed() > PROGRESS_INTERVAL {
             self.reported = Instant::now();
             self.send("progress", json!({ "cell": self.cell, "nodes": self.nodes })).await;
@@ -119,6 +123,7 @@ impl CellSearch {
         self.roots = resolved.found;
         for failed in resolved.failed {
             self.fail(&failed.error).await;
+            self.unresolved.push(failed.error);
         }
         Ok(())
     }
@@ -136,26 +141,53 @@ impl CellSearch {
 fn in_each_cell(
     app: &AppState,
     client: HttpClient,
-    Source(source): Source,
+    source: Source,
     pattern: &str,
     work: impl Fn(&mut CellSearch) -> BoxFuture<'_, ()> + Send + Sync + 'static,
 ) -> Reply<Response> {
     let slot = app.searches.reserve(client)?;
+    Ok(respond_in_slot(slot, events_of_cells(app, source, pattern, work)?))
+}
+
+/// Returns the response that sends `events`, and holds `slot` as long as it does.
+pub(super) fn respond_in_slot(
+    slot: Slot,
+    events: impl Stream<Item = Event> + Send + 'static,
+) -> Response {
+    let release = async move { drop(slot) };
+    respond(events.chain(release.into_stream().filter_map(|()| ready(None))))
+}
+
+/// Returns the events of `work` on each cell of `pattern`. `work` is dropped when all cells are done.
+pub(super) fn events_of_cells(
+    app: &AppState,
+    Source(source): Source,
+    pattern: &str,
+    work: impl Fn(&mut CellSearch) -> BoxFuture<'_, ()> + Send + Sync + 'static,
+) -> Reply<BoxStream<'static, Event>> {
     let parsed = Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let cells = cells_of(app, &parsed)?;
     let below: String = pattern.splitn(4, '/').skip(3).flat_map(|rest| ["/", rest]).collect();
     let first = Event::default().event("cells").data(json!(cells).to_string());
     let (events, received) = mpsc::channel(0);
     let all = async move {
-        let _slot = slot;
         let each = cells.into_iter().map(|cell| async {
             let conn = source.uncached.clone();
             let pattern = format!("/zk/{cell}{below}");
             let events = events.clone();
             let reported = Instant::now();
-            let (roots, is_literal, errors, nodes) = Default::default();
-            let mut search =
-                CellSearch { conn, cell, roots, is_literal, events, errors, nodes, reported };
+            let (roots, unresolved, is_literal, errors, nodes) = Default::default();
+            let mut search = CellSearch {
+                conn,
+                cell,
+                roots,
+                unresolved,
+                is_literal,
+                events,
+                errors,
+                nodes,
+                reported,
+            };
             match search.resolve(&pattern).await {
                 Ok(()) => work(&mut search).await,
                 Err(err) => search.fail(&err).await,
@@ -167,7 +199,7 @@ fn in_each_cell(
         join_all(each.collect::<Vec<_>>()).await;
     };
     let working = all.into_stream().filter_map(|()| ready(None));
-    Ok(respond(stream::once(ready(first)).chain(stream::select(received, working))))
+    Ok(stream::once(ready(first)).chain(stream::select(received, working)).boxed())
 }
 
 /// Sends the matching nodes with a hash of their data. If a cell can have only one, it also has its data as text.
@@ -186,15 +218,9 @@ async fn send_matching(search: &mut CellSearch) {
             let is_down = found.as_ref().is_err_and(Error::is_unavailable);
             if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
                 let hash = ring::digest::digest(&ring::digest::SHA256, &data);
-                let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+                let hash = hex(hash.as_ref());
                 let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": hash });
                 if search.is_literal {
-                    if let Some(fields) = Some(&data)
-                        .filter(|it| it.len() <= MAX_FIELD_BYTES)
-                        .and_then(|it| plain_fields(it))
-                    {
-                        node["fields"] = json!(fields);
-                    }
                     node["decoded"] = nodes::decoded(path, data).await.into();
                 }
                 search.send("node", node).await;
@@ -203,14 +229,6 @@ async fn send_matching(search: &mut CellSearch) {
             }
         }
     }
-}
-
-/// The largest node whose fields are sent.
-const MAX_FIELD_BYTES: usize = 1 << 16;
-
-/// Returns the fields of `data`, unless it is compressed. Unpacking it could hold up the gateway.
-fn plain_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
-    str::from_utf8(data).ok().and_then(|_| zkcells_change::fields::fields_of(data))
 }
 
 /// Sends the items of `zk who --json` for the subtrees of the matching nodes.

@@ -1,0 +1,242 @@
+//! `GET /v1/drift`: compares the nodes that match a pattern in all cells, by the rule of `zk diff PATTERN`.
+//!
+//! It sends the events of a [search](super::searches), and ends with the event `drift`. If some cells are slow, an
+//! earlier `drift` event compares the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use axum::response::sse::Event;
+use futures::future::ready;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use zkcells::tree::{ScanOptions, scan_all};
+use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::drift::{ComparedNode, Comparison, Extent};
+use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of};
+use zkcells_change::plans::one_line;
+
+use super::extract::{Params, Source};
+use super::searches::{CellSearch, events_of_cells, respond_in_slot};
+use super::sources::HttpClient;
+use super::{AppState, MAX_PATHS, Reply, hex};
+
+/// The most bytes of paths and distinct data in one comparison.
+const MAX_BYTES: usize = 32 << 20;
+/// The largest node that is split into fields.
+const MAX_SPLIT_BYTES: usize = 1 << 16;
+/// The most bytes of the fields of one node. Each name repeats the names of the objects around it.
+const MAX_FIELD_BYTES: usize = 1 << 18;
+/// The most fields with drift in one event, and the most other fields.
+const MAX_FIELDS: usize = 2000;
+/// How many values are sent for a field in which each cell has its own.
+const MAX_EXAMPLES: usize = 3;
+/// If no further cell is done for this long, the cells that are done are compared.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// The name of the field that says which cells have a node.
+const PRESENCE: &str = "(node)";
+
+#[derive(Deserialize)]
+pub(super) struct DriftQuery {
+    pattern: String,
+    #[serde(default)]
+    descendants: bool,
+}
+
+/// What the scans of all cells have read.
+#[derive(Clone)]
+struct Collected {
+    comparison: Comparison,
+    /// The cells that were read to the end.
+    cells: Vec<String>,
+}
+
+pub(super) async fn compare(
+    State(app): State<AppState>,
+    client: HttpClient,
+    source: Source,
+    Params(query): Params<DriftQuery>,
+) -> Reply<Response> {
+    let slot = app.searches.reserve(client)?;
+    let extent = if query.descendants { Extent::Subtrees } else { Extent::Matches };
+    let comparison = Comparison::new(extent, MAX_BYTES);
+    let collected = Arc::new(Mutex::new(Collected { comparison, cells: Vec::new() }));
+    let (progress, progressed) = watch::channel(());
+    let shared = collected.clone();
+    let scans = events_of_cells(&app, source, &query.pattern, move |search| {
+        let collected = shared.clone();
+        let progress = progress.clone();
+        let scan = async move {
+            match read_cell(search, extent, &collected).await {
+                Ok(()) => collected.lock().cells.push(search.cell.clone()),
+                Err(err) => search.fail(&err).await,
+            }
+            progress.send_replace(());
+        };
+        scan.boxed()
+    })?;
+    let events = stream::unfold(Some(progressed), move |progressed| {
+        let collected = collected.clone();
+        async move {
+            let progressed = next_lull(progressed?).await;
+            Some((event(collected).await, progressed))
+        }
+    });
+    // The last `drift` event has to follow the `failed` events that explain it.
+    let events = events.filter_map(ready);
+    let all = stream::select_with_strategy(scans, events, |(): &mut ()| stream::PollNext::Left);
+    Ok(respond_in_slot(slot, all))
+}
+
+/// Waits until a cell is done and no other one follows soon. Returns `None` once all are done.
+async fn next_lull(mut progressed: watch::Receiver<()>) -> Option<watch::Receiver<()>> {
+    progressed.changed().await.ok()?;
+    while let Ok(changed) = timeout(PATIENCE, progressed.changed()).await {
+        changed.ok()?;
+    }
+    Some(progressed)
+}
+
+/// Adds the nodes of one cell. A subtree that may not be read is reported and skipped; other errors are returned.
+async fn read_cell(
+    search: &mut CellSearch,
+    extent: Extent,
+    collected: &Mutex<Collected>,
+) -> Result<(), Error> {
+    for err in std::mem::take(&mut search.unresolved) {
+        if err.kind() != ErrorKind::NoAuth {
+            return Err(err);
+        }
+        collected.lock().comparison.add_unread(err.path())?;
+    }
+    let options = match extent {
+        Extent::Matches => ScanOptions::default().with_max_depth(0),
+        Extent::Subtrees => ScanOptions::default(),
+    };
+    let conn = search.conn.clone();
+    let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), options);
+    while let Some(found) = entries.next().await {
+        match &found {
+            Ok(node) => collected.lock().comparison.add(node)?,
+            Err(err) if err.kind() == ErrorKind::NoNode => {}
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                collected.lock().comparison.add_unread(err.path())?;
+            }
+            Err(err) => return Err(err.clone()),
+        }
+        search.count(found).await;
+    }
+    Ok(())
+}
+
+/// Compares the cells that are done. Returns `None` if the runtime is shutting down.
+async fn event(collected: Arc<Mutex<Collected>>) -> Option<Event> {
+    // Fields take much more memory than their data, so few comparisons run at a time, and on other threads.
+    static COMPARING: Semaphore = Semaphore::const_new(2);
+    let permit = COMPARING.acquire().await.ok()?;
+    let compare = move || {
+        let _permit = permit;
+        let collected = collected.lock().clone();
+        Event::default().event("drift").data(report(collected).to_string())
+    };
+    tokio::task::spawn_blocking(compare).await.ok()
+}
+
+/// Returns the data of a `drift` event. Nodes with drift come first, so that the limits spare them.
+fn report(Collected { mut comparison, mut cells }: Collected) -> Value {
+    cells.sort();
+    comparison.retain_cells(&cells);
+    let mut drifted = Listing::default();
+    let mut others = Listing::default();
+    for node in comparison.nodes(&cells) {
+        let mut fields = differences(&node);
+        fields.sort_by_key(|field| !field.is_drift());
+        let has_drift = fields.first().is_some_and(FieldValues::is_drift);
+        let listing = if has_drift { &mut drifted } else { &mut others };
+        listing.add(node.below, &fields);
+    }
+    let is_complete = !drifted.is_cut;
+    drifted.nodes.append(&mut others.nodes);
+    json!({
+        "cells": cells,
+        "paths": comparison.path_count(),
+        "drifted": drifted.count,
+        "complete": is_complete,
+        "nodes": drifted.nodes,
+    })
+}
+
+/// The nodes of an event, within its limits.
+#[derive(Default)]
+struct Listing {
+    nodes: Vec<Value>,
+    /// The number of all nodes, including those that were left out.
+    count: usize,
+    fields: usize,
+    is_cut: bool,
+}
+
+impl Listing {
+    fn add(&mut self, path: &str, fields: &[FieldValues]) {
+        self.count += 1;
+        if self.nodes.len() == MAX_PATHS || self.fields == MAX_FIELDS {
+            self.is_cut = true;
+            return;
+        }
+        let shown: Vec<_> = fields.iter().take(MAX_FIELDS - self.fields).map(field).collect();
+        self.fields += shown.len();
+        self.is_cut |= shown.len() < fields.len();
+        self.nodes.push(json!({ "path": path, "fields": shown }));
+    }
+}
+
+/// Returns the fields of `node` that have several values. If it is missing somewhere, the first one says where.
+fn differences(node: &ComparedNode) -> Vec<FieldValues> {
+    let mut all = Vec::new();
+    if !node.missing.is_empty() {
+        let present = (Some("exists".into()), node.cells().map(String::from).collect::<Vec<_>>());
+        let mut values = vec![present, (None, node.missing.clone())];
+        values.sort_by_key(|(_, cells)| std::cmp::Reverse(cells.len()));
+        all.push(FieldValues { name: PRESENCE.into(), values });
+    }
+    if !node.has_equal_data() {
+        all.extend(node.fields(split).into_iter().filter(|field| field.values.len() > 1));
+    }
+    all
+}
+
+/// Returns the fields of `data`. Other data than short text is one field with a hash, because unpacking it could hold up
+/// the gateway.
+fn split(_: &ZkPath, data: &[u8]) -> Vec<(String, String)> {
+    let Some(text) = str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) else {
+        let hash = ring::digest::digest(&ring::digest::SHA256, data);
+        let value = format!("{} bytes, SHA-256 {}", data.len(), hex(hash.as_ref()));
+        return vec![(WHOLE_DATA.into(), value)];
+    };
+    let is_small = |fields: &Vec<(String, String)>| {
+        let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+        bytes <= MAX_FIELD_BYTES
+    };
+    fields_of(data).filter(is_small).unwrap_or_else(|| vec![(WHOLE_DATA.into(), text.into())])
+}
+
+fn field(field: &FieldValues) -> Value {
+    let limit = if field.is_drift() { usize::MAX } else { MAX_EXAMPLES };
+    let has_majority = field.has_majority();
+    let values = field.values.iter().take(limit).enumerate().map(|(index, (value, cells))| {
+        let value = value.as_deref().map(one_line);
+        json!({ "value": value, "cells": cells, "outlier": index > 0 && has_majority })
+    });
+    json!({
+        "name": one_line(&field.name),
+        "drift": field.is_drift(),
+        "distinct": field.values.len(),
+        "values": values.collect::<Vec<_>>(),
+    })
+}
