@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use regex::Regex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
-use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, tree};
+use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, tree};
 use zkcells_server::{Gateway, Server};
 
 use crate::support::raw::ALICE;
@@ -22,7 +23,8 @@ struct Fleet {
     http: SocketAddr,
     nyc: Server,
     admin: MemoryConn,
-    _others: (Server, Gateway),
+    sjc: Server,
+    _gateway: Gateway,
 }
 
 struct Reply {
@@ -46,7 +48,7 @@ impl Fleet {
             Gateway::builder(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
         let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
         let admin = nyc.ensemble().connect_as_superuser();
-        let fleet = Fleet { http, nyc, admin, _others: (sjc, gateway) };
+        let fleet = Fleet { http, nyc, admin, sjc, _gateway: gateway };
         until("readiness", || async { fleet.get("/readyz").await.status == 200 }).await;
         fleet
     }
@@ -82,6 +84,34 @@ impl Fleet {
 
     async fn get(&self, target: &str) -> Reply {
         self.send(&format!("GET {target}"), None, "").await
+    }
+
+    /// Plans the rollout `request` and applies it. Returns its status.
+    async fn roll_out(&self, credentials: Option<&str>, mut request: Value) -> Value {
+        let line = "POST /v1/rollout";
+        let planned = self.send(line, credentials, &request.to_string()).await.json().await;
+        request["plan"] = planned["plan"].clone();
+        let mut reply = self.send(line, credentials, &request.to_string()).await.json().await;
+        assert!(reply["rollout"].is_object(), "{planned} {reply}");
+        reply["rollout"].take()
+    }
+
+    async fn act(&self, rollout: &Value, credentials: Option<&str>, action: Value) -> Reply {
+        self.send(&line_of(rollout), credentials, &action.to_string()).await
+    }
+
+    /// Plans the undo of `rollout` and applies it. Returns the state of the rollout.
+    async fn undo(&self, rollout: &Value, credentials: Option<&str>) -> Value {
+        let planned =
+            self.act(rollout, credentials, json!({ "action": "undo" })).await.json().await;
+        let action = json!({ "action": "undo", "plan": planned["plan"] });
+        self.act(rollout, credentials, action).await.json().await["rollout"]["state"].take()
+    }
+
+    /// Returns the data of `path` in `nyc` and in `sjc`.
+    async fn data(&self, path: &str) -> [Bytes; 2] {
+        let sjc = self.sjc.ensemble().connect_as_superuser();
+        [self.admin.get(path).await.unwrap().data, sjc.get(path).await.unwrap().data]
     }
 
     /// Creates `/app/private` with a child. Only Alice may use it.
@@ -129,6 +159,10 @@ impl Reply {
             async { while !self.event().await.map(|it| is_wanted(&it.0, &it.1)).unwrap() {} };
         soon("the expected event", waiting).await;
     }
+}
+
+fn line_of(rollout: &Value) -> String {
+    format!("POST /v1/rollout/{}", rollout["id"].as_str().unwrap())
 }
 
 fn resolved<'a>(document: &'a Value, part: &'a Value) -> &'a Value {
@@ -189,9 +223,11 @@ async fn each_example_of_the_description_gets_the_described_reply() {
     let _guard =
         Lock::new(Arc::new(fleet.nyc.ensemble().connect()), "/app/lock").acquire().await.unwrap();
     let document = fleet.get("/v1/openapi.json").await.json().await;
+    let rollout = fleet.roll_out(None, json!({ "path": "/app", "from": "", "to": "new" })).await;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
             let (line, body) = example(&document, method, path, operation);
+            let line = line.replace("ROLLOUT", rollout["id"].as_str().unwrap());
             let mut reply = fleet.send(&line, None, &body).await;
             assert!(reply.status == 200, "{line}: {}", reply.text().await);
             let contents = operation["responses"]["200"]["content"].as_object().unwrap();
@@ -267,6 +303,79 @@ async fn only_the_right_credentials_show_and_change_a_private_node() {
     let refusal = fleet.send("GET /v1/zk/nyc", Some("canary"), "").await;
     assert_eq!(refusal.status, 400);
     assert!(!refusal.text().await.contains("canary"));
+}
+
+#[tokio::test]
+async fn only_its_author_sees_and_undoes_a_rollout_and_needs_the_permission() {
+    let fleet = Fleet::new().await;
+    fleet.create_private().await;
+    let edit = json!({ "path": "/app/private", "from": "canary", "to": "new" });
+    let rollout = fleet.roll_out(Some(ALICE), edit).await;
+    for (host, credentials) in [(1, None), (1, Some("alice:wrong")), (2, Some(ALICE))] {
+        for action in ["show", "undo"] {
+            let body = json!({ "action": action }).to_string();
+            let reply = fleet.send_from(host, &line_of(&rollout), credentials, &body).await;
+            assert_eq!(reply.status, 404, "{action} from {host} as {credentials:?}");
+        }
+    }
+    for (perms, state, data) in
+        [(Perms::READ, "partly undone", "new"), (Perms::ALL, "undone", "canary")]
+    {
+        let acl = vec![Acl::digest(perms, "alice", "secret")];
+        fleet.admin.set_acl("/app/private", acl, Version::Any).await.unwrap();
+        assert_eq!(fleet.undo(&rollout, Some(ALICE)).await, state);
+        assert_eq!(fleet.admin.get("/app/private").await.unwrap().data, data);
+    }
+}
+
+#[tokio::test]
+async fn undos_go_back_step_by_step_and_spare_the_writes_of_others() {
+    let fleet = Fleet::new().await;
+    let first = fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "one" })).await;
+    let second = fleet.roll_out(None, json!({ "path": "/old", "from": "one", "to": "two" })).await;
+    assert_eq!(fleet.undo(&second, None).await, "undone");
+    assert_eq!(fleet.data("/old").await, ["one", "one"]);
+    fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();
+    assert_eq!(fleet.undo(&first, None).await, "partly undone");
+    assert_eq!(fleet.data("/old").await, ["theirs", ""]);
+}
+
+#[tokio::test]
+async fn a_paused_rollout_goes_on_once_and_only_if_its_canary_is_intact() {
+    let fleet = Fleet::new().await;
+    let next = json!({ "action": "continue", "written": 1 });
+    let edit =
+        json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true });
+    let rollout = fleet.roll_out(None, edit).await;
+    assert_eq!(fleet.data("/old").await, ["", "new"]);
+    assert_eq!(fleet.act(&rollout, None, next.clone()).await.status, 200);
+    assert_eq!(fleet.data("/old").await, ["new", "new"]);
+    assert_eq!(fleet.act(&rollout, None, next.clone()).await.status, 409);
+
+    let edit = json!({ "path": "/old", "from": "new", "to": "bad", "cells": ["nyc", "sjc"], "pause": true });
+    let rollout = fleet.roll_out(None, edit).await;
+    fleet.admin.set("/old", "reverted", Version::Any).await.unwrap();
+    assert_eq!(fleet.act(&rollout, None, next).await.json().await["rollout"]["state"], "failed");
+    assert_eq!(fleet.data("/old").await, ["reverted", "new"]);
+}
+
+#[tokio::test]
+async fn a_busy_client_displaces_only_its_own_rollouts() {
+    let fleet = Fleet::new().await;
+    let mut edit = json!({ "path": "/old", "from": "", "to": "", "cells": [] });
+    edit["plan"] =
+        fleet.send("POST /v1/rollout", None, &edit.to_string()).await.json().await["plan"].take();
+    let body = edit.to_string();
+    let mut rollouts = Vec::new();
+    for host in std::iter::once(2).chain([1; 256]) {
+        let mut reply = fleet.send_from(host, "POST /v1/rollout", None, &body).await.json().await;
+        rollouts.push(reply["rollout"].take());
+    }
+    for (host, index, status) in [(2, 0, 200), (1, 1, 404), (1, 2, 200)] {
+        let line = line_of(&rollouts[index]);
+        let reply = fleet.send_from(host, &line, None, r#"{"action": "show"}"#).await;
+        assert_eq!(reply.status, status, "rollout {index}");
+    }
 }
 
 #[tokio::test]

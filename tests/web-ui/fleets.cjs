@@ -79,4 +79,35 @@ module.exports = {
     assert.ok(x < 400 && y < 400, `the outlier is at ${x}, ${y}`);
     await inspect(page, "drift-100");
   },
+
+  async a_rollout_reaches_the_chosen_cells_in_waves_and_can_be_undone_after_a_reload(browser) {
+    const { url, config: file } = await fleet(12, (cell) => ({ "/app/config": { site: cell, pool: 10 } }), ["--write"]);
+    const changed = () => zk("--config", file, "cat", "/zk/*/app/config").match(/c\d\d(?=","pool":20)/g) ?? [];
+    const page = await open(browser, `${url}#/zk/c05/app/config`);
+    await page.press("Edit");
+    await page.getByRole("textbox", { name: "Data" }).fill('{"site":"c05","pool":20}');
+    await page.press("Review changes");
+    await page.press("Change several cells");
+    await page.getByLabel("Filter the cells to change").fill("c0");
+    await page.press("Select all");
+    await page.getByRole("checkbox", { name: "c00" }).uncheck();
+    await page.getByLabel("Cells in each wave").fill("1,3");
+    await inspect(page, "rollout-cells");
+    await page.press("Plan for 9 cells");
+    await page.press("Start with 1 of 9 cells");
+    await page.getByText("Paused after 1 of 9 cells").waitFor();
+    assert.deepEqual(changed(), ["c05"]);
+    await page.press("Continue with 3 cells");
+    await page.getByText("Paused after 4 of 9 cells").waitFor();
+    assert.deepEqual(changed(), ["c01", "c02", "c03", "c05"]);
+    await inspect(page, "rollout-paused");
+    await page.reload();
+    await page.press("Rollouts");
+    await page.press("Open");
+    await page.press("Undo");
+    await page.getByText("pool: 20 -> 10").waitFor();
+    await page.press("Undo in 4 cells");
+    await page.getByText("The rollout is undone").waitFor();
+    assert.deepEqual(changed(), []);
+  },
 };

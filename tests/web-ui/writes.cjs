@@ -23,16 +23,19 @@ module.exports = {
     const { page, dialog, replace } = await editor(browser, "/zk/nyc/planned", settings("nyc", 10));
     await replace("10", "20");
     await page.press("Review changes");
-    await page.press("Plan for all cells");
+    await page.press("Change several cells");
+    await page.press("Select all");
+    await page.getByLabel("Pause after each wave").uncheck();
+    await page.press("Plan for 3 cells");
     await dialog.getByText("pool: 12 -> 20").waitFor();
     await inspect(page, "plan");
     put("/zk/sjc/planned", settings("rival", 12));
     await page.press("Apply to 2 cells");
     await dialog.getByText("nothing was written").waitFor();
     await page.press("Back");
-    await page.press("Plan for all cells");
+    await page.press("Plan for 3 cells");
     await page.press("Apply to 2 cells");
-    await dialog.getByRole("row", { name: "sjc changed" }).waitFor();
+    await dialog.getByRole("row", { name: "nyc sjc changed" }).waitFor();
     assert.equal(zk("cat", "/zk/{nyc,sjc}/planned"), settings("nyc", 20) + settings("rival", 20));
   },
 

@@ -229,7 +229,7 @@ impl Execution {
         self.change.rollout.compare(conn, &recorder).await
     }
 
-    /// Writes the nodes, and ends the entry in the journal. `checker` decides after each wave whether to go on.
+    /// Writes the nodes, and ends the entry in the journal. `checker` gets the events, and decides after each wave whether to go on.
     ///
     /// # Cancel safety
     ///
@@ -267,7 +267,8 @@ struct Recorder<'a> {
 
 impl Supervisor for Recorder<'_> {
     fn record(&self, event: &RolloutEvent) -> Result<()> {
-        self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))
+        self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))?;
+        self.checker.record(event)
     }
 
     fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>> {

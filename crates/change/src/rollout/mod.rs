@@ -326,7 +326,7 @@ impl Rollout {
     /// Accepts the writes of a later undo or rollback, which have these `receipts`, in place of its own.
     ///
     /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
-    pub(crate) fn accept(&mut self, receipts: &[Receipt]) {
+    pub fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
             if let Some(progress) = self.progress_of(receipt.cell()) {
                 progress.accept_later(receipt);

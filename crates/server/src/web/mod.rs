@@ -9,6 +9,7 @@ mod drift;
 mod examination;
 mod extract;
 mod fleet;
+mod history;
 mod listable;
 mod listener;
 pub(crate) mod login;
@@ -78,6 +79,7 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
     "node.js",
     "overview.js",
     "paths.js",
+    "rollout.js",
     "search.js",
     "usage.js"
 ];
@@ -114,6 +116,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         Router::new()
             .route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
             .route("/v1/rollout", post(rollouts::plan_or_apply))
+            .route("/v1/rollout/{id}", post(rollouts::act))
             .route_layer(middleware::from_fn_with_state(site.clone(), admission::require_writer))
     } else {
         Router::new()

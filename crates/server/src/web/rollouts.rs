@@ -1,29 +1,39 @@
-//! `POST /v1/rollout`: makes one edit of a node in all cells, by a plan. It is enabled by `with_http_writes`.
+//! `POST /v1/rollout`: makes one edit of a node in several cells, by a plan. It is enabled by `with_http_writes`.
 //!
 //! The gateway keeps no plans. The first request returns the plan with a digest of what it saw. The second request
-//! plans again, and applies that plan only if it has the same digest.
+//! plans again, and applies that plan only if it has the same digest. The rollout then is in the
+//! [history](super::history), where `POST /v1/rollout/{id}` continues or undoes it. An undo takes two requests, too.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::extract::State;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::FutureExt as _;
+use futures::future::{self, BoxFuture, join_all};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::{Cells, Error, ErrorKind, Node, ScopedConn, ZkPath};
+use tokio::sync::watch;
+use zkcells::{Cells, Error, ErrorKind, MetaConn, Node, ScopedConn, ZkPath};
 use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::fields::{self, MissingFields};
 use zkcells_change::journal::Change;
 use zkcells_change::plans;
-use zkcells_change::rollout::{CellOutcome, Edit, Plan, RolloutReport, Unsupervised, plan_change};
+use zkcells_change::rollout::{
+    CellOutcome, CellPlan, Edit, EditState, Plan, Receipt, Reversal, RolloutEvent, RolloutOptions,
+    RolloutReport, Supervisor, plan_change,
+};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
 use super::extract::Source;
-use super::sources::HttpSource;
+use super::history::{Author, Kept, MAX_ROLLOUT_BYTES, Stage, size_of_plan};
+use super::sources::{HttpClient, HttpSource};
 use super::writes::Writer;
-use super::{AppState, Reply, error_reply, hex};
+use super::{AppState, Failure, Reply, error_reply, failure, hex};
 
 /// The body of the request.
 #[derive(Deserialize)]
@@ -40,6 +50,34 @@ pub(super) struct RolloutRequest {
     /// Whether cells that cannot take the edit are left out.
     #[serde(default)]
     partial: bool,
+    /// The cells to change, in this order. Default: all.
+    cells: Option<Vec<String>>,
+    /// The number of cells in each wave. The last number repeats.
+    #[serde(default = "default_waves")]
+    waves: Vec<usize>,
+    /// Whether the rollout waits for its author after each wave.
+    #[serde(default)]
+    pause: bool,
+}
+
+/// One cell comes first, which finds most mistakes, such as missing permissions.
+fn default_waves() -> Vec<usize> {
+    vec![1, 16]
+}
+
+/// The body of `POST /v1/rollout/{id}`.
+#[derive(Deserialize)]
+#[serde(tag = "action", rename_all = "lowercase", deny_unknown_fields)]
+pub(super) enum Action {
+    Show,
+    /// Writes the next wave. `written` is the number of cells so far, so that a repeated request writes no second wave.
+    Continue {
+        written: usize,
+    },
+    /// Plans the undo, and applies it if `plan` is its digest.
+    Undo {
+        plan: Option<String>,
+    },
 }
 
 /// A plan, and the cells that are not in it. It has one edit for each cell, so it is in memory and can always be read.
@@ -50,19 +88,32 @@ struct Planned {
     failures: Vec<Error>,
 }
 
-impl Planned {
-    fn digest(&self) -> String {
-        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        for mut edit in self.plan.edits().flatten() {
-            // A digest of password hashes would let the user guess passwords. The ACL version stands for the ACL.
-            if let Edit::Set { before, .. } = &mut edit {
-                before.acl.clear();
-            }
-            // An edit has only strings and numbers, so it always converts.
-            digest.update(&serde_json::to_vec(&edit).unwrap_or_default());
+fn digest(plan: &Plan) -> String {
+    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    for mut edit in plan.edits().flatten() {
+        // A digest of password hashes would let the user guess passwords. The ACL version stands for the ACL.
+        if let Edit::Set { before, .. } = &mut edit {
+            before.acl.clear();
         }
-        hex(digest.finish().as_ref())
+        // An edit has only strings and numbers, so it always converts.
+        digest.update(&serde_json::to_vec(&edit).unwrap_or_default());
     }
+    hex(digest.finish().as_ref())
+}
+
+fn groups(plan: &Plan) -> Vec<plans::Group> {
+    plans::groups(plan, &|_| true, plans::Secrets::Masked).flatten().flatten().collect()
+}
+
+/// Returns the names of the cells of each wave.
+fn waves<'a>(plan: &'a Plan, sizes: &[usize]) -> Vec<Vec<&'a str>> {
+    let mut options = RolloutOptions::default();
+    options.waves = sizes.to_vec();
+    let names = |wave| {
+        let cells: &[CellPlan] = plan.cells().get(wave).unwrap_or_default();
+        cells.iter().map(|it| it.cell.as_str()).collect()
+    };
+    options.divide(plan.cells().len()).into_iter().map(names).collect()
 }
 
 async fn plan(
@@ -89,7 +140,15 @@ async fn plan(
             "it has other data, and only JSON objects and KEY=VALUE lines can be merged",
         )),
     };
-    let cells = app.site.cells().listed();
+    let mut cells = app.site.cells().listed();
+    if let Some(chosen) = &request.cells {
+        let is_unknown = |name: &&String| !cells.iter().any(|cell| cell.as_str() == *name);
+        if let Some(name) = chosen.iter().find(is_unknown) {
+            return Err(Error::new("rollout", format!("/zk/{name}"), ErrorKind::UnknownCell));
+        }
+        cells.retain(|cell| chosen.iter().any(|name| name == cell.as_str()));
+        cells.sort_by_cached_key(|cell| chosen.iter().position(|name| name == cell.as_str()));
+    }
     let paths = cells
         .iter()
         .map(|cell| below.components().fold(Cells::path_of(cell), |path, name| path.child(name)));
@@ -104,6 +163,11 @@ async fn plan(
             Err(err) => planned.failures.push(err),
         }
     }
+    if size_of_plan(&planned.plan) > MAX_ROLLOUT_BYTES {
+        let limit = MAX_ROLLOUT_BYTES >> 20;
+        let why = format!("its undo would need more than {limit} MiB; choose fewer cells");
+        return Err(Error::new("rollout", &below, ErrorKind::TooLarge).with_detail(why));
+    }
     Ok(planned)
 }
 
@@ -111,81 +175,281 @@ fn texts(errors: &[Error]) -> Vec<String> {
     errors.iter().map(|err| err.clone().with_op("").to_string().trim().to_owned()).collect()
 }
 
-/// Returns the plan. With its digest, applies it one cell at a time, and rolls it back after a failure.
+fn conflict(why: &str) -> Failure {
+    failure(StatusCode::CONFLICT, why)
+}
+
+fn check_digest(plan: &Plan, confirmed: &str) -> Reply<()> {
+    let why = "a cell has changed since the plan was made, so nothing was written; plan again";
+    if digest(plan) == confirmed { Ok(()) } else { Err(conflict(why)) }
+}
+
+/// Runs `work` in a task of its own, so that a client that disconnects does not leave a wave half written.
+async fn detached(work: impl Future<Output = Reply<Value>> + Send + 'static) -> Reply<Json<Value>> {
+    let result = tokio::spawn(work).await;
+    result.map_err(|_| error_reply(&ErrorKind::OutcomeUnknown.into()))?.map(Json)
+}
+
+/// Returns the plan. With its digest, applies it in waves, and rolls it back after a failure.
 pub(super) async fn plan_or_apply(
     State(app): State<AppState>,
     Extension(user): Extension<HttpUser>,
+    client: HttpClient,
     Source(source): Source,
-    Json(request): Json<RolloutRequest>,
+    Json(mut request): Json<RolloutRequest>,
 ) -> Reply<Json<Value>> {
+    if request.waves.is_empty() || request.waves.contains(&0) {
+        return Err(failure(StatusCode::BAD_REQUEST, "expected waves of at least one cell"));
+    }
     let planned = plan(&app, &source, &request).await.map_err(|err| error_reply(&err))?;
-    let digest = planned.digest();
-    let groups: Vec<_> = plans::groups(&planned.plan, &|_| true, plans::Secrets::Masked)
-        .flatten()
-        .flatten()
-        .collect();
     let mut reply = json!({
-        "plan": digest,
-        "groups": groups,
+        "plan": digest(&planned.plan),
+        "groups": groups(&planned.plan),
+        "waves": waves(&planned.plan, &request.waves),
         "unchanged": planned.unchanged,
         "failures": texts(&planned.failures),
     });
-    let Some(confirmed) = request.plan else { return Ok(Json(reply)) };
+    let Some(confirmed) = &request.plan else { return Ok(Json(reply)) };
     if let Some(err) = planned.failures.first().filter(|_| !request.partial) {
         return Err(error_reply(err));
     }
-    if confirmed != digest {
-        let why = "a cell has changed since the plan was made, so nothing was written; plan again";
-        return Err(error_reply(
-            &Error::new("rollout", request.path, ErrorKind::BadVersion).with_detail(why),
-        ));
-    }
-    let execution = begin(&source, planned.plan).await.map_err(|err| error_reply(&err))?;
-    // In a task of its own, so that a client that disconnects does not leave the cells half changed.
-    let task = tokio::spawn(apply(app, user, source, execution));
-    let report = task.await.map_err(|_| error_reply(&ErrorKind::OutcomeUnknown.into()))?;
+    check_digest(&planned.plan, confirmed)?;
+    // The history keeps both, and a request can make them long.
+    request.waves.truncate(planned.plan.cells().len().max(1));
+    let path = if planned.plan.is_empty() { String::new() } else { request.path };
+    let mut change = Change::new("rollout".into(), planned.plan);
+    change.header.schedule.waves = request.waves.clone();
+    let execution = begin(&source, change).await?;
+    let author = Author { client, credentials: source.credentials.clone() };
+    let kept = Kept { path, execution, stage: Stage::Paused { written: 0 } };
+    let (id, rollout) = app.site.history.add(author, kept);
+    let pace = if request.pause { Pace::OneWave } else { Pace::AllWaves };
+    let operator = Operator { app, user, source, id };
+    detached(async move {
+        let mut kept = rollout.lock().await;
+        operator.advance(&mut kept, 0, pace).await;
+        reply["rollout"] = status(&operator.id, &kept);
+        Ok(reply)
+    })
+    .await
+}
+
+/// Shows, continues or undoes a rollout of the same author. It reads and writes with the credentials of this request.
+pub(super) async fn act(
+    State(app): State<AppState>,
+    Extension(user): Extension<HttpUser>,
+    client: HttpClient,
+    Source(source): Source,
+    Path(id): Path<String>,
+    Json(action): Json<Action>,
+) -> Reply<Json<Value>> {
+    let author = Author { client, credentials: source.credentials.clone() };
+    let why =
+        "this login and these credentials have no such rollout; the gateway may have forgotten it";
+    let rollout = app.site.history.find(&author, &id);
+    let mut kept = rollout.ok_or_else(|| failure(StatusCode::NOT_FOUND, why))?.lock_owned().await;
+    let operator = Operator { app, user, source, id };
+    detached(async move {
+        let mut reply = json!({});
+        match action {
+            Action::Show => {}
+            Action::Continue { written } => {
+                if !matches!(kept.stage, Stage::Paused { written: actual } if actual == written) {
+                    return Err(conflict(
+                        "the rollout is not paused there, so nothing was written",
+                    ));
+                }
+                operator.advance(&mut kept, written, Pace::OneWave).await;
+            }
+            Action::Undo { plan } => reply = operator.undo(&mut kept, plan).await?,
+        }
+        reply["rollout"] = status(&operator.id, &kept);
+        Ok(reply)
+    })
+    .await
+}
+
+/// Describes how far a rollout is.
+fn status(id: &str, kept: &Kept) -> Value {
+    let change = &kept.execution.change;
+    let plan = change.rollout.plan();
+    let waves = waves(plan, &change.header.schedule.waves);
+    let mut status =
+        json!({ "id": id, "path": kept.path, "time": change.header.time, "waves": waves });
+    let (state, report) = match &kept.stage {
+        Stage::Paused { written } => {
+            let cells = plan.cells().iter().enumerate().map(|(index, it)| {
+                let outcome =
+                    if index < *written { CellOutcome::Changed.name() } else { "waiting" };
+                json!({ "cell": it.cell, "outcome": outcome, "problems": [] })
+            });
+            status["cells"] = cells.collect();
+            status["state"] = "paused".into();
+            return status;
+        }
+        Stage::Ended(report) if report.failure.is_some() => ("failed", report),
+        Stage::Ended(report) => ("done", report),
+        Stage::Undone { report, is_complete: true } => ("undone", report),
+        Stage::Undone { report, is_complete: false } => ("partly undone", report),
+    };
+    let is_undo = matches!(kept.stage, Stage::Undone { .. });
     let cells = report.cells.iter().map(|cell| {
-        json!({ "cell": cell.cell, "outcome": cell.outcome.name(), "problems": texts(&cell.problems) })
+        let is_reverted = is_undo && cell.outcome == CellOutcome::Changed;
+        let outcome = if is_reverted { CellOutcome::RolledBack } else { cell.outcome };
+        json!({ "cell": cell.cell, "outcome": outcome.name(), "problems": texts(&cell.problems) })
     });
-    reply["cells"] = cells.collect();
+    status["cells"] = cells.collect();
+    status["state"] = state.into();
     if let Some(failure) = texts(report.failure.as_slice()).pop() {
-        reply["failure"] = failure.into();
+        status["failure"] = failure.into();
     }
-    Ok(Json(reply))
+    status
 }
 
-async fn begin(source: &HttpSource, plan: Plan) -> Result<Execution, Error> {
-    let mut change = Change::new("rollout".into(), plan);
-    // One cell first, which finds most mistakes, such as missing permissions.
-    change.header.schedule.waves = vec![1, 16];
+async fn begin(source: &HttpSource, change: Change) -> Reply<Execution> {
     let conn = &*source.uncached;
-    let assessed = Proposal::new(change, Recording::Off).assess(conn).await?;
-    assessed.begin(conn, Approval::AfterReview).await
+    let assessed = Proposal::new(change, Recording::Off).assess(conn).await;
+    let assessed = assessed.map_err(|err| error_reply(&err))?;
+    assessed.begin(conn, Approval::AfterReview).await.map_err(|err| error_reply(&err))
 }
 
-async fn apply(
+/// How much of a rollout one request writes.
+#[derive(Clone, Copy)]
+enum Pace {
+    OneWave,
+    AllWaves,
+}
+
+/// Holds a rollout after a wave, and collects the receipts of the writes that revert it.
+#[derive(Default)]
+struct WaveGate {
+    /// The rollout is held once fewer cells than this are left, unless it is complete.
+    approved_left: usize,
+    /// Gets the number of cells that are left when the rollout is held.
+    held: watch::Sender<usize>,
+    is_reverting: AtomicBool,
+    receipts: Mutex<Vec<Receipt>>,
+}
+
+impl Supervisor for WaveGate {
+    fn record(&self, event: &RolloutEvent) -> Result<(), Error> {
+        match event {
+            RolloutEvent::RollingBack => self.is_reverting.store(true, Ordering::Relaxed),
+            RolloutEvent::Wrote(receipts) if self.is_reverting.load(Ordering::Relaxed) => {
+                self.receipts.lock().extend(receipts.iter().cloned());
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check<'a>(&'a self, _: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<(), Error>> {
+        if left == 0 || left >= self.approved_left {
+            return future::ok(()).boxed();
+        }
+        self.held.send_replace(left);
+        future::pending().boxed()
+    }
+}
+
+/// A request that works on the rollout `id`.
+struct Operator {
     app: AppState,
     user: HttpUser,
     source: Arc<HttpSource>,
-    mut execution: Execution,
-) -> RolloutReport {
-    let report = execution
-        .run(&ScopedConn::new(source.uncached.clone()).with_reordering(), &Unsupervised)
-        .await;
-    let writer = Writer { app: &app, user: &user, source: &source };
-    for (plan, cell) in execution.change.rollout.plan().cells().iter().zip(&report.cells) {
-        let paths: Vec<_> = plan.edits.iter().flatten().map(|edit| edit.path().clone()).collect();
-        let (writes, result) = match cell.outcome {
-            CellOutcome::Unchanged => continue,
-            CellOutcome::Changed => (1, Ok(())),
-            CellOutcome::RolledBack => (2, Ok(())),
-            CellOutcome::Unknown => (1, Err(Error::from(ErrorKind::OutcomeUnknown))),
+    id: String,
+}
+
+impl Operator {
+    fn conn(&self) -> ScopedConn<Arc<MetaConn>> {
+        ScopedConn::new(self.source.uncached.clone()).with_reordering()
+    }
+
+    /// Goes on with a rollout that has `written` cells.
+    async fn advance(&self, kept: &mut Kept, written: usize, pace: Pace) {
+        let total = kept.execution.change.rollout.plan().cells().len();
+        let approved_left = match pace {
+            Pace::OneWave => total - written,
+            Pace::AllWaves => 0,
         };
-        for _ in 0..writes {
-            // This only logs a result that the report has, too.
-            let _ =
-                writer.audited((OpCode::SetData, &paths), std::future::ready(result.clone())).await;
+        let gate = WaveGate { approved_left, ..WaveGate::default() };
+        let mut held = gate.held.subscribe();
+        let conn = self.conn();
+        // No write is in flight during a check, so the run can be dropped there. The next run repeats that check, and
+        // then verifies the cells that were written.
+        kept.stage = tokio::select! {
+            report = kept.execution.run(&conn, &gate) => Stage::Ended(report),
+            _ = held.changed() => Stage::Paused { written: total - *gate.held.borrow() },
+        };
+        let outcomes = match &kept.stage {
+            Stage::Paused { written } => vec![CellOutcome::Changed; *written],
+            Stage::Ended(report) | Stage::Undone { report, .. } => outcomes_of(report),
+        };
+        self.audit(&kept.execution, &outcomes, written).await;
+        self.app.site.history.note_reverted(&self.id, &gate.receipts.into_inner());
+    }
+
+    /// Returns the plan of the undo, and applies it if its digest is `confirmed`.
+    async fn undo(&self, kept: &mut Kept, confirmed: Option<String>) -> Reply<Value> {
+        if matches!(kept.stage, Stage::Undone { is_complete: true, .. }) {
+            return Err(conflict("the rollout has already been undone"));
+        }
+        let conn = self.conn();
+        let original = &mut kept.execution.change.rollout;
+        let Reversal { plan, mut left, unreachable, .. } = original.reversal(&conn).await;
+        left.extend(unreachable);
+        let reply =
+            json!({ "plan": digest(&plan), "groups": groups(&plan), "failures": texts(&left) });
+        let Some(confirmed) = confirmed else { return Ok(reply) };
+        check_digest(&plan, &confirmed)?;
+        let mut change = Change::new("undo".into(), plan);
+        // Without a journal, the original has no number.
+        change.header.undoes = Some(0);
+        let mut execution = begin(&self.source, change).await?;
+        original.replay(&RolloutEvent::RollingBack);
+        let gate = WaveGate { is_reverting: AtomicBool::new(true), ..WaveGate::default() };
+        let report = execution.run(&conn, &gate).await;
+        self.audit(&execution, &outcomes_of(&report), 0).await;
+        self.app.site.history.note_reverted(&self.id, &gate.receipts.into_inner());
+        let reverted = report.cells.iter().filter(|it| it.outcome == CellOutcome::Changed);
+        let mut count = 0;
+        for reverted in reverted {
+            count += 1;
+            // Each cell has one edit. A repeated undo must leave it alone.
+            let cells = original.plan().cells();
+            if let Some(cell) = cells.iter().position(|it| it.cell == reverted.cell) {
+                let state = EditState::RolledBack;
+                original.replay(&RolloutEvent::Edits { cell, edits: vec![0], state });
+            }
+        }
+        let is_complete = left.is_empty() && count == report.cells.len();
+        kept.stage = Stage::Undone { report, is_complete };
+        Ok(reply)
+    }
+
+    /// Logs the writes that have led to the `outcomes` of the cells. The first `logged` cells have their first write in the log.
+    async fn audit(&self, execution: &Execution, outcomes: &[CellOutcome], logged: usize) {
+        let writer = Writer { app: &self.app, user: &self.user, source: &self.source };
+        let cells = execution.change.rollout.plan().cells().iter().zip(outcomes);
+        for (index, (plan, outcome)) in cells.enumerate() {
+            let paths: Vec<_> =
+                plan.edits.iter().flatten().map(|edit| edit.path().clone()).collect();
+            let first = usize::from(index >= logged);
+            let (writes, result) = match outcome {
+                CellOutcome::Unchanged => continue,
+                CellOutcome::Changed => (first, Ok(())),
+                CellOutcome::RolledBack => (first + 1, Ok(())),
+                CellOutcome::Unknown => (1, Err(Error::from(ErrorKind::OutcomeUnknown))),
+            };
+            for _ in 0..writes {
+                // This only logs a result that the report has, too.
+                let _ =
+                    writer.audited((OpCode::SetData, &paths), future::ready(result.clone())).await;
+            }
         }
     }
-    report
+}
+
+fn outcomes_of(report: &RolloutReport) -> Vec<CellOutcome> {
+    report.cells.iter().map(|cell| cell.outcome).collect()
 }

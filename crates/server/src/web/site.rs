@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use zkcells::{Auth, CacheOptions, Cells, Error};
 
 use super::fleet::{Fleet, MonitoredCell};
+use super::history::History;
 use super::login::{Login, LoginOptions};
 use super::sources::{HttpClient, HttpSource, HttpSources};
 use crate::gateway::observe::audit::AuditLog;
@@ -59,6 +60,7 @@ pub(crate) struct Site {
     pub(crate) login: Login,
     pub(crate) sources: Arc<HttpSources>,
     pub(super) fleet: Fleet,
+    pub(super) history: History,
     pub(super) warnings: Warnings,
     pub(super) has_metrics_port: AtomicBool,
     cells: Mutex<Cells>,
@@ -76,6 +78,7 @@ impl Site {
             login: Login::load(&options.login)?,
             sources: Arc::default(),
             fleet: Fleet::default(),
+            history: History::default(),
             warnings: Warnings::default(),
             has_metrics_port: AtomicBool::new(false),
             cells: Mutex::new(cells),
@@ -94,10 +97,11 @@ impl Site {
         self.sources.replace_cells(&cells);
     }
 
-    /// Closes the connections that have not been used for a while.
+    /// Closes the connections that have not been used for a while, and forgets old rollouts.
     pub(crate) fn close_if_idle(&self) {
         self.sources.close_if_idle();
         self.fleet.close_if_idle();
+        self.history.forget_old();
     }
 
     /// Stops all polls of the cells.

@@ -53,6 +53,8 @@ pub(super) struct HttpSource {
     pub(super) conn: CachedConn,
     /// The user name of the credentials.
     pub(super) user: Option<String>,
+    /// The hash of the credentials.
+    pub(super) credentials: Option<Vec<u8>>,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
     /// Whether a request that may write has used it.
@@ -101,7 +103,6 @@ impl HttpSources {
         cells: Cells,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> Option<Arc<HttpSource>> {
-        let hash = |auth: &Auth| digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec();
         let key = auth.as_ref().map(hash);
         let mut all = self.0.lock();
         if key.is_some() && !all.contains_key(&key) {
@@ -149,6 +150,10 @@ impl HttpSources {
     }
 }
 
+fn hash(auth: &Auth) -> Vec<u8> {
+    digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec()
+}
+
 impl HttpSource {
     fn new(
         cells: Cells,
@@ -158,6 +163,7 @@ impl HttpSource {
         let of_user = |dialer| Arc::new(UserDialer(dialer, auth.clone())) as Arc<dyn Dialer>;
         let dialers = default_dialers(None).into_iter().map(of_user).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
+        let credentials = auth.as_ref().map(hash);
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
         let max_bytes = cache.max_bytes() / BUDGET_SHARE / users;
@@ -175,6 +181,7 @@ impl HttpSource {
         let options = cache.clone().with_max_bytes(max_bytes);
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
         let reserved = (max_bytes, cached_bytes.clone());
-        HttpSource { uncached, conn, user, changes, has_written: AtomicBool::new(false), reserved }
+        let has_written = AtomicBool::new(false);
+        HttpSource { uncached, conn, user, credentials, changes, has_written, reserved }
     }
 }

@@ -1,10 +1,11 @@
 // The dialogs that write: edit, create and delete. Each names its node, and fails if that node has changed.
 
-import { bytesOf, request, requestNode, stream } from "./api.js";
+import { bytesOf, requestNode, stream } from "./api.js";
 import { diff, diffElement } from "./diff.js";
-import { ask, button, counted, dialog, faint, fill, input, labelled, make, table, update, visible, warning } from "./dom.js";
-import { fleet } from "./fleet.js";
-import { TOP, addressOfNode, belowCell, escape, nameOf, parent } from "./paths.js";
+import { ask, button, counted, dialog, faint, fill, input, labelled, make, update, visible, warning } from "./dom.js";
+import { cellNamed, fleet } from "./fleet.js";
+import { TOP, addressOfNode, belowCell, cellOf, escape, nameOf, parent } from "./paths.js";
+import { rollOut } from "./rollout.js";
 
 /** The parameters of a write that fails if the node has changed, or was deleted and created again. */
 const ifUnchanged = ({ stat }) => ({ version: stat.version, czxid: stat.czxid });
@@ -78,42 +79,10 @@ export const edit = (opened) => {
     const saving = button(isBroken ? "Save invalid JSON" : "Save", () => save(saving, text), isBroken ? "danger" : "primary");
     saving.disabled = text === before;
     const canSpread = !isBinary && !isBroken && text !== before && fleet.cells.size > 1;
+    const spread = () => rollOut({ path: belowCell(path) || "/", from: before, to: text }, cellNamed(cellOf(path))?.name, () => element.close());
     step([faint(text === before ? "Nothing has changed." : `Changes to version ${base.stat.version}:`), textDiff("Your changes", before, text)],
-      saving, canSpread && button("Plan for all cells", () => plan({ path: belowCell(path) || "/", from: before, to: text })),
+      saving, canSpread && button("Change several cells", spread),
       button("Back", write), discard);
-  };
-
-  /** Returns the reply to a request for a rollout, or shows its error and returns null. */
-  const rollOut = async (json) => {
-    update(notice, faint(json.plan ? "Writing" : "Reading all cells"));
-    content.inert = true;
-    const reply = await request("rollout", { json }).catch((error) => void update(notice, warning(error.message)));
-    content.inert = false;
-    if (reply) update(notice);
-    return reply;
-  };
-
-  const plan = async (change) => {
-    const planned = await rollOut(change);
-    if (!planned) return;
-    const { groups, unchanged, failures } = planned;
-    const cells = groups.flatMap((group) => group.cells);
-    const partial = failures.length > 0;
-    const applying = button(`Apply to ${partial ? "only " : ""}${counted(cells.length, "cell")}`,
-      () => apply({ ...change, plan: planned.plan, partial }), partial ? "danger" : "primary");
-    applying.disabled = cells.length === 0;
-    const row = (group) => ({ cells: [group.cells.join(" "), make("span", {}, group.details.map((line) => make("div", {}, make("code", {}, visible(line)))))] });
-    step([...failures.slice(0, 10).map(warning), table("The plan", ["Cells", "Change"], groups.map(row)),
-      unchanged.length > 0 && faint(`Unchanged, or without this node: ${unchanged.join(" ")}`)], applying, button("Back", review), discard);
-  };
-
-  const apply = async (change) => {
-    const report = await rollOut(change);
-    if (!report) return;
-    const row = ({ cell, outcome, problems }) => ({ cells: [cell, outcome, visible(problems.join("; "))] });
-    element.isBusy = () => Boolean(report.failure);
-    step([report.failure && warning(report.failure), table("The result", ["Cell", "Outcome", "Problems"], report.cells.map(row))],
-      report.failure && button("Back", review), button("Close", () => element.close(), "primary"));
   };
 
   const conflict = (theirs) => {

@@ -12,6 +12,7 @@ import { locksView } from "./locks.js";
 import { forgetDirectory, nodeView } from "./node.js";
 import { overview } from "./overview.js";
 import { TOP, address, belowCell, cellOf, currentRoute, literal, parent } from "./paths.js";
+import { hasRollouts, showRollouts } from "./rollout.js";
 import { searchView } from "./search.js";
 import { usageView } from "./usage.js";
 
@@ -84,6 +85,7 @@ const drawStatus = () => {
   update(byId("live"), text);
   byId("live").className = text === "live" ? "live" : /down|^no /.test(text) ? "lost" : "";
   byId("writable").hidden = !fleet.writable;
+  byId("rollouts").hidden = !fleet.writable || !hasRollouts();
   const down = (view.cells?.() ?? []).filter(isDown).map((name) => `${name} is down: ${cellNamed(name).error}.`);
   const problems = fleet.hasGateway ? down : ["The gateway does not respond."];
   update(byId("outage"), problems.length > 0 && visible(`${problems.join(" ")} What is shown may be out of date.`));
@@ -134,6 +136,7 @@ const showKeys = () => {
 };
 
 byId("user").onclick = () => (currentUser() ? switchUser() : authenticate());
+byId("rollouts").onclick = showRollouts;
 byId("help").onclick = showKeys;
 byId("theme").onclick = () => {
   const { style } = document.documentElement;
