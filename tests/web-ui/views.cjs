@@ -69,6 +69,37 @@ module.exports = {
     await page.locator("pre").waitFor({ state: "detached" });
   },
 
+  async the_tree_expands_and_the_list_of_cells_filters(browser) {
+    put("/zk/sjc/orchard/apples/<i>red", "ripe");
+    const page = await open(browser, (await gateway()).url);
+    const tree = page.locator("#cells");
+    for (const path of ["/zk/sjc", "/zk/sjc/orchard", "/zk/sjc/orchard/apples"]) await page.press(`Children of ${path}`);
+    await tree.getByRole("link", { name: "<i>red" }).click();
+    await page.shows("ripe");
+    assert.equal(await tree.getByRole("button", { name: "red" }).count(), 0);
+    await inspect(page, "tree");
+    await page.press("Children of /zk/sjc/orchard");
+    assert.equal(await tree.getByText("apples").count(), 0);
+    await page.getByLabel("Filter the list of cells").fill("NY");
+    assert.deepEqual(await tree.locator("a").evaluateAll((links) => links.map((one) => one.firstChild.data)), ["nyc"]);
+  },
+
+  async json_has_colours_and_the_theme_survives_a_reload(browser) {
+    const value = { "<b>key": '"</span><img src=x>: 1', port: -2.5, on: true };
+    put("/zk/nyc/colourful", JSON.stringify(value));
+    const page = await open(browser, `${(await gateway()).url}#/zk/nyc/colourful`, { bypassCSP: true });
+    await page.shows("port");
+    const tokens = (kind) => page.locator(`pre .json-${kind}`).allTextContents();
+    assert.deepEqual(await tokens("key"), ['"<b>key"', '"port"', '"on"']);
+    assert.deepEqual(await tokens("literal"), ["-2.5", "true"]);
+    assert.deepEqual(JSON.parse(await page.locator("pre").textContent()), value);
+    assert.equal(await page.locator("img, pre b").count(), 0);
+    await inspect(page, "json");
+    await page.press("Switch between dark and light");
+    await page.reload();
+    assert.equal(await page.evaluate(() => getComputedStyle(document.documentElement).colorScheme), "dark");
+  },
+
   async the_keyboard_reaches_nodes_and_views(browser) {
     ["a/x", "a/y", "b"].forEach((name) => put(`/zk/nyc/keys/${name}`, `data of ${name}`));
     const page = await open(browser, (await gateway()).url);

@@ -68,6 +68,7 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
     "page.js",
     "api.js",
     "clients.js",
+    "colours.js",
     "compare.js",
     "diff.js",
     "directory.js",
@@ -81,6 +82,8 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
     "paths.js",
     "rollout.js",
     "search.js",
+    "theme.js",
+    "tree.js",
     "usage.js"
 ];
 

@@ -2,8 +2,9 @@
 // siblings of a leaf.
 
 import { bytesOf, currentUser, isTransient, request, requestNode } from "./api.js";
+import { coloured } from "./colours.js";
 import { Directory } from "./directory.js";
-import { age, button, count, faint, fill, make, scrolling, table, time, update, visible, visibleText, warning } from "./dom.js";
+import { age, button, count, faint, fill, make, scrolling, table, time, update, visible, warning } from "./dom.js";
 import { create, edit, noticeChange, remove } from "./editor.js";
 import { RECHECK, Refresher, fleet, follow } from "./fleet.js";
 import { participants } from "./locks.js";
@@ -32,7 +33,7 @@ const download = (node) => {
 
 const dataOf = ({ decoded: { formats, text }, stat }) => [
   make("h2", {}, stat.data_length ? [`Data, ${count(stat.data_length)} bytes`, ...formats].join(", ") : "No data"),
-  stat.data_length > 0 && scrolling("pre", "Data", visibleText(text.slice(0, MAX_TEXT).replaceAll("\r\n", "\n"))),
+  stat.data_length > 0 && scrolling("pre", "Data", coloured(text.slice(0, MAX_TEXT).replaceAll("\r\n", "\n"))),
   text.length > MAX_TEXT && faint("This is only the start. Download the data, or use zk cat --decode."),
 ];
 

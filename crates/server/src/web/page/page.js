@@ -14,6 +14,8 @@ import { overview } from "./overview.js";
 import { TOP, address, belowCell, cellOf, currentRoute, literal, parent } from "./paths.js";
 import { hasRollouts, showRollouts } from "./rollout.js";
 import { searchView } from "./search.js";
+import { restoreTheme, switchTheme } from "./theme.js";
+import { forgetTree, refreshBranch, treeItem } from "./tree.js";
 import { usageView } from "./usage.js";
 
 const NAMED_VIEWS = new Map(Object.entries({ search: searchView, usage: usageView, locks: locksView, clients: clientsView }));
@@ -59,12 +61,15 @@ const drawCells = () => {
   const current = cellNamed(cellOf(route.pattern))?.name;
   const item = ({ name, state, error }) => {
     const known = fleet.hasGateway ? state : "unknown";
-    return make("a", {
+    const label = make("a", {
       href: sameViewOf(`${TOP}/${name}${belowCell(route.pattern)}`),
-      className: `state ${known}`, title: visible(error ?? known), ariaCurrent: name === current ? "true" : null,
+      className: `state ${known}`, title: visible(`${name}: ${error ?? known}`), ariaCurrent: name === current ? "true" : null,
     }, name, known !== "up" && make("small", {}, ` ${known}`));
+    return treeItem({ path: `${TOP}/${name}` }, label, route.path, drawCells);
   };
-  update(byId("cells"), [...fleet.cells.values()].map(item));
+  const wanted = byId("cell-filter").value.trim().toLowerCase();
+  const cells = [...fleet.cells.values()].filter(({ name }) => name.toLowerCase().includes(wanted));
+  update(byId("cells"), cells.map(item), wanted && cells.length === 0 && make("li", { className: "note" }, "No such cell"));
 };
 
 /** Returns why the view does not follow changes, or else "live". */
@@ -106,6 +111,8 @@ const show = () => {
   view.onShown?.(hadFocus);
   drawTitle();
   drawStatus();
+  // The tree has no watches. A create or a delete ends with a visit to the node or its parent.
+  if (route.path) [route.path, parent(route.path)].forEach(refreshBranch);
 };
 
 const drawUser = () => fill(byId("user"), currentUser() ? `Forget ${visible(currentUser(), 30)}` : "Authenticate");
@@ -113,6 +120,7 @@ const drawUser = () => fill(byId("user"), currentUser() ? `Forget ${visible(curr
 const switchUser = (user, password) => {
   setCredentials(user, password);
   forgetDirectory();
+  forgetTree();
   drawUser();
   show();
   reconnect();
@@ -138,11 +146,8 @@ const showKeys = () => {
 byId("user").onclick = () => (currentUser() ? switchUser() : authenticate());
 byId("rollouts").onclick = showRollouts;
 byId("help").onclick = showKeys;
-byId("theme").onclick = () => {
-  const { style } = document.documentElement;
-  const isDark = style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
-  style.colorScheme = isDark ? "light" : "dark";
-};
+byId("theme").onclick = switchTheme;
+byId("cell-filter").oninput = drawCells;
 byId("go").onsubmit = (event) => {
   event.preventDefault();
   location.hash = sameViewOf(byId("path").value.trimStart());
@@ -167,6 +172,7 @@ document.addEventListener("keydown", (event) => {
 
 addEventListener("hashchange", show);
 fleet.onStatus = drawStatus;
+restoreTheme();
 drawUser();
 show();
 startPolling();
