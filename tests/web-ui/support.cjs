@@ -77,6 +77,17 @@ const forgetful = async (cell) => {
   return { address: `127.0.0.1:${server.address().port}`, forget: () => open.forEach((socket) => socket.unpipe()) };
 };
 
+/** Returns an `address` of `cell`, and `samples()`, which says how often `cons` was sent to it. */
+const countingSamples = async (cell) => {
+  let samples = 0;
+  const server = await listen((client) => {
+    const upstream = net.connect(...config[cell].split(":").reverse());
+    client.once("data", (data) => (samples += data.toString().startsWith("cons")));
+    client.on("error", () => {}).pipe(upstream).on("error", () => {}).pipe(client);
+  });
+  return { address: `127.0.0.1:${server.address().port}`, samples: () => samples };
+};
+
 const freePort = async () => {
   const server = await listen();
   const { port } = server.address();
@@ -123,5 +134,6 @@ const inspect = async (page, name) => {
 };
 
 module.exports = {
-  background, bytes, cleanups, config, forgetful, freePort, freeze, gateway, inspect, open, pageErrors, put, run, signal, sleep, slowed, zk,
+  background, bytes, cleanups, config, countingSamples, forgetful, freePort, freeze, gateway, inspect, open, pageErrors, put, run,
+  signal, sleep, slowed, zk,
 };

@@ -4,7 +4,7 @@ const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const { existsSync, readFileSync, writeFileSync } = require("node:fs");
 const { gzipSync } = require("node:zlib");
-const { background, bytes, config, freePort, gateway, inspect, open, put, run, sleep, zk } = require("./support.cjs");
+const { background, bytes, config, countingSamples, freePort, gateway, inspect, open, put, run, sleep, zk } = require("./support.cjs");
 
 const queueUp = async (path) => {
   const child = background("zk", "lock", path, "--", "sleep", "600");
@@ -227,6 +227,33 @@ module.exports = {
     const page = await open(browser, `${url}#/zk?view=clients`);
     await page.getByRole("group", { name: "Paths" }).getByRole("link", { name: "/zk/nyc/hot" }).waitFor();
     await inspect(page, "clients");
+  },
+
+  async clients_in_zk_ui_come_from_the_servers_which_all_pages_ask_together(browser) {
+    put("/zk/sjc/hot", "");
+    const port = await freePort();
+    const { address, samples } = await countingSamples("sjc");
+    writeFileSync(`${run}/ui.json`, JSON.stringify({ ...config, sjc: address, twin: { addrs: address, root: "/zk/sjc" } }));
+    await once(background("zk", "--config", `${run}/ui.json`, "ui", "--http", `127.0.0.1:${port}`).stdout, "data");
+    const url = `http://127.0.0.1:${port}/`;
+    background("zk", "load", "--clients", "2", "--window", "1", "--duration", "60s", "/zk/sjc/hot");
+    const page = await open(browser, `${url}#/zk?view=clients`);
+    await page.shows("The servers of");
+    await page.locator("#cells").getByRole("link", { name: "sjc" }).click();
+    await page.shows("The servers of sjc");
+    await page.getByRole("group", { name: "Connections" }).getByRole("row", { name: /GETD/ }).first().waitFor();
+    await inspect(page, "clients-of-servers");
+    const before = samples();
+    const start = Date.now();
+    for (let round = 0; round < 20; round += 1) {
+      const replies = await Promise.all(["sjc", "twin"].flatMap((cell) => Array.from({ length: 5 }, () => fetch(`${url}v1/traffic?cell=${cell}`))));
+      assert.ok(replies.every(({ ok }) => ok));
+    }
+    const seconds = (Date.now() - start) / 1000;
+    console.log(`        200 requests in ${seconds} s caused ${samples() - before} samples`);
+    // The check of the members may list the connections, too.
+    assert.ok(before > 0 && samples() - before <= seconds / 2 + 3);
+    assert.equal((await fetch(`${(await gateway(["--no-top"])).url}v1/traffic?cell=sjc`)).status, 404);
   },
 
   async names_and_data_are_only_text(browser) {

@@ -1,6 +1,10 @@
-//! The busiest clients and paths of a gateway, as `GET /v1/top` returns them and `zk top` prints them.
+//! The busiest clients of an ensemble, and the busiest clients and paths of a gateway, as the HTTP API returns them
+//! and `zk top` prints them.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use zkcells_ops::ClientTraffic;
 
 /// The maximum number of rows in each list of a report.
 pub const MAX_ROWS: usize = 100;
@@ -74,4 +78,53 @@ impl TopRow {
             TopOrder::Latency => [self.mean_latency_ms, self.requests_per_second],
         }
     }
+}
+
+/// The connections from one address to an ensemble's servers, or one connection.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct ClientRow {
+    /// The address, or the `ip:port` of the connection.
+    pub name: String,
+    /// The number of connections.
+    pub connections: usize,
+    /// The rate of their requests.
+    pub requests_per_second: f64,
+    /// Their requests that wait for a reply.
+    pub queued: u64,
+    /// The connection with the most requests.
+    pub busiest: ClientTraffic,
+}
+
+/// Returns the first `limit` rows in `order`. Connections with the same `name` share one.
+pub fn busiest_clients(
+    all: &[ClientTraffic],
+    name: fn(&ClientTraffic) -> &String,
+    order: TopOrder,
+    limit: usize,
+) -> Vec<ClientRow> {
+    let mut rows = BTreeMap::new();
+    for it in all {
+        let row = rows.entry(name(it)).or_insert_with(|| ClientRow {
+            name: name(it).clone(),
+            connections: 0,
+            requests_per_second: 0.0,
+            queued: 0,
+            busiest: it.clone(),
+        });
+        row.connections += 1;
+        row.requests_per_second += it.requests_per_second;
+        row.queued += it.queued;
+        if it.requests_per_second > row.busiest.requests_per_second {
+            row.busiest = it.clone();
+        }
+    }
+    let rank = |row: &ClientRow| match order {
+        TopOrder::Latency => row.busiest.mean_latency_ms as f64,
+        _ => row.requests_per_second + row.queued as f64,
+    };
+    let mut rows: Vec<_> = rows.into_values().collect();
+    rows.sort_by(|one, other| rank(other).total_cmp(&rank(one)));
+    rows.truncate(limit);
+    rows
 }

@@ -156,8 +156,17 @@ impl GatewayBuilder {
     }
 
     /// Keeps no statistics for `GET /v1/top`, which shows the paths of all clients to the users of the HTTP port.
+    ///
+    /// It also turns off `GET /v1/traffic`, which shows the clients of a cell's servers.
     pub fn without_top(mut self) -> Self {
         self.has_top = false;
+        self.web.hides_traffic = true;
+        self
+    }
+
+    /// Turns `GET /v1/traffic` on again after [`without_top`](Self::without_top).
+    pub fn with_http_traffic(mut self) -> Self {
+        self.web.hides_traffic = false;
         self
     }
 

@@ -121,9 +121,13 @@ impl Fleet {
         reports
     }
 
-    /// Closes the connections to replicated cells if nobody has looked for a while.
+    /// Closes the connections to replicated cells, and the traffic meters, if nobody has looked for a while.
     pub(super) fn close_if_idle(&self) {
-        for cell in self.state.lock().cells.values_mut() {
+        let mut state = self.state.lock();
+        for (_, monitor) in &state.monitors {
+            monitor.sampler.forget_if_idle();
+        }
+        for cell in state.cells.values_mut() {
             cell.observer.take_if(|it| it.looked.elapsed() > IDLE_TIMEOUT);
         }
     }

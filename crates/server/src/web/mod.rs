@@ -18,11 +18,13 @@ pub(crate) mod monitoring;
 mod nodes;
 mod reads;
 mod rollouts;
+mod sampler;
 mod searches;
 pub(crate) mod site;
 mod slots;
 mod sources;
 mod streams;
+mod traffic;
 mod writes;
 
 use std::sync::Arc;
@@ -151,6 +153,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         .route("/v1/changes", get(streams::changes))
         .route("/v1/watch", get(streams::watch))
         .route("/v1/top", get(busiest))
+        .route("/v1/traffic", get(traffic::busiest))
         .route("/metrics", get(monitoring::metrics_unless_moved))
         .fallback(async || StatusCode::NOT_FOUND)
         .layer(middleware::map_response(forbid_storing))

@@ -24,6 +24,7 @@ use zkcells_ops::Verdict;
 use zkcells_wire::SrvrReply;
 
 use super::examination::Examination;
+use super::sampler::{TrafficSample, TrafficSampler};
 use crate::four_letter_words;
 use crate::four_letter_words::ServerConfig;
 use crate::members;
@@ -186,6 +187,8 @@ fn rounded(value: f64) -> f64 {
 /// Polls one ensemble until it is dropped. All cells on that ensemble share it.
 pub(super) struct EnsembleMonitor {
     pub(super) health: Arc<Mutex<EnsembleHealth>>,
+    pub(super) sampler: TrafficSampler,
+    config: CellConfig,
     /// When somebody last looked.
     looked: watch::Sender<Instant>,
     _task: JoinSet<()>,
@@ -207,6 +210,7 @@ impl EnsembleMonitor {
             _ => None,
         };
         let (looked, looks) = watch::channel(Instant::now());
+        let own_config = config.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
             let servers = servers.as_ref();
@@ -217,7 +221,13 @@ impl EnsembleMonitor {
                 OptionFuture::from(following),
             );
         });
-        EnsembleMonitor { health, looked, _task: task }
+        let sampler = TrafficSampler::default();
+        EnsembleMonitor { health, sampler, config: own_config, looked, _task: task }
+    }
+
+    /// Returns the recent traffic of the ensemble's clients.
+    pub(super) async fn traffic(&self) -> TrafficSample {
+        self.sampler.sample(self.config.clone()).await
     }
 
     /// Keeps the polls frequent for the next seconds.

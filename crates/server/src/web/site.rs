@@ -24,6 +24,8 @@ pub(crate) struct WebOptions {
     pub(crate) allows_writes: bool,
     /// The logins that may write; empty for all.
     pub(crate) writers: Vec<String>,
+    /// Whether `GET /v1/traffic` is off.
+    pub(crate) hides_traffic: bool,
     pub(crate) allowed_hosts: Vec<String>,
     pub(crate) login: LoginOptions,
 }

@@ -1,6 +1,5 @@
 //! `zk top`: shows the busiest clients of a cell's servers, or the busiest clients and paths of a gateway.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use zkcells::conn::servers::connect_to_host;
 use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{ClientTraffic, Traffic, TrafficMeter};
-use zkcells_server::top::{MAX_ROWS, TopOrder, TopReport, TopRow};
+use zkcells_server::top::{ClientRow, MAX_ROWS, TopOrder, TopReport, TopRow, busiest_clients};
 
 use crate::context::Context;
 use crate::exit::Stop;
@@ -239,46 +238,13 @@ async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop>
     }
 }
 
-/// The connections from one address, or one connection.
-#[derive(serde::Serialize)]
-struct ClientRow {
-    name: String,
-    connections: usize,
-    requests_per_second: f64,
-    queued: u64,
-    busiest: ClientTraffic,
-}
-
 /// Returns the first rows in the order of `args`. Connections with the same `name` share one.
 fn client_rows(
     all: &[ClientTraffic],
     name: fn(&ClientTraffic) -> &String,
     args: &TopArgs,
 ) -> Vec<ClientRow> {
-    let mut rows = BTreeMap::new();
-    for it in all {
-        let row = rows.entry(name(it)).or_insert_with(|| ClientRow {
-            name: name(it).clone(),
-            connections: 0,
-            requests_per_second: 0.0,
-            queued: 0,
-            busiest: it.clone(),
-        });
-        row.connections += 1;
-        row.requests_per_second += it.requests_per_second;
-        row.queued += it.queued;
-        if it.requests_per_second > row.busiest.requests_per_second {
-            row.busiest = it.clone();
-        }
-    }
-    let rank = |row: &ClientRow| match args.by {
-        TopOrder::Latency => row.busiest.mean_latency_ms as f64,
-        _ => row.requests_per_second + row.queued as f64,
-    };
-    let mut rows: Vec<_> = rows.into_values().collect();
-    rows.sort_by(|one, other| rank(other).total_cmp(&rank(one)));
-    rows.truncate(args.limit.into());
-    rows
+    busiest_clients(all, name, args.by, args.limit.into())
 }
 
 fn print_servers(out: &mut Output, args: &TopArgs, samples: Vec<Traffic>) -> Result<(), Stop> {

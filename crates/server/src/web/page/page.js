@@ -40,7 +40,10 @@ const tabs = () => {
 /** The address of the same view for another pattern. */
 const sameViewOf = (pattern) => {
   const { view: name, name: text, data } = route.parameters;
-  return address(pattern, name === "clients" ? {} : { view: name, name: text, data });
+  if (name !== "clients") return address(pattern, { view: name, name: text, data });
+  // The clients depend only on the cell.
+  const isOtherCell = cellOf(pattern) && cellOf(pattern) !== cellOf(route.pattern) && belowCell(pattern) === belowCell(route.pattern);
+  return address(pattern, isOtherCell ? { view: name, of: "servers" } : {});
 };
 
 const drawTitle = () => {

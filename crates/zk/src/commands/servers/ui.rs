@@ -56,7 +56,7 @@ pub(super) async fn run(
 ) -> Result<u8, Error> {
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options = args.login.apply(Gateway::builder(cells).without_top());
+    let options = args.login.apply(Gateway::builder(cells).without_top().with_http_traffic());
     let options = root.into_iter().fold(options, GatewayBuilder::with_root);
     let options = tls.into_iter().fold(options, GatewayBuilder::with_tls);
     let options = args.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
