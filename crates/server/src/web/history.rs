@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
-use zkcells::Moment;
+use zkcells::{Error, Moment};
 use zkcells_change::executor::Execution;
-use zkcells_change::rollout::{Edit, Plan, Receipt, RolloutReport};
+use zkcells_change::rollout::{CellOutcome, Edit, Plan, Receipt};
 
 use super::sources::HttpClient;
 
 /// The most bytes of all rollouts together.
 const MAX_BYTES: usize = 64 << 20;
-/// The most bytes of one rollout.
-pub(super) const MAX_ROLLOUT_BYTES: usize = MAX_BYTES / 2;
+/// The most bytes of the rollouts of one client.
+pub(super) const MAX_CLIENT_BYTES: usize = MAX_BYTES / 2;
 /// The least that a rollout counts, which limits their number.
 const MIN_ROLLOUT_BYTES: usize = 256 << 10;
 /// What a cell counts beside its data, for its ACL, progress and report.
@@ -30,34 +30,70 @@ pub(super) struct Author {
 }
 
 /// How far a rollout is.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// It waits for its author after this many cells.
-    Paused { written: usize },
-    /// It has reached all cells, or was rolled back after a failure.
-    Ended(RolloutReport),
-    /// An undo has run. Unless it was complete, it may be repeated.
-    Undone { report: RolloutReport, is_complete: bool },
+    Paused {
+        written: usize,
+    },
+    Done,
+    /// It was rolled back after a failure, as far as possible.
+    Failed,
+    Undone,
+    /// An undo has left some cells changed. It may be repeated.
+    PartlyUndone,
+}
+
+/// The state of one cell of a rollout.
+#[derive(Clone)]
+pub(super) struct CellStatus {
+    pub(super) outcome: CellOutcome,
+    pub(super) problems: Vec<Error>,
 }
 
 /// A rollout that has begun.
-pub(super) struct Kept {
+pub(super) struct StoredRollout {
     /// The path below each cell.
     pub(super) path: String,
     pub(super) execution: Execution,
     pub(super) stage: Stage,
+    /// One entry for each cell of the plan.
+    pub(super) cells: Vec<CellStatus>,
+    /// Why it was rolled back, or why its undo has stopped.
+    pub(super) failure: Option<Error>,
 }
 
 /// The lock is held while a request works on the rollout.
-pub(super) type SharedRollout = Arc<tokio::sync::Mutex<Kept>>;
+type SharedRollout = Arc<tokio::sync::Mutex<StoredRollout>>;
+pub(super) type LockedRollout = tokio::sync::OwnedMutexGuard<StoredRollout>;
+
+/// What a request needs to find a rollout.
+#[derive(Clone)]
+pub(super) struct RolloutKey {
+    pub(super) author: Author,
+    /// It is random, because tokens without a name look like one client if they have one address.
+    pub(super) id: String,
+}
 
 struct Entry {
-    /// It is random, because tokens without a name look like one client if they have one address.
-    id: String,
-    author: Author,
+    key: RolloutKey,
     path: String,
     bytes: usize,
     begun: Moment,
     rollout: SharedRollout,
+    /// The writes that have reverted later rollouts, and that `rollout` has not accepted yet.
+    receipts: Vec<Receipt>,
+}
+
+impl Entry {
+    fn has_key(&self, key: &RolloutKey) -> bool {
+        self.key.author == key.author && self.key.id.as_bytes().ct_eq(key.id.as_bytes()).into()
+    }
+
+    /// Whether it is neither paused nor in use.
+    fn has_ended(&self) -> bool {
+        self.rollout.try_lock().is_ok_and(|it| !matches!(it.stage, Stage::Paused { .. }))
+    }
 }
 
 /// The oldest rollout comes first.
@@ -77,49 +113,62 @@ pub(super) fn size_of_plan(plan: &Plan) -> usize {
 }
 
 impl History {
-    /// Adds a rollout, and returns it with its id.
-    pub(super) fn add(&self, author: Author, kept: Kept) -> (String, SharedRollout) {
-        let id = uuid::Uuid::new_v4().simple().to_string();
-        let bytes = size_of_plan(kept.execution.change.rollout.plan());
-        let path = kept.path.clone();
-        let rollout = Arc::new(tokio::sync::Mutex::new(kept));
-        let begun = Moment::now();
-        let mut entries = self.0.lock();
-        make_room(&mut entries, bytes);
-        entries.push(Entry {
-            id: id.clone(),
-            author,
-            path,
-            bytes,
-            begun,
-            rollout: rollout.clone(),
-        });
-        (id, rollout)
-    }
-
-    pub(super) fn find(&self, author: &Author, id: &str) -> Option<SharedRollout> {
-        let entries = self.0.lock();
-        let entry = entries.iter().find(|it| it.id.as_bytes().ct_eq(id.as_bytes()).into())?;
-        (entry.author == *author).then(|| entry.rollout.clone())
-    }
-
-    /// Tells the earlier rollouts of the same author and node that the writes of `receipts` have reverted the rollout `id`.
+    /// Adds a rollout, and returns it locked. To make room, forgets the oldest rollouts that have ended.
     ///
-    /// They would otherwise take these for the writes of another client, and could not be undone.
-    pub(super) fn note_reverted(&self, id: &str, receipts: &[Receipt]) {
+    /// Fails if the key is in use, or if there is no room without forgetting a paused rollout.
+    pub(super) fn add(
+        &self,
+        key: RolloutKey,
+        stored: StoredRollout,
+    ) -> Result<LockedRollout, &'static str> {
+        let bytes = size_of_plan(stored.execution.change.rollout.plan());
         let mut entries = self.0.lock();
-        let position = entries.iter().position(|it| it.id == id).unwrap_or(entries.len());
+        if entries.iter().any(|it| it.has_key(&key)) {
+            return Err("a rollout with this id has already begun");
+        }
+        let client = key.author.client.clone();
+        let unfinished: Vec<_> = entries.iter().filter(|it| !it.has_ended()).collect();
+        let own = unfinished.iter().copied().filter(|it| it.key.author.client == client);
+        if size_of_entries(own) + bytes > MAX_CLIENT_BYTES
+            || size_of_entries(unfinished) + bytes > MAX_BYTES
+        {
+            return Err(
+                "too many rollouts are paused, so nothing was written; continue or undo some",
+            );
+        }
+        let path = stored.path.clone();
+        let rollout = Arc::new(tokio::sync::Mutex::new(stored));
+        let locked = rollout.clone().try_lock_owned().map_err(|_| "the rollout is in use")?;
+        let begun = Moment::now();
+        entries.push(Entry { key, path, bytes, begun, rollout, receipts: Vec::new() });
+        make_room(&mut entries, &client);
+        Ok(locked)
+    }
+
+    /// Returns the rollout of `key`, once no other request works on it.
+    pub(super) async fn lock(&self, key: &RolloutKey) -> Option<LockedRollout> {
+        let rollout = self.0.lock().iter().find(|it| it.has_key(key))?.rollout.clone();
+        let mut stored = rollout.lock_owned().await;
+        if let Some(entry) = self.0.lock().iter_mut().find(|it| it.has_key(key)) {
+            stored.execution.change.rollout.accept(&std::mem::take(&mut entry.receipts));
+        }
+        Some(stored)
+    }
+
+    /// Tells the earlier rollouts of the same author and node that the writes of `receipts` have reverted the rollout of `key`.
+    ///
+    /// They would otherwise mistake these for the writes of another client, and could not be undone.
+    pub(super) fn note_reverted(&self, key: &RolloutKey, receipts: &[Receipt]) {
+        let mut entries = self.0.lock();
+        let position = entries.iter().position(|it| it.has_key(key)).unwrap_or(entries.len());
         let (earlier, [reverted, ..]) = entries.split_at_mut(position) else { return };
         for entry in earlier {
-            if entry.author == reverted.author
-                && entry.path == reverted.path
-                && let Ok(mut kept) = entry.rollout.try_lock()
-            {
-                kept.execution.change.rollout.accept(receipts);
-                entry.bytes += size_of_val(receipts);
+            if entry.key.author == key.author && entry.path == reverted.path {
+                entry.receipts.extend_from_slice(receipts);
+                entry.bytes += size_of_val(receipts) + receipts.len() * entry.path.len();
             }
         }
-        make_room(&mut entries, 0);
+        make_room(&mut entries, &key.author.client);
     }
 
     pub(super) fn forget_old(&self) {
@@ -127,16 +176,21 @@ impl History {
     }
 }
 
-/// Frees `bytes`. The client that holds the most loses its oldest rollout, so a busy client displaces only its own.
-fn make_room(entries: &mut Vec<Entry>, bytes: usize) {
-    while entries.iter().map(|it| it.bytes).sum::<usize>() + bytes > MAX_BYTES {
-        let held_by_client = |entry: &Entry| -> usize {
-            let own = entries.iter().filter(|it| it.author.client == entry.author.client);
-            own.map(|it| it.bytes).sum()
-        };
-        // Of equal maxima, the last one is returned.
-        let largest = entries.iter().enumerate().rev().max_by_key(|(_, it)| held_by_client(it));
-        let Some((oldest, _)) = largest else { return };
+fn size_of_entries<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> usize {
+    entries.into_iter().map(|it| it.bytes).sum()
+}
+
+/// Enforces the limit of `client`, and then the limit of all clients.
+fn make_room(entries: &mut Vec<Entry>, client: &HttpClient) {
+    shrink(entries, MAX_CLIENT_BYTES, |entry| entry.key.author.client == *client);
+    shrink(entries, MAX_BYTES, |_| true);
+}
+
+/// Forgets the oldest ended rollouts among those that `is_counted` selects, until these take at most `limit` bytes.
+fn shrink(entries: &mut Vec<Entry>, limit: usize, is_counted: impl Fn(&Entry) -> bool) {
+    while size_of_entries(entries.iter().filter(|it| is_counted(it))) > limit
+        && let Some(oldest) = entries.iter().position(|it| is_counted(it) && it.has_ended())
+    {
         entries.remove(oldest);
     }
 }

@@ -23,17 +23,19 @@ use zkcells_change::fields::{self, MissingFields};
 use zkcells_change::journal::Change;
 use zkcells_change::plans;
 use zkcells_change::rollout::{
-    CellOutcome, CellPlan, Edit, EditState, Plan, Receipt, Reversal, RolloutEvent, RolloutOptions,
-    RolloutReport, Supervisor, plan_change,
+    CellOutcome, CellPlan, Edit, Plan, Receipt, Reversal, RolloutEvent, RolloutOptions,
+    RolloutReport, Supervisor, cell_name, plan_change,
 };
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
 use super::extract::Source;
-use super::history::{Author, Kept, MAX_ROLLOUT_BYTES, Stage, size_of_plan};
+use super::history::{
+    Author, CellStatus, MAX_CLIENT_BYTES, RolloutKey, Stage, StoredRollout, size_of_plan,
+};
 use super::sources::{HttpClient, HttpSource};
 use super::writes::Writer;
-use super::{AppState, Failure, Reply, error_reply, failure, hex};
+use super::{AppState, Failure, Reply, describe, error_reply, failure, hex};
 
 /// The body of the request.
 #[derive(Deserialize)]
@@ -58,7 +60,12 @@ pub(super) struct RolloutRequest {
     /// Whether the rollout waits for its author after each wave.
     #[serde(default)]
     pause: bool,
+    /// The id of the rollout, with which its author finds it even if the reply is lost. Default: a random one.
+    id: Option<String>,
 }
+
+/// The number of hexadecimal digits in the id of a rollout.
+const ID_LENGTH: usize = 32;
 
 /// One cell comes first, which finds most mistakes, such as missing permissions.
 fn default_waves() -> Vec<usize> {
@@ -163,8 +170,8 @@ async fn plan(
             Err(err) => planned.failures.push(err),
         }
     }
-    if size_of_plan(&planned.plan) > MAX_ROLLOUT_BYTES {
-        let limit = MAX_ROLLOUT_BYTES >> 20;
+    if size_of_plan(&planned.plan) > MAX_CLIENT_BYTES {
+        let limit = MAX_CLIENT_BYTES >> 20;
         let why = format!("its undo would need more than {limit} MiB; choose fewer cells");
         return Err(Error::new("rollout", &below, ErrorKind::TooLarge).with_detail(why));
     }
@@ -201,6 +208,11 @@ pub(super) async fn plan_or_apply(
     if request.waves.is_empty() || request.waves.contains(&0) {
         return Err(failure(StatusCode::BAD_REQUEST, "expected waves of at least one cell"));
     }
+    let id = request.id.take().unwrap_or_else(|| uuid::Uuid::new_v4().simple().to_string());
+    if id.len() != ID_LENGTH || !id.bytes().all(|it| it.is_ascii_hexdigit()) {
+        let why = format!("expected an id of {ID_LENGTH} random hexadecimal digits");
+        return Err(failure(StatusCode::BAD_REQUEST, why));
+    }
     let planned = plan(&app, &source, &request).await.map_err(|err| error_reply(&err))?;
     let mut reply = json!({
         "plan": digest(&planned.plan),
@@ -217,18 +229,20 @@ pub(super) async fn plan_or_apply(
     // The history keeps both, and a request can make them long.
     request.waves.truncate(planned.plan.cells().len().max(1));
     let path = if planned.plan.is_empty() { String::new() } else { request.path };
+    let untouched = CellStatus { outcome: CellOutcome::Unchanged, problems: Vec::new() };
+    let cells = vec![untouched; planned.plan.cells().len()];
     let mut change = Change::new("rollout".into(), planned.plan);
     change.header.schedule.waves = request.waves.clone();
     let execution = begin(&source, change).await?;
-    let author = Author { client, credentials: source.credentials.clone() };
-    let kept = Kept { path, execution, stage: Stage::Paused { written: 0 } };
-    let (id, rollout) = app.site.history.add(author, kept);
+    let key = RolloutKey { author: Author { client, credentials: source.credentials.clone() }, id };
+    let stage = Stage::Paused { written: 0 };
+    let stored = StoredRollout { path, execution, stage, cells, failure: None };
+    let mut stored = app.site.history.add(key.clone(), stored).map_err(conflict)?;
     let pace = if request.pause { Pace::OneWave } else { Pace::AllWaves };
-    let operator = Operator { app, user, source, id };
+    let operator = Operator { app, user, source, key };
     detached(async move {
-        let mut kept = rollout.lock().await;
-        operator.advance(&mut kept, 0, pace).await;
-        reply["rollout"] = status(&operator.id, &kept);
+        operator.advance(&mut stored, 0, pace).await;
+        reply["rollout"] = status(&operator.key.id, &stored);
         Ok(reply)
     })
     .await
@@ -243,64 +257,52 @@ pub(super) async fn act(
     Path(id): Path<String>,
     Json(action): Json<Action>,
 ) -> Reply<Json<Value>> {
-    let author = Author { client, credentials: source.credentials.clone() };
+    let key = RolloutKey { author: Author { client, credentials: source.credentials.clone() }, id };
     let why =
         "this login and these credentials have no such rollout; the gateway may have forgotten it";
-    let rollout = app.site.history.find(&author, &id);
-    let mut kept = rollout.ok_or_else(|| failure(StatusCode::NOT_FOUND, why))?.lock_owned().await;
-    let operator = Operator { app, user, source, id };
+    let stored = app.site.history.lock(&key).await;
+    let mut stored = stored.ok_or_else(|| failure(StatusCode::NOT_FOUND, why))?;
+    let operator = Operator { app, user, source, key };
     detached(async move {
         let mut reply = json!({});
         match action {
             Action::Show => {}
-            Action::Continue { written } => {
-                if !matches!(kept.stage, Stage::Paused { written: actual } if actual == written) {
-                    return Err(conflict(
-                        "the rollout is not paused there, so nothing was written",
-                    ));
-                }
-                operator.advance(&mut kept, written, Pace::OneWave).await;
-            }
-            Action::Undo { plan } => reply = operator.undo(&mut kept, plan).await?,
+            Action::Continue { written } => operator.resume(&mut stored, written).await?,
+            Action::Undo { plan } => reply = operator.undo(&mut stored, plan).await?,
         }
-        reply["rollout"] = status(&operator.id, &kept);
+        reply["rollout"] = status(&operator.key.id, &stored);
         Ok(reply)
     })
     .await
 }
 
 /// Describes how far a rollout is.
-fn status(id: &str, kept: &Kept) -> Value {
-    let change = &kept.execution.change;
+fn status(id: &str, stored: &StoredRollout) -> Value {
+    let change = &stored.execution.change;
     let plan = change.rollout.plan();
-    let waves = waves(plan, &change.header.schedule.waves);
-    let mut status =
-        json!({ "id": id, "path": kept.path, "time": change.header.time, "waves": waves });
-    let (state, report) = match &kept.stage {
-        Stage::Paused { written } => {
-            let cells = plan.cells().iter().enumerate().map(|(index, it)| {
-                let outcome =
-                    if index < *written { CellOutcome::Changed.name() } else { "waiting" };
-                json!({ "cell": it.cell, "outcome": outcome, "problems": [] })
-            });
-            status["cells"] = cells.collect();
-            status["state"] = "paused".into();
-            return status;
-        }
-        Stage::Ended(report) if report.failure.is_some() => ("failed", report),
-        Stage::Ended(report) => ("done", report),
-        Stage::Undone { report, is_complete: true } => ("undone", report),
-        Stage::Undone { report, is_complete: false } => ("partly undone", report),
+    let state = match stored.stage {
+        Stage::Paused { .. } => "paused",
+        Stage::Done => "done",
+        Stage::Failed => "failed",
+        Stage::Undone => "undone",
+        Stage::PartlyUndone => "partly undone",
     };
-    let is_undo = matches!(kept.stage, Stage::Undone { .. });
-    let cells = report.cells.iter().map(|cell| {
-        let is_reverted = is_undo && cell.outcome == CellOutcome::Changed;
-        let outcome = if is_reverted { CellOutcome::RolledBack } else { cell.outcome };
-        json!({ "cell": cell.cell, "outcome": outcome.name(), "problems": texts(&cell.problems) })
+    let is_paused = matches!(stored.stage, Stage::Paused { .. });
+    let cells = plan.cells().iter().zip(&stored.cells).map(|(plan, status)| {
+        let is_waiting = is_paused && status.outcome == CellOutcome::Unchanged;
+        let outcome = if is_waiting { "waiting" } else { status.outcome.name() };
+        json!({ "cell": plan.cell, "outcome": outcome, "problems": texts(&status.problems) })
     });
-    status["cells"] = cells.collect();
-    status["state"] = state.into();
-    if let Some(failure) = texts(report.failure.as_slice()).pop() {
+    let mut status = json!({
+        "id": id,
+        "path": stored.path,
+        "time": change.header.time,
+        "state": state,
+        "groups": groups(plan),
+        "waves": waves(plan, &change.header.schedule.waves),
+        "cells": cells.collect::<Vec<_>>(),
+    });
+    if let Some(failure) = texts(stored.failure.as_slice()).pop() {
         status["failure"] = failure.into();
     }
     status
@@ -352,12 +354,12 @@ impl Supervisor for WaveGate {
     }
 }
 
-/// A request that works on the rollout `id`.
+/// A request that works on the rollout of `key`.
 struct Operator {
     app: AppState,
     user: HttpUser,
     source: Arc<HttpSource>,
-    id: String,
+    key: RolloutKey,
 }
 
 impl Operator {
@@ -365,9 +367,25 @@ impl Operator {
         ScopedConn::new(self.source.uncached.clone()).with_reordering()
     }
 
-    /// Goes on with a rollout that has `written` cells.
-    async fn advance(&self, kept: &mut Kept, written: usize, pace: Pace) {
-        let total = kept.execution.change.rollout.plan().cells().len();
+    /// Writes the next wave of a rollout that is paused after `written` cells.
+    async fn resume(&self, stored: &mut StoredRollout, written: usize) -> Reply<()> {
+        if stored.stage != (Stage::Paused { written }) {
+            return Err(conflict("the rollout is not paused there, so nothing was written"));
+        }
+        // The same error in the run would roll back all waves, although the user is here to decide.
+        if let Err(err) = stored.execution.compare(&self.conn()).await {
+            let why = describe(&err);
+            return Err(conflict(&format!(
+                "{why}; nothing was written, and the rollout stays paused"
+            )));
+        }
+        self.advance(stored, written, Pace::OneWave).await;
+        Ok(())
+    }
+
+    /// Runs a rollout that has `written` cells.
+    async fn advance(&self, stored: &mut StoredRollout, written: usize, pace: Pace) {
+        let total = stored.cells.len();
         let approved_left = match pace {
             Pace::OneWave => total - written,
             Pace::AllWaves => 0,
@@ -377,26 +395,36 @@ impl Operator {
         let conn = self.conn();
         // No write is in flight during a check, so the run can be dropped there. The next run repeats that check, and
         // then verifies the cells that were written.
-        kept.stage = tokio::select! {
-            report = kept.execution.run(&conn, &gate) => Stage::Ended(report),
-            _ = held.changed() => Stage::Paused { written: total - *gate.held.borrow() },
+        let report = tokio::select! {
+            report = stored.execution.run(&conn, &gate) => Some(report),
+            _ = held.changed() => None,
         };
-        let outcomes = match &kept.stage {
-            Stage::Paused { written } => vec![CellOutcome::Changed; *written],
-            Stage::Ended(report) | Stage::Undone { report, .. } => outcomes_of(report),
-        };
-        self.audit(&kept.execution, &outcomes, written).await;
-        self.app.site.history.note_reverted(&self.id, &gate.receipts.into_inner());
+        if let Some(RolloutReport { failure, cells, .. }) = report {
+            stored.stage = if failure.is_some() { Stage::Failed } else { Stage::Done };
+            stored.failure = failure;
+            let cells = cells.into_iter();
+            stored.cells =
+                cells.map(|it| CellStatus { outcome: it.outcome, problems: it.problems }).collect();
+        } else {
+            let written = total - *gate.held.borrow();
+            stored.stage = Stage::Paused { written };
+            for cell in stored.cells.iter_mut().take(written) {
+                cell.outcome = CellOutcome::Changed;
+            }
+        }
+        let outcomes: Vec<_> = stored.cells.iter().map(|cell| cell.outcome).collect();
+        self.audit(&stored.execution, &outcomes, written).await;
+        self.app.site.history.note_reverted(&self.key, &gate.receipts.into_inner());
     }
 
     /// Returns the plan of the undo, and applies it if its digest is `confirmed`.
-    async fn undo(&self, kept: &mut Kept, confirmed: Option<String>) -> Reply<Value> {
-        if matches!(kept.stage, Stage::Undone { is_complete: true, .. }) {
+    async fn undo(&self, stored: &mut StoredRollout, confirmed: Option<String>) -> Reply<Value> {
+        if stored.stage == Stage::Undone {
             return Err(conflict("the rollout has already been undone"));
         }
         let conn = self.conn();
-        let original = &mut kept.execution.change.rollout;
-        let Reversal { plan, mut left, unreachable, .. } = original.reversal(&conn).await;
+        let original = &mut stored.execution.change.rollout;
+        let Reversal { plan, mut left, unreachable, finished } = original.reversal(&conn).await;
         left.extend(unreachable);
         let reply =
             json!({ "plan": digest(&plan), "groups": groups(&plan), "failures": texts(&left) });
@@ -409,21 +437,10 @@ impl Operator {
         original.replay(&RolloutEvent::RollingBack);
         let gate = WaveGate { is_reverting: AtomicBool::new(true), ..WaveGate::default() };
         let report = execution.run(&conn, &gate).await;
-        self.audit(&execution, &outcomes_of(&report), 0).await;
-        self.app.site.history.note_reverted(&self.id, &gate.receipts.into_inner());
-        let reverted = report.cells.iter().filter(|it| it.outcome == CellOutcome::Changed);
-        let mut count = 0;
-        for reverted in reverted {
-            count += 1;
-            // Each cell has one edit. A repeated undo must leave it alone.
-            let cells = original.plan().cells();
-            if let Some(cell) = cells.iter().position(|it| it.cell == reverted.cell) {
-                let state = EditState::RolledBack;
-                original.replay(&RolloutEvent::Edits { cell, edits: vec![0], state });
-            }
-        }
-        let is_complete = left.is_empty() && count == report.cells.len();
-        kept.stage = Stage::Undone { report, is_complete };
+        let outcomes: Vec<_> = report.cells.iter().map(|cell| cell.outcome).collect();
+        self.audit(&execution, &outcomes, 0).await;
+        self.app.site.history.note_reverted(&self.key, &gate.receipts.into_inner());
+        record_undo(stored, report, &left, &finished);
         Ok(reply)
     }
 
@@ -450,6 +467,39 @@ impl Operator {
     }
 }
 
-fn outcomes_of(report: &RolloutReport) -> Vec<CellOutcome> {
-    report.cells.iter().map(|cell| cell.outcome).collect()
+/// Updates a rollout from the `report` of its undo. `left` and `finished` are those of its [`Reversal`].
+fn record_undo(
+    stored: &mut StoredRollout,
+    report: RolloutReport,
+    left: &[Error],
+    finished: &[RolloutEvent],
+) {
+    let original = &mut stored.execution.change.rollout;
+    let names: Vec<_> = original.plan().cells().iter().map(|it| it.cell.clone()).collect();
+    for (index, (name, status)) in names.iter().zip(&mut stored.cells).enumerate() {
+        let undo = report.cells.iter().find(|it| it.cell == *name);
+        let event = finished.iter().find(|event| {
+            matches!(event, RolloutEvent::Edits { cell, edits, .. } if *cell == index && !edits.is_empty())
+        });
+        let left = left.iter().filter(|err| cell_name(err.path()) == name.as_str());
+        status.problems =
+            left.chain(undo.into_iter().flat_map(|it| &it.problems)).cloned().collect();
+        // A cell needs no write if another client has restored it.
+        let is_reverted = undo.map_or(event.is_some(), |it| it.outcome == CellOutcome::Changed);
+        if is_reverted && let Some(event) = event {
+            // A repeated undo then leaves the cell alone.
+            original.replay(event);
+        }
+        if is_reverted && status.problems.is_empty() {
+            status.outcome = CellOutcome::RolledBack;
+        } else if undo.is_some_and(|it| it.outcome == CellOutcome::Unknown) {
+            status.outcome = CellOutcome::Unknown;
+        }
+    }
+    let has_old_data = |cell: &CellStatus| {
+        matches!(cell.outcome, CellOutcome::RolledBack | CellOutcome::Unchanged)
+    };
+    let is_complete = stored.cells.iter().all(has_old_data);
+    stored.stage = if is_complete { Stage::Undone } else { Stage::PartlyUndone };
+    stored.failure = report.failure;
 }

@@ -9,6 +9,7 @@ import { TOP } from "./paths.js";
 const STORAGE_KEY = "zkcells-rollouts";
 const MAX_REMEMBERED = 20;
 const MAX_ERRORS = 10;
+const WRITING = "Writing";
 const STYLES = { changed: "up", done: "up", failed: "down", unknown: "down", paused: "degraded", "partly undone": "degraded" };
 
 const remembered = () => {
@@ -24,14 +25,25 @@ let ids = remembered();
 
 export const hasRollouts = () => ids.length > 0;
 
-const remember = (id) => {
-  ids = [id, ...ids].slice(0, MAX_REMEMBERED);
+const remember = (newIds) => {
+  ids = newIds;
   try {
-    sessionStorage.setItem(STORAGE_KEY, JSON.stringify(ids));
+    sessionStorage.setItem(STORAGE_KEY, JSON.stringify(ids.slice(0, MAX_REMEMBERED)));
   } catch {
     // The browser forbids storage, so a reload forgets the list.
   }
 };
+
+/** `crypto.randomUUID` would need HTTPS. */
+const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+
+/** Whether the gateway has refused a request. After other errors, it may have written. */
+const isRefusal = ({ status }) => status >= 400 && status < 500;
+
+const failureList = (failures) => [
+  ...failures.slice(0, MAX_ERRORS).map(warning),
+  failures.length > MAX_ERRORS && faint(`${counted(failures.length - MAX_ERRORS, "more problem")} not shown.`),
+];
 
 const planTable = (groups) => table("The plan", ["Cells", "Change"], groups.map(({ cells, details }) => ({
   cells: [cells.join(" "), make("span", {}, details.map((line) => make("div", {}, make("code", {}, visible(line)))))],
@@ -53,39 +65,43 @@ const steps = (title) => {
   const element = dialog(title, notice, content);
   Object.assign(element, { className: "wide", isBusy: () => content.inert });
   // The second half of a double click could reach the button that writes the next wave.
-  content.addEventListener("click", (event) => event.detail > 1 && event.target.matches(".buttons > *") && event.stopPropagation(), { capture: true });
+  content.addEventListener("click", (event) => {
+    if (event.detail > 1 && event.target.matches(".buttons > *")) event.stopPropagation();
+  }, { capture: true });
   const show = (parts, ...buttons) => {
     fill(content, parts.flat(), make("div", { className: "buttons" }, buttons));
     // A second press of Enter must not reach the next button that writes.
     content.querySelector("input, .scrolls")?.focus();
   };
-  /** Passes the reply to `next`, or shows the error. */
+  /** Passes the reply to `next`. Or shows the error, and returns it. */
   const send = async (activity, route, json, next) => {
     update(notice, faint(activity));
     content.inert = true;
-    const reply = await request(route, { json }).catch((error) => void update(notice, warning(error.message)));
+    const { reply, error } = await request(route, { json }).then((body) => ({ reply: body }), (thrown) => ({ error: thrown }));
     content.inert = false;
-    if (!reply) return;
-    update(notice);
-    next(reply);
+    const isInDoubt = error && activity === WRITING && !isRefusal(error);
+    update(notice, error && warning(error.message),
+      isInDoubt && warning("The outcome is unknown. Close all dialogs, and open the rollout with the Rollouts button."));
+    if (reply) next(reply);
+    return error;
   };
   return { element, show, send, close: (text = "Close") => button(text, () => element.close()) };
 };
 
 const showUndo = (view, { rollout, plan, groups, failures }) => {
   const cells = groups.flatMap((group) => group.cells);
-  const undo = () => view.send("Writing", `rollout/${rollout.id}`, { action: "undo", plan }, (reply) => showProgress(view, reply));
+  const undo = () => view.send(WRITING, `rollout/${rollout.id}`, { action: "undo", plan }, (reply) => showProgress(view, reply));
   const text = cells.length > 0 ? `Undo in ${counted(cells.length, "cell")}` : "End the rollout";
   view.show([
     failures.length > 0 && make("p", {}, "These nodes stay as they are:"),
-    failures.slice(0, MAX_ERRORS).map(warning),
-    cells.length > 0 ? planTable(groups) : faint("There is nothing to undo."),
+    failureList(failures),
+    cells.length > 0 ? planTable(groups) : faint(failures.length > 0 ? "Nothing can be undone now." : "There is nothing to undo."),
   ], (cells.length > 0 || rollout.state === "paused") && button(text, undo, "danger"),
   button("Back", () => showProgress(view, { rollout })), view.close());
 };
 
-const showProgress = (view, { rollout, failures = [] }) => {
-  const { id, state, waves, cells, failure } = rollout;
+const showProgress = (view, { rollout }) => {
+  const { id, state, groups, waves, cells, failure } = rollout;
   const act = (activity, json, next) => () => view.send(activity, `rollout/${id}`, json, (reply) => next(view, reply));
   const written = cells.filter(({ outcome }) => outcome === "changed").length;
   const waiting = cells.find(({ outcome }) => outcome === "waiting");
@@ -101,10 +117,10 @@ const showProgress = (view, { rollout, failures = [] }) => {
   view.show([
     make("p", { className: "summary" }, summary),
     failure && warning(failure),
-    failures.slice(0, MAX_ERRORS).map(warning),
     outcomeTable(cells),
-    canUndo && faint("You can close this dialog. The button Rollouts at the top opens it again."),
-  ], nextWave && button(`Continue with ${counted(nextWave.length, "cell")}`, act("Writing", { action: "continue", written }, showProgress), "primary"),
+    nextWave && [make("h3", {}, "The plan"), planTable(groups), make("p", {}, `The next wave is ${nextWave.join(" ")}.`)],
+    canUndo && faint("You can close this dialog. The Rollouts button at the top opens it again."),
+  ], nextWave && button(`Continue with ${counted(nextWave.length, "cell")}`, act(WRITING, { action: "continue", written }, showProgress), "primary"),
   canUndo && button("Undo", act("Reading the cells", { action: "undo" }, showUndo)), view.close());
 };
 
@@ -114,9 +130,14 @@ const cellChooser = (first, onChange) => {
   const labels = names.map((name) => make("label", { className: "option" },
     input({ type: "checkbox", value: name, checked: name === first, onchange: onChange }), name, isDown(name) && badge("down", "down")));
   const filter = input({ type: "search", placeholder: "Filter", ariaLabel: "Filter the cells to change" });
-  filter.oninput = () => labels.forEach((label) => (label.hidden = !label.control.value.toLowerCase().includes(filter.value.toLowerCase())));
+  // A chosen cell is never hidden, so that nobody changes it without seeing it.
+  filter.oninput = () => labels.forEach((label) => {
+    const { checked, value } = label.control;
+    label.hidden = !checked && !value.toLowerCase().includes(filter.value.toLowerCase());
+  });
   const setShown = (checked) => () => {
     labels.filter(({ hidden }) => !hidden).forEach(({ control }) => (control.checked = checked));
+    filter.oninput();
     onChange();
   };
   const element = make("fieldset", {}, make("legend", {}, "Cells"),
@@ -151,16 +172,22 @@ export const rollOut = (edit, first, onWritten) => {
   const review = (change, { plan: digest, groups, waves, unchanged, failures }) => {
     const total = waves.flat().length;
     const partial = failures.length > 0;
-    const cells = `${partial ? "only " : ""}${counted(total, "cell")}`;
-    const text = change.pause && waves.length > 1 ? `Start with ${waves[0].length} of ${cells}` : `Apply to ${cells}`;
-    const apply = () => view.send("Writing", "rollout", { ...change, plan: digest, partial }, (reply) => {
-      remember(reply.rollout.id);
-      // After a failure, the editor stays open with the user's text.
-      if (reply.rollout.state !== "failed") onWritten();
-      showProgress(view, { rollout: reply.rollout });
-    });
+    const isPaused = change.pause && waves.length > 1;
+    const text = isPaused ? `Start with ${waves[0].length} of ${counted(total, "cell")}` : `Apply to ${partial ? "only " : ""}${counted(total, "cell")}`;
+    const apply = async () => {
+      // The id is stored first, so that a lost reply or a reload does not lose the rollout.
+      const id = randomId();
+      remember([id, ...ids]);
+      const error = await view.send(WRITING, "rollout", { ...change, id, plan: digest, partial }, ({ rollout }) => {
+        // After a failure, the editor stays open with the user's text.
+        if (rollout.state !== "failed") onWritten();
+        showProgress(view, { rollout });
+      });
+      if (error && isRefusal(error)) remember(ids.filter((one) => one !== id));
+    };
     view.show([
-      failures.slice(0, MAX_ERRORS).map(warning),
+      partial && make("p", {}, "These cells are left out:"),
+      failureList(failures),
       planTable(groups),
       waves.length > 1 && [make("h3", {}, "Waves"),
         table("Waves", ["Wave", "Cells"], waves.map((wave, index) => ({ cells: [index + 1, wave.join(" ")] })))],
@@ -176,7 +203,7 @@ export const rollOut = (edit, first, onWritten) => {
 export const showRollouts = async () => {
   const list = steps("Rollouts");
   list.show([faint("Loading")], list.close());
-  const replies = await Promise.all(ids.map((id) => request(`rollout/${id}`, { json: { action: "show" } }).catch((error) => ({ error }))));
+  const replies = await Promise.all(ids.slice(0, MAX_REMEMBERED).map((id) => request(`rollout/${id}`, { json: { action: "show" } }).catch((error) => ({ error }))));
   const row = ({ rollout }) => {
     const open = () => {
       list.element.close();
