@@ -33,6 +33,9 @@ pub(crate) struct UiArgs {
     /// Append a line of JSON to this file for each write: who, which path, and the result; never data
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,
+    /// Hide the clients of the servers, whose addresses and session ids every user would see
+    #[arg(long)]
+    no_top: bool,
     #[command(flatten)]
     pub(super) exposure: ExposureArgs,
     #[command(flatten)]
@@ -56,7 +59,8 @@ pub(super) async fn run(
 ) -> Result<u8, Error> {
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options = args.login.apply(Gateway::builder(cells).without_top().with_http_traffic());
+    let options = args.login.apply(Gateway::builder(cells).without_top());
+    let options = if args.no_top { options } else { options.with_http_traffic() };
     let options = root.into_iter().fold(options, GatewayBuilder::with_root);
     let options = tls.into_iter().fold(options, GatewayBuilder::with_tls);
     let options = args.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
