@@ -338,10 +338,14 @@ async fn undos_go_back_step_by_step_and_spare_the_writes_of_others() {
     fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();
     assert_eq!(fleet.undo(&first, None).await, "partly undone");
     assert_eq!(fleet.data("/old").await, ["theirs", ""]);
+    let status = fleet.act(&first, None, json!({ "action": "show" })).await.json().await;
+    let cells = status["rollout"]["cells"].as_array().unwrap();
+    let nyc = cells.iter().find(|it| it["cell"] == "nyc").unwrap();
+    assert!(nyc["outcome"] == "changed" && nyc["problems"][0].is_string(), "{status}");
 }
 
 #[tokio::test]
-async fn a_paused_rollout_goes_on_once_and_only_if_its_canary_is_intact() {
+async fn a_paused_rollout_continues_once_and_only_if_its_canary_is_intact() {
     let fleet = Fleet::new().await;
     let next = json!({ "action": "continue", "written": 1 });
     let edit =
@@ -355,8 +359,43 @@ async fn a_paused_rollout_goes_on_once_and_only_if_its_canary_is_intact() {
     let edit = json!({ "path": "/old", "from": "new", "to": "bad", "cells": ["nyc", "sjc"], "pause": true });
     let rollout = fleet.roll_out(None, edit).await;
     fleet.admin.set("/old", "reverted", Version::Any).await.unwrap();
-    assert_eq!(fleet.act(&rollout, None, next).await.json().await["rollout"]["state"], "failed");
+    assert_eq!(fleet.act(&rollout, None, next).await.status, 409);
     assert_eq!(fleet.data("/old").await, ["reverted", "new"]);
+}
+
+#[tokio::test]
+async fn a_changed_cell_of_a_later_wave_leaves_the_rollout_paused_and_its_canary_written() {
+    let fleet = Fleet::new().await;
+    let id = "0123456789abcdef".repeat(2);
+    let edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true, "id": id });
+    fleet.roll_out(None, edit).await;
+    // The id of the request is enough to find the rollout.
+    let rollout = json!({ "id": id });
+    fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();
+    let refusal = fleet.act(&rollout, None, json!({ "action": "continue", "written": 1 })).await;
+    assert_eq!(refusal.status, 409);
+    assert_eq!(fleet.data("/old").await, ["theirs", "new"]);
+    assert_eq!(fleet.undo(&rollout, None).await, "undone");
+    assert_eq!(fleet.data("/old").await, ["theirs", ""]);
+}
+
+#[tokio::test]
+async fn a_paused_rollout_is_never_displaced() {
+    let fleet = Fleet::new().await;
+    let edit = json!({ "path": "/old", "from": "", "to": "new", "pause": true });
+    let paused = fleet.roll_out(None, edit).await;
+    for _ in 0..130 {
+        fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "", "cells": [] })).await;
+    }
+    assert_eq!(fleet.undo(&paused, None).await, "undone");
+}
+
+#[tokio::test]
+async fn drift_masks_secrets() {
+    let fleet = Fleet::new().await;
+    fleet.admin.set("/old", r#"{"password": "hunter2"}"#, Version::Any).await.unwrap();
+    let events = fleet.get("/v1/drift?pattern=/zk/*/old").await.text().await;
+    assert!(events.contains("***") && !events.contains("hunter2"), "{events}");
 }
 
 #[tokio::test]
@@ -367,7 +406,7 @@ async fn a_busy_client_displaces_only_its_own_rollouts() {
         fleet.send("POST /v1/rollout", None, &edit.to_string()).await.json().await["plan"].take();
     let body = edit.to_string();
     let mut rollouts = Vec::new();
-    for host in std::iter::once(2).chain([1; 256]) {
+    for host in std::iter::once(2).chain([1; 129]) {
         let mut reply = fleet.send_from(host, "POST /v1/rollout", None, &body).await.json().await;
         rollouts.push(reply["rollout"].take());
     }

@@ -52,9 +52,11 @@ module.exports = {
     await page.shows("9 more values");
     assert.equal(await page.view.locator(".badge.degraded").count(), 0);
     await inspect(page, "compare-12");
+    await page.enter("/zk/*/typo/*");
+    await page.shows("nothing to compare");
   },
 
-  async drift_in_100_cells_is_on_the_first_screen_about_as_fast_as_zk_diff(browser) {
+  async drift_in_100_cells_is_on_the_first_screen(browser) {
     const nodesOf = (cell) => Object.fromEntries(Array.from({ length: 199 }, (_, number) => [`/app/service-${number}`,
       { pool: cell === "c97" && number === 150 ? 80 : 20, timeout_ms: 250, ...(number % 20 === 0 && { site: cell }) }]));
     const { url, config: file } = await fleet(100, nodesOf);
@@ -88,16 +90,28 @@ module.exports = {
     await page.getByRole("textbox", { name: "Data" }).fill('{"site":"c05","pool":20}');
     await page.press("Review changes");
     await page.press("Change several cells");
+    await page.getByLabel("Filter the cells to change").fill("c1");
+    assert.ok(await page.getByRole("checkbox", { name: "c05" }).isVisible());
     await page.getByLabel("Filter the cells to change").fill("c0");
     await page.press("Select all");
     await page.getByRole("checkbox", { name: "c00" }).uncheck();
     await page.getByLabel("Cells in each wave").fill("1,3");
     await inspect(page, "rollout-cells");
     await page.press("Plan for 9 cells");
+    await page.route(({ pathname }) => pathname === "/v1/rollout", async (route) => {
+      await route.fetch();
+      await route.abort();
+    });
     await page.press("Start with 1 of 9 cells");
+    await page.getByText("The outcome is unknown").waitFor();
+    page.on("dialog", (leaving) => leaving.accept().catch(() => {}));
+    await page.reload();
+    await page.press("Rollouts");
+    await page.press("Open");
     await page.getByText("Paused after 1 of 9 cells").waitFor();
     assert.deepEqual(changed(), ["c05"]);
-    await page.press("Continue with 3 cells");
+    await page.getByText("The next wave is c01 c02 c03").waitFor();
+    await page.getByRole("button", { name: "Continue with 3 cells" }).dblclick({ delay: 200 });
     await page.getByText("Paused after 4 of 9 cells").waitFor();
     assert.deepEqual(changed(), ["c01", "c02", "c03", "c05"]);
     await inspect(page, "rollout-paused");

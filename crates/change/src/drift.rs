@@ -7,7 +7,7 @@ use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, ZkPath};
 
 use crate::fields::{self, FieldValues};
-use crate::plans::below_cell;
+use crate::plans::{Secrets, below_cell};
 use crate::rollout::cell_name;
 
 /// Which nodes a [`Comparison`] gets.
@@ -156,16 +156,24 @@ impl ComparedNode<'_> {
         self.copies.windows(2).all(|two| matches!(two, [one, other] if one.data == other.data))
     }
 
-    /// Compares the fields that `split` finds in each copy, as [`fields::fields_or_data`] does.
+    /// Compares the fields that `split` finds in each copy, as [`fields::fields_or_data`] does, and masks their `secrets`.
     pub fn fields(
         &self,
-        split: impl Fn(&ZkPath, &[u8]) -> Vec<(String, String)>,
+        mut split: impl FnMut(&ZkPath, &[u8]) -> Vec<(String, String)>,
+        secrets: Secrets,
     ) -> Vec<FieldValues> {
         let of_copy = |copy: &CellNode| {
             // The decoder recognizes some formats by their paths.
             let path = ZkPath::new(format!("/zk/{}{}", copy.cell, self.below));
             (copy.cell.clone(), split(&path.unwrap_or_else(|_| ZkPath::root()), &copy.data))
         };
-        fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>())
+        let mut fields = fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>());
+        for FieldValues { name, values } in &mut fields {
+            let values = values.iter_mut().flat_map(|(value, _)| value);
+            values
+                .filter(|value| secrets.hides(self.below, name, value))
+                .for_each(|value| *value = "***".into());
+        }
+        fields
     }
 }

@@ -666,7 +666,7 @@ impl FieldValues {
         self.values.first().is_some_and(|(_, cells)| cells.len() * 2 > total)
     }
 
-    /// Whether the field differs. If each of three or more cells has its own value, that is taken for the intention.
+    /// Whether the field differs. If each of three or more cells has its own value, that is assumed to be intentional.
     pub fn is_drift(&self) -> bool {
         let has_shared_value = self.values.iter().any(|(_, cells)| cells.len() > 1);
         self.values.len() == 2 || (self.values.len() > 2 && has_shared_value)

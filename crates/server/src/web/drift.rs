@@ -3,6 +3,7 @@
 //! It sends the events of a [search](super::searches), and ends with the event `drift`. If some cells are slow, an
 //! earlier `drift` event compares the others.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use zkcells::tree::{ScanOptions, scan_all};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of};
-use zkcells_change::plans::one_line;
+use zkcells_change::plans::{Secrets, one_line};
 
 use super::extract::{Params, Source};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
@@ -31,8 +32,10 @@ use super::{AppState, MAX_PATHS, Reply, hex};
 const MAX_BYTES: usize = 32 << 20;
 /// The largest node that is split into fields.
 const MAX_SPLIT_BYTES: usize = 1 << 16;
-/// The most bytes of the fields of one node. Each name repeats the names of the objects around it.
-const MAX_FIELD_BYTES: usize = 1 << 18;
+/// The most bytes of the fields of one node in all cells. Each name repeats the names of the objects around it.
+const MAX_FIELD_BYTES: usize = 32 << 20;
+/// The most field names times cells of one node. The comparison has an entry for each pair.
+const MAX_FIELD_PAIRS: usize = 500_000;
 /// The most fields with drift in one event, and the most other fields.
 const MAX_FIELDS: usize = 2000;
 /// How many values are sent for a field in which each cell has its own.
@@ -41,6 +44,8 @@ const MAX_EXAMPLES: usize = 3;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The name of the field that says which cells have a node.
 const PRESENCE: &str = "(node)";
+/// The name of the only field of data that is not split into fields.
+const HASH: &str = "(hash)";
 
 #[derive(Deserialize)]
 pub(super) struct DriftQuery {
@@ -156,8 +161,8 @@ fn report(Collected { mut comparison, mut cells }: Collected) -> Value {
     let mut others = Listing::default();
     for node in comparison.nodes(&cells) {
         let mut fields = differences(&node);
-        fields.sort_by_key(|field| !field.is_drift());
-        let has_drift = fields.first().is_some_and(FieldValues::is_drift);
+        fields.sort_by_key(|field| !is_drift(field));
+        let has_drift = fields.first().is_some_and(is_drift);
         let listing = if has_drift { &mut drifted } else { &mut others };
         listing.add(node.below, &fields);
     }
@@ -206,28 +211,48 @@ fn differences(node: &ComparedNode) -> Vec<FieldValues> {
         all.push(FieldValues { name: PRESENCE.into(), values });
     }
     if !node.has_equal_data() {
-        all.extend(node.fields(split).into_iter().filter(|field| field.values.len() > 1));
+        all.extend(compare_fields(node).into_iter().filter(|field| field.values.len() > 1));
     }
     all
 }
 
-/// Returns the fields of `data`. Other data than short text is one field with a hash, because unpacking it could hold up
-/// the gateway.
-fn split(_: &ZkPath, data: &[u8]) -> Vec<(String, String)> {
-    let Some(text) = str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) else {
-        let hash = ring::digest::digest(&ring::digest::SHA256, data);
-        let value = format!("{} bytes, SHA-256 {}", data.len(), hex(hash.as_ref()));
-        return vec![(WHOLE_DATA.into(), value)];
+/// Compares the fields of `node`, or its hashes if it has too many fields.
+fn compare_fields(node: &ComparedNode) -> Vec<FieldValues> {
+    let mut names = HashSet::new();
+    let mut bytes = 0;
+    let mut is_too_large = false;
+    let split_within_limits = |_: &ZkPath, data: &[u8]| {
+        let fields = if is_too_large { Vec::new() } else { split(data) };
+        names.extend(fields.iter().map(|(name, _)| name.clone()));
+        bytes += fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        is_too_large =
+            bytes > MAX_FIELD_BYTES || names.len() * node.cells().len() > MAX_FIELD_PAIRS;
+        if is_too_large { Vec::new() } else { fields }
     };
-    let is_small = |fields: &Vec<(String, String)>| {
-        let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        bytes <= MAX_FIELD_BYTES
-    };
-    fields_of(data).filter(is_small).unwrap_or_else(|| vec![(WHOLE_DATA.into(), text.into())])
+    let fields = node.fields(split_within_limits, Secrets::Masked);
+    if is_too_large { node.fields(|_, data| hashed(data), Secrets::Masked) } else { fields }
+}
+
+/// Returns the fields of `data`. Anything but short text is hashed, because unpacking it could hold up the gateway.
+fn split(data: &[u8]) -> Vec<(String, String)> {
+    match str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) {
+        Some(text) => fields_of(data).unwrap_or_else(|| vec![(WHOLE_DATA.into(), text.into())]),
+        None => hashed(data),
+    }
+}
+
+fn hashed(data: &[u8]) -> Vec<(String, String)> {
+    let hash = ring::digest::digest(&ring::digest::SHA256, data);
+    vec![(HASH.into(), format!("{} bytes, SHA-256 {}", data.len(), hex(hash.as_ref())))]
+}
+
+/// Whether a field with several values is drift. Hashes always are, because a cell's own value would hide an outlier.
+fn is_drift(field: &FieldValues) -> bool {
+    field.name == HASH || field.is_drift()
 }
 
 fn field(field: &FieldValues) -> Value {
-    let limit = if field.is_drift() { usize::MAX } else { MAX_EXAMPLES };
+    let limit = if is_drift(field) { usize::MAX } else { MAX_EXAMPLES };
     let has_majority = field.has_majority();
     let values = field.values.iter().take(limit).enumerate().map(|(index, (value, cells))| {
         let value = value.as_deref().map(one_line);
@@ -235,7 +260,7 @@ fn field(field: &FieldValues) -> Value {
     });
     json!({
         "name": one_line(&field.name),
-        "drift": field.is_drift(),
+        "drift": is_drift(field),
         "distinct": field.values.len(),
         "values": values.collect::<Vec<_>>(),
     })

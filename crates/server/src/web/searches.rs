@@ -176,16 +176,15 @@ pub(super) fn events_of_cells(
             let pattern = format!("/zk/{cell}{below}");
             let events = events.clone();
             let reported = Instant::now();
-            let (roots, unresolved, is_literal, errors, nodes) = Default::default();
             let mut search = CellSearch {
                 conn,
                 cell,
-                roots,
-                unresolved,
-                is_literal,
+                roots: Vec::new(),
+                unresolved: Vec::new(),
+                is_literal: false,
                 events,
-                errors,
-                nodes,
+                errors: 0,
+                nodes: 0,
                 reported,
             };
             match search.resolve(&pattern).await {

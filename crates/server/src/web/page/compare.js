@@ -105,9 +105,8 @@ const sideBySideView = ({ pattern, parameters }, below, signal) => {
   const results = new Map();
   const content = make("div", {});
   let group = parameters.group;
-  /** The fields that differ, and the data for which they were compared. */
-  let drift = null;
-  let compared = "";
+  /** The latest comparison of fields: the `hashes` of its data, its `drift`, and whether it `isFinal`. */
+  let compared = {};
   const grouping = option("Group cells with equal data", {
     onchange: () => {
       group = String(grouping.control.checked);
@@ -118,16 +117,16 @@ const sideBySideView = ({ pattern, parameters }, below, signal) => {
   const hashes = () => nodesOf(results).map(({ path, sha256 }) => path + sha256).join();
   const draw = () => {
     grouping.control.checked = group ? group === "true" : results.size > MAX_COLUMNS;
-    update(content, sideBySide(results, below, grouping.control.checked, variants(nodesOf(results)).length > 1 ? drift : null));
+    update(content, sideBySide(results, below, grouping.control.checked, compared.hashes === hashes() ? compared.drift : null));
   };
   const compareFields = async (aborted) => {
     const current = hashes();
-    if (current === compared || variants(nodesOf(results)).length < 2) return;
+    if ((compared.isFinal && compared.hashes === current) || variants(nodesOf(results)).length < 2) return;
     await loadDrift({ pattern }, aborted, ({ nodes }) => {
-      drift = nodes[0];
+      compared = { hashes: current, drift: nodes[0], isFinal: false };
       draw();
     });
-    compared = current;
+    compared.isFinal = true;
   };
   const cells = () => [...results.keys()];
   const rechecked = () => cells().filter((cell) => !(results.get(cell)?.items[0]?.stat.data_length > MAX_RECHECKED)).map((cell) => `${TOP}/${cell}`);

@@ -96,14 +96,21 @@ const describe = ({ path, name, value }) => {
   return make("div", {}, pathLink(path), !["(node)", "(data)"].includes(name) && `: ${visible(name)}`, text);
 };
 
-const cellTable = ({ cells, absent, errors, complete }, drifts, top) => {
+/** The badge for what has no drift. It is green only if something was compared, and `isCertain`. */
+const noDrift = ({ cells, paths, complete }, isCertain) => {
+  if (paths === 0 || cells.length < 2) return badge("nothing to compare", "");
+  return complete ? badge("no drift", isCertain ? "up" : "") : badge("none listed", "");
+};
+
+const cellTable = (result, drifts, top) => {
+  const { cells, absent, errors } = result;
   const hasErrors = (cell) => errors.some((error) => error.cell === cell);
   const row = (members, verdict, details = "") => members.length > 0 && { cells: [cellList(members, top), verdict, details] };
   const rows = groupsOf(cells, drifts).flatMap(({ members, deviations }) => {
     if (deviations.length === 0) {
       return [
         row(members.filter(hasErrors), badge("partly read", "degraded")),
-        row(members.filter((cell) => !hasErrors(cell)), complete ? badge("no drift", "up") : badge("none listed", "")),
+        row(members.filter((cell) => !hasErrors(cell)), noDrift(result, true)),
       ];
     }
     const more = deviations.length - MAX_NAMED_DIFFERENCES;
@@ -119,13 +126,14 @@ const cellTable = ({ cells, absent, errors, complete }, drifts, top) => {
   ].filter(Boolean));
 };
 
-const pathTable = ({ nodes, complete, errors }, hasDescendants) => {
+const pathTable = (result, hasDescendants) => {
+  const { nodes, absent, errors } = result;
   const hasDrift = ({ fields }) => fields.some(({ drift }) => drift);
   const drifted = nodes.filter(hasDrift);
   const lacked = drifted.filter(({ fields }) => fields[0].name === "(node)");
   const row = (node) => {
     const own = node.fields.filter(({ drift }) => !drift).map(({ name }) => name);
-    let verdict = badge("no drift", hasDescendants && complete && errors.length === 0 ? "up" : "");
+    let verdict = noDrift(result, hasDescendants && absent.length === 0 && errors.length === 0);
     if (lacked.some(({ path }) => isIn(node.path, path))) verdict = badge("no drift where it exists", "");
     if (drifted.some(({ path }) => isIn(path, node.path))) verdict = badge(hasDrift(node) ? "drift" : "drift below", "degraded");
     return { cells: [pathLink(node.path), verdict, make("code", {}, visible(own.join(", "), 200))] };
@@ -145,6 +153,7 @@ export const driftReport = (result, top, hasDescendants) => {
     make("p", { className: "summary" }, `${counted(paths, "path")} compared in ${counted(cells.length, "cell")}, ${drifted} with drift.`),
     [...messages].slice(0, MAX_ERRORS).map(warning),
     !complete && warning("Only the first differences are shown; be more specific."),
+    drifts.some(({ field }) => field.name === "(hash)") && faint("Binary and large nodes are compared by their hashes. zk diff compares their fields."),
     make("h2", {}, "Cells"),
     cellTable(result, drifts, top),
     rows.length > 0 && [make("h2", {}, "Drift"), table("Fields that differ", ["Path", "Field", "Value", "Verdict", "Cells"], rows)],

@@ -6,9 +6,9 @@ use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::tree::{self, Entry, ScanOptions, Source as _};
 use zkcells::{Error, ErrorKind};
-use zkcells_change::drift::{ComparedNode, Comparison, Extent};
+use zkcells_change::drift::{Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
-use zkcells_change::plans::{Secrets, one_line};
+use zkcells_change::plans::one_line;
 use zkcells_data::inspect::item::Item;
 
 use super::DiffArgs;
@@ -163,7 +163,7 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
         if is_recursive && !is_one_node && node.has_equal_data() && missing.is_empty() {
             continue;
         }
-        let fields = compare(&node, args.shown.secrets());
+        let fields = node.fields(fields::fields_or_data, args.shown.secrets());
         let has_drifted = !missing.is_empty() || fields.iter().any(FieldValues::is_drift);
         if has_drifted {
             drifted += 1;
@@ -189,18 +189,6 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
         print_message(format!("{} compared, {drifted} with drift", counted(paths, "path")));
     }
     Ok(())
-}
-
-/// Compares the fields of `node`, and masks their secrets.
-fn compare(node: &ComparedNode, secrets: Secrets) -> Vec<FieldValues> {
-    let mut fields = node.fields(fields::fields_or_data);
-    for FieldValues { name, values } in &mut fields {
-        let values = values.iter_mut().flat_map(|(value, _)| value);
-        values
-            .filter(|value| secrets.hides(node.below, name, value))
-            .for_each(|value| *value = "***".into());
-    }
-    fields
 }
 
 fn item(below: &str, fields: &[FieldValues], missing: &[String]) -> Item {
