@@ -368,7 +368,9 @@ async fn a_changed_cell_of_a_later_wave_leaves_the_rollout_paused_and_its_canary
     let fleet = Fleet::new().await;
     let id = "0123456789abcdef".repeat(2);
     let edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true, "id": id });
-    fleet.roll_out(None, edit).await;
+    fleet.roll_out(None, edit.clone()).await;
+    assert_eq!(fleet.roll_out(None, edit).await["state"], "paused");
+    assert_eq!(fleet.data("/old").await, ["", "new"]);
     // The id of the request is enough to find the rollout.
     let rollout = json!({ "id": id });
     fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();

@@ -580,22 +580,38 @@ pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
-/// The fields of nested objects are listed in their place. An array is one value.
+/// The fields of nested objects are listed in their place. An array is one value. Returns `None` for other data, and if
+/// the names would take more than 16 MiB.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
     let Ok(text) = json_text(data) else { return line_fields(data) };
     let mut fields = Vec::new();
-    add_fields(&FieldName::default(), entries(&text)?, &mut fields);
+    let mut budget = MAX_NAME_BYTES;
+    add_fields(&FieldName::default(), entries(&text)?, &mut fields, &mut budget)?;
     Some(fields)
 }
 
-fn add_fields(name: &FieldName, members: Vec<(String, &str)>, fields: &mut Vec<(String, String)>) {
+/// The most bytes of all field names of a node. Each name repeats the names of the objects around it.
+const MAX_NAME_BYTES: usize = 16 << 20;
+
+/// Returns `None` if the names take more bytes than are left in `budget`.
+fn add_fields(
+    name: &FieldName,
+    members: Vec<(String, &str)>,
+    fields: &mut Vec<(String, String)>,
+    budget: &mut usize,
+) -> Option<()> {
     for (key, value) in members {
         let name = name.child(&key);
         match entries(value).filter(|nested| !nested.is_empty() && name.keys.len() < MAX_DEPTH) {
-            Some(nested) => add_fields(&name, nested, fields),
-            None => fields.push((name.to_string(), compact(value))),
+            Some(nested) => add_fields(&name, nested, fields, budget)?,
+            None => {
+                let name = name.to_string();
+                *budget = budget.checked_sub(name.len())?;
+                fields.push((name, compact(value)));
+            }
         }
     }
+    Some(())
 }
 
 /// A line of the form `KEY=VALUE`, by its place in the text.

@@ -1,4 +1,5 @@
 //! `GET /v1/drift`: compares the nodes that match a pattern in all cells, by the rule of `zk diff PATTERN`.
+//! Nodes that are too costly to split into fields are compared by hash, and then any difference is drift.
 //!
 //! It sends the events of a [search](super::searches), and ends with the event `drift`. If some cells are slow, an
 //! earlier `drift` event compares the others.
@@ -32,7 +33,7 @@ use super::{AppState, MAX_PATHS, Reply, hex};
 const MAX_BYTES: usize = 32 << 20;
 /// The largest node that is split into fields.
 const MAX_SPLIT_BYTES: usize = 1 << 16;
-/// The most bytes of the fields of one node in all cells. Each name repeats the names of the objects around it.
+/// The most bytes of the fields of one node in all cells.
 const MAX_FIELD_BYTES: usize = 32 << 20;
 /// The most field names times cells of one node. The comparison has an entry for each pair.
 const MAX_FIELD_PAIRS: usize = 500_000;

@@ -19,7 +19,8 @@ pub(super) const MAX_CLIENT_BYTES: usize = MAX_BYTES / 2;
 const MIN_ROLLOUT_BYTES: usize = 256 << 10;
 /// What a cell counts beside its data, for its ACL, progress and report.
 const BYTES_PER_CELL: usize = 2048;
-const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+/// How long a rollout is kept after its last use.
+const MAX_IDLE: Duration = Duration::from_secs(24 * 3600);
 
 /// Who has made a rollout. A request must have the same login and the same digest credentials to find it.
 #[derive(Clone, PartialEq, Eq)]
@@ -79,7 +80,7 @@ struct Entry {
     key: RolloutKey,
     path: String,
     bytes: usize,
-    begun: Moment,
+    used: Moment,
     rollout: SharedRollout,
     /// The writes that have reverted later rollouts, and that `rollout` has not accepted yet.
     receipts: Vec<Receipt>,
@@ -120,27 +121,29 @@ impl History {
         &self,
         key: RolloutKey,
         stored: StoredRollout,
-    ) -> Result<LockedRollout, &'static str> {
+    ) -> Result<LockedRollout, String> {
         let bytes = size_of_plan(stored.execution.change.rollout.plan());
         let mut entries = self.0.lock();
         if entries.iter().any(|it| it.has_key(&key)) {
-            return Err("a rollout with this id has already begun");
+            return Err("a rollout with this id has already begun".into());
         }
         let client = key.author.client.clone();
-        let unfinished: Vec<_> = entries.iter().filter(|it| !it.has_ended()).collect();
-        let own = unfinished.iter().copied().filter(|it| it.key.author.client == client);
+        let unfinished = || entries.iter().filter(|it| !it.has_ended());
+        let own = unfinished().filter(|it| it.key.author.client == client);
         if size_of_entries(own) + bytes > MAX_CLIENT_BYTES
-            || size_of_entries(unfinished) + bytes > MAX_BYTES
+            || size_of_entries(unfinished()) + bytes > MAX_BYTES
         {
-            return Err(
-                "too many rollouts are paused, so nothing was written; continue or undo some",
-            );
+            let oldest = unfinished().find(|it| it.key.author == key.author);
+            let example = oldest.map(|it| format!(", such as {}", it.key.id)).unwrap_or_default();
+            return Err(format!(
+                "too many rollouts are paused, so nothing was written; continue or undo some{example}"
+            ));
         }
         let path = stored.path.clone();
         let rollout = Arc::new(tokio::sync::Mutex::new(stored));
         let locked = rollout.clone().try_lock_owned().map_err(|_| "the rollout is in use")?;
-        let begun = Moment::now();
-        entries.push(Entry { key, path, bytes, begun, rollout, receipts: Vec::new() });
+        let used = Moment::now();
+        entries.push(Entry { key, path, bytes, used, rollout, receipts: Vec::new() });
         make_room(&mut entries, &client);
         Ok(locked)
     }
@@ -151,6 +154,7 @@ impl History {
         let mut stored = rollout.lock_owned().await;
         if let Some(entry) = self.0.lock().iter_mut().find(|it| it.has_key(key)) {
             stored.execution.change.rollout.accept(&std::mem::take(&mut entry.receipts));
+            entry.used = Moment::now();
         }
         Some(stored)
     }
@@ -172,7 +176,7 @@ impl History {
     }
 
     pub(super) fn forget_old(&self) {
-        self.0.lock().retain(|entry| entry.begun.elapsed() < MAX_AGE);
+        self.0.lock().retain(|entry| entry.used.elapsed() < MAX_IDLE);
     }
 }
 
@@ -180,17 +184,22 @@ fn size_of_entries<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> usize {
     entries.into_iter().map(|it| it.bytes).sum()
 }
 
-/// Enforces the limit of `client`, and then the limit of all clients.
+/// Forgets the oldest rollouts that have ended: those of `client` above its limit, and then those of whoever holds most.
 fn make_room(entries: &mut Vec<Entry>, client: &HttpClient) {
-    shrink(entries, MAX_CLIENT_BYTES, |entry| entry.key.author.client == *client);
-    shrink(entries, MAX_BYTES, |_| true);
-}
-
-/// Forgets the oldest ended rollouts among those that `is_counted` selects, until these take at most `limit` bytes.
-fn shrink(entries: &mut Vec<Entry>, limit: usize, is_counted: impl Fn(&Entry) -> bool) {
-    while size_of_entries(entries.iter().filter(|it| is_counted(it))) > limit
-        && let Some(oldest) = entries.iter().position(|it| is_counted(it) && it.has_ended())
+    let held_by = |entries: &[Entry], client: &HttpClient| {
+        size_of_entries(entries.iter().filter(|it| it.key.author.client == *client))
+    };
+    while held_by(entries, client) > MAX_CLIENT_BYTES
+        && let Some(oldest) =
+            entries.iter().position(|it| it.key.author.client == *client && it.has_ended())
     {
+        entries.remove(oldest);
+    }
+    while size_of_entries(entries.iter()) > MAX_BYTES {
+        let ended = entries.iter().enumerate().filter(|(_, it)| it.has_ended());
+        // Of equal maxima, the last one is returned.
+        let largest = ended.rev().max_by_key(|(_, it)| held_by(entries, &it.key.author.client));
+        let Some((oldest, _)) = largest else { return };
         entries.remove(oldest);
     }
 }

@@ -213,6 +213,21 @@ pub(super) async fn plan_or_apply(
         let why = format!("expected an id of {ID_LENGTH} random hexadecimal digits");
         return Err(failure(StatusCode::BAD_REQUEST, why));
     }
+    let key = RolloutKey { author: Author { client, credentials: source.credentials.clone() }, id };
+    // A browser or a proxy may repeat a request whose reply was lost.
+    if let Some(confirmed) = &request.plan
+        && let Some(stored) = app.site.history.lock(&key).await
+    {
+        let rollout = status(&key.id, &stored);
+        return Ok(Json(json!({
+            "plan": confirmed,
+            "groups": rollout["groups"],
+            "waves": rollout["waves"],
+            "unchanged": [],
+            "failures": [],
+            "rollout": rollout,
+        })));
+    }
     let planned = plan(&app, &source, &request).await.map_err(|err| error_reply(&err))?;
     let mut reply = json!({
         "plan": digest(&planned.plan),
@@ -234,10 +249,9 @@ pub(super) async fn plan_or_apply(
     let mut change = Change::new("rollout".into(), planned.plan);
     change.header.schedule.waves = request.waves.clone();
     let execution = begin(&source, change).await?;
-    let key = RolloutKey { author: Author { client, credentials: source.credentials.clone() }, id };
     let stage = Stage::Paused { written: 0 };
     let stored = StoredRollout { path, execution, stage, cells, failure: None };
-    let mut stored = app.site.history.add(key.clone(), stored).map_err(conflict)?;
+    let mut stored = app.site.history.add(key.clone(), stored).map_err(|why| conflict(&why))?;
     let pace = if request.pause { Pace::OneWave } else { Pace::AllWaves };
     let operator = Operator { app, user, source, key };
     detached(async move {
@@ -370,9 +384,11 @@ impl Operator {
     /// Writes the next wave of a rollout that is paused after `written` cells.
     async fn resume(&self, stored: &mut StoredRollout, written: usize) -> Reply<()> {
         if stored.stage != (Stage::Paused { written }) {
-            return Err(conflict("the rollout is not paused there, so nothing was written"));
+            return Err(conflict(&format!(
+                "the rollout is not paused after {written} cells, so nothing was written"
+            )));
         }
-        // The same error in the run would roll back all waves, although the user is here to decide.
+        // Compare first, because the same error in `run` would roll back all waves.
         if let Err(err) = stored.execution.compare(&self.conn()).await {
             let why = describe(&err);
             return Err(conflict(&format!(
@@ -424,7 +440,7 @@ impl Operator {
         }
         let conn = self.conn();
         let original = &mut stored.execution.change.rollout;
-        let Reversal { plan, mut left, unreachable, finished } = original.reversal(&conn).await;
+        let Reversal { plan, mut left, unreachable, finished, .. } = original.reversal(&conn).await;
         left.extend(unreachable);
         let reply =
             json!({ "plan": digest(&plan), "groups": groups(&plan), "failures": texts(&left) });
@@ -467,7 +483,7 @@ impl Operator {
     }
 }
 
-/// Updates a rollout from the `report` of its undo. `left` and `finished` are those of its [`Reversal`].
+/// Updates a rollout from the `report` of its undo. `left` and `finished` come from its [`Reversal`].
 fn record_undo(
     stored: &mut StoredRollout,
     report: RolloutReport,
@@ -482,7 +498,7 @@ fn record_undo(
             matches!(event, RolloutEvent::Edits { cell, edits, .. } if *cell == index && !edits.is_empty())
         });
         let left = left.iter().filter(|err| cell_name(err.path()) == name.as_str());
-        status.problems =
+        let problems: Vec<_> =
             left.chain(undo.into_iter().flat_map(|it| &it.problems)).cloned().collect();
         // A cell needs no write if another client has restored it.
         let is_reverted = undo.map_or(event.is_some(), |it| it.outcome == CellOutcome::Changed);
@@ -490,10 +506,14 @@ fn record_undo(
             // A repeated undo then leaves the cell alone.
             original.replay(event);
         }
-        if is_reverted && status.problems.is_empty() {
+        if is_reverted && problems.is_empty() {
             status.outcome = CellOutcome::RolledBack;
         } else if undo.is_some_and(|it| it.outcome == CellOutcome::Unknown) {
             status.outcome = CellOutcome::Unknown;
+        }
+        // A write in doubt that was not found may still arrive, so its reason stays.
+        if is_reverted || !problems.is_empty() {
+            status.problems = problems;
         }
     }
     let has_old_data = |cell: &CellStatus| {
@@ -501,5 +521,7 @@ fn record_undo(
     };
     let is_complete = stored.cells.iter().all(has_old_data);
     stored.stage = if is_complete { Stage::Undone } else { Stage::PartlyUndone };
-    stored.failure = report.failure;
+    if is_complete || report.failure.is_some() {
+        stored.failure = report.failure;
+    }
 }

@@ -96,7 +96,7 @@ const describe = ({ path, name, value }) => {
   return make("div", {}, pathLink(path), !["(node)", "(data)"].includes(name) && `: ${visible(name)}`, text);
 };
 
-/** The badge for what has no drift. It is green only if something was compared, and `isCertain`. */
+/** Returns the badge for a path or cell without drift. It is green only if `isCertain`. */
 const noDrift = ({ cells, paths, complete }, isCertain) => {
   if (paths === 0 || cells.length < 2) return badge("nothing to compare", "");
   return complete ? badge("no drift", isCertain ? "up" : "") : badge("none listed", "");

@@ -73,7 +73,7 @@ const steps = (title) => {
     // A second press of Enter must not reach the next button that writes.
     content.querySelector("input, .scrolls")?.focus();
   };
-  /** Passes the reply to `next`. Or shows the error, and returns it. */
+  /** Passes the reply to `next`. On failure, shows and returns the error. */
   const send = async (activity, route, json, next) => {
     update(notice, faint(activity));
     content.inert = true;
@@ -96,7 +96,7 @@ const showUndo = (view, { rollout, plan, groups, failures }) => {
     failures.length > 0 && make("p", {}, "These nodes stay as they are:"),
     failureList(failures),
     cells.length > 0 ? planTable(groups) : faint(failures.length > 0 ? "Nothing can be undone now." : "There is nothing to undo."),
-  ], (cells.length > 0 || rollout.state === "paused") && button(text, undo, "danger"),
+  ], (cells.length > 0 || failures.length === 0 || rollout.state === "paused") && button(text, undo, "danger"),
   button("Back", () => showProgress(view, { rollout })), view.close());
 };
 
