@@ -367,10 +367,15 @@ async fn a_paused_rollout_continues_once_and_only_if_its_canary_is_intact() {
 async fn a_changed_cell_of_a_later_wave_leaves_the_rollout_paused_and_its_canary_written() {
     let fleet = Fleet::new().await;
     let id = "0123456789abcdef".repeat(2);
-    let edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true, "id": id });
-    fleet.roll_out(None, edit.clone()).await;
-    assert_eq!(fleet.roll_out(None, edit).await["state"], "paused");
-    assert_eq!(fleet.data("/old").await, ["", "new"]);
+    let mut edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true, "id": id });
+    let post = async |body: &Value| fleet.send("POST /v1/rollout", None, &body.to_string()).await;
+    edit["plan"] = post(&edit).await.json().await["plan"].take();
+    for _ in 0..2 {
+        assert_eq!(post(&edit).await.json().await["rollout"]["state"], "paused");
+        assert_eq!(fleet.data("/old").await, ["", "new"]);
+    }
+    edit["plan"] = "of another edit".into();
+    assert_eq!(post(&edit).await.status, 409);
     // The id of the request is enough to find the rollout.
     let rollout = json!({ "id": id });
     fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();

@@ -236,9 +236,14 @@ fn compare_fields(node: &ComparedNode) -> Vec<FieldValues> {
 
 /// Returns the fields of `data`. Anything but short text is hashed, because unpacking it could hold up the gateway.
 fn split(data: &[u8]) -> Vec<(String, String)> {
-    match str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) {
-        Some(text) => fields_of(data).unwrap_or_else(|| vec![(WHOLE_DATA.into(), text.into())]),
-        None => hashed(data),
+    let Some(text) = str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) else {
+        return hashed(data);
+    };
+    match fields_of(data) {
+        Some(fields) => fields,
+        // The names of its fields are too long.
+        None if serde_json::from_str::<Value>(text).is_ok_and(|it| it.is_object()) => hashed(data),
+        None => vec![(WHOLE_DATA.into(), text.into())],
     }
 }
 

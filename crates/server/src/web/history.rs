@@ -184,7 +184,8 @@ fn size_of_entries<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> usize {
     entries.into_iter().map(|it| it.bytes).sum()
 }
 
-/// Forgets the oldest rollouts that have ended: those of `client` above its limit, and then those of whoever holds most.
+/// Evicts rollouts that have ended, oldest first: from `client` while it exceeds its limit, and then from the client that
+/// uses the most memory.
 fn make_room(entries: &mut Vec<Entry>, client: &HttpClient) {
     let held_by = |entries: &[Entry], client: &HttpClient| {
         size_of_entries(entries.iter().filter(|it| it.key.author.client == *client))

@@ -214,9 +214,14 @@ pub(super) async fn plan_or_apply(
         return Err(failure(StatusCode::BAD_REQUEST, why));
     }
     let key = RolloutKey { author: Author { client, credentials: source.credentials.clone() }, id };
-    // A browser or a proxy may repeat a request whose reply was lost.
-    if let Some(confirmed) = &request.plan
+    let confirmed = request.plan.clone();
+    let operator = Operator { app: app.clone(), user, source, key: key.clone() };
+    let result = start(operator, request).await;
+    // A browser or a proxy may repeat a request whose reply was lost. That fails, because the first one has written.
+    if result.is_err()
+        && let Some(confirmed) = confirmed
         && let Some(stored) = app.site.history.lock(&key).await
+        && digest(stored.execution.change.rollout.plan()) == confirmed
     {
         let rollout = status(&key.id, &stored);
         return Ok(Json(json!({
@@ -228,7 +233,13 @@ pub(super) async fn plan_or_apply(
             "rollout": rollout,
         })));
     }
-    let planned = plan(&app, &source, &request).await.map_err(|err| error_reply(&err))?;
+    result
+}
+
+/// Plans a rollout, and starts it if `request` has the digest of that plan.
+async fn start(operator: Operator, mut request: RolloutRequest) -> Reply<Json<Value>> {
+    let Operator { app, source, key, .. } = &operator;
+    let planned = plan(app, source, &request).await.map_err(|err| error_reply(&err))?;
     let mut reply = json!({
         "plan": digest(&planned.plan),
         "groups": groups(&planned.plan),
@@ -248,12 +259,11 @@ pub(super) async fn plan_or_apply(
     let cells = vec![untouched; planned.plan.cells().len()];
     let mut change = Change::new("rollout".into(), planned.plan);
     change.header.schedule.waves = request.waves.clone();
-    let execution = begin(&source, change).await?;
+    let execution = begin(source, change).await?;
     let stage = Stage::Paused { written: 0 };
     let stored = StoredRollout { path, execution, stage, cells, failure: None };
     let mut stored = app.site.history.add(key.clone(), stored).map_err(|why| conflict(&why))?;
     let pace = if request.pause { Pace::OneWave } else { Pace::AllWaves };
-    let operator = Operator { app, user, source, key };
     detached(async move {
         operator.advance(&mut stored, 0, pace).await;
         reply["rollout"] = status(&operator.key.id, &stored);
@@ -384,9 +394,9 @@ impl Operator {
     /// Writes the next wave of a rollout that is paused after `written` cells.
     async fn resume(&self, stored: &mut StoredRollout, written: usize) -> Reply<()> {
         if stored.stage != (Stage::Paused { written }) {
-            return Err(conflict(&format!(
-                "the rollout is not paused after {written} cells, so nothing was written"
-            )));
+            return Err(conflict(
+                "the rollout is no longer at that wave; open it again to see its state",
+            ));
         }
         // Compare first, because the same error in `run` would roll back all waves.
         if let Err(err) = stored.execution.compare(&self.conn()).await {
@@ -511,7 +521,7 @@ fn record_undo(
         } else if undo.is_some_and(|it| it.outcome == CellOutcome::Unknown) {
             status.outcome = CellOutcome::Unknown;
         }
-        // A write in doubt that was not found may still arrive, so its reason stays.
+        // A write with an unknown outcome may still arrive, so keep its error.
         if is_reverted || !problems.is_empty() {
             status.problems = problems;
         }

@@ -96,6 +96,7 @@ const showUndo = (view, { rollout, plan, groups, failures }) => {
     failures.length > 0 && make("p", {}, "These nodes stay as they are:"),
     failureList(failures),
     cells.length > 0 ? planTable(groups) : faint(failures.length > 0 ? "Nothing can be undone now." : "There is nothing to undo."),
+    rollout.cells.some(({ outcome }) => outcome === "unknown") && faint("A write with an unknown outcome may still arrive. Check again later."),
   ], (cells.length > 0 || failures.length === 0 || rollout.state === "paused") && button(text, undo, "danger"),
   button("Back", () => showProgress(view, { rollout })), view.close());
 };
