@@ -398,6 +398,16 @@ async fn a_paused_rollout_is_never_displaced() {
 }
 
 #[tokio::test]
+async fn drift_compares_by_hash_what_has_too_long_field_names() {
+    let fleet = Fleet::new().await;
+    let fields: serde_json::Map<_, _> = (0..1000).map(|it| (it.to_string(), json!(0))).collect();
+    let data = json!({ "k".repeat(20_000): fields }).to_string();
+    fleet.admin.set("/old", data, Version::Any).await.unwrap();
+    let events = fleet.get("/v1/drift?pattern=/zk/*/old").await.text().await;
+    assert!(events.contains("(hash)"), "{events}");
+}
+
+#[tokio::test]
 async fn drift_masks_secrets() {
     let fleet = Fleet::new().await;
     fleet.admin.set("/old", r#"{"password": "hunter2"}"#, Version::Any).await.unwrap();

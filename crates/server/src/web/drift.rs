@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use zkcells::tree::{ScanOptions, scan_all};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
-use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of};
+use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of, is_json};
 use zkcells_change::plans::{Secrets, one_line};
 
 use super::extract::{Params, Source};
@@ -239,10 +239,12 @@ fn split(data: &[u8]) -> Vec<(String, String)> {
     let Some(text) = str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) else {
         return hashed(data);
     };
+    let is_object =
+        || is_json(data) && text.trim_start_matches('\u{feff}').trim_start().starts_with('{');
     match fields_of(data) {
         Some(fields) => fields,
         // The names of its fields are too long.
-        None if serde_json::from_str::<Value>(text).is_ok_and(|it| it.is_object()) => hashed(data),
+        None if is_object() => hashed(data),
         None => vec![(WHOLE_DATA.into(), text.into())],
     }
 }
