@@ -62,6 +62,7 @@ module.exports = {
     const { url, config: file } = await fleet(100, nodesOf);
     const page = await open(browser, `${url}#/zk?view=search`);
     await page.locator("#cells a").nth(99).waitFor();
+    // Only for the printed ratio: the first checks of the cells would compete with the command.
     await sleep(3000);
     const start = performance.now();
     const { stderr } = spawnSync("zk", ["--config", file, "diff", "-r", "/zk/*/app"], { encoding: "utf8" });
