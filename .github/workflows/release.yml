@@ -20,7 +20,7 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
-    timeout-minutes: 150
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup

@@ -1,8 +1,9 @@
 #!/bin/sh
 # Installs zk into ~/.local/bin, after checking the download against the checksum in this script.
 #
-#   sh install.sh [DIRECTORY]
+#   sh install.sh [--kerberos] [DIRECTORY]
 #
+# With --kerberos, it installs the variant that supports Kerberos. That needs Linux on x86-64, with MIT's GSSAPI library.
 # It takes the archive from the directory of this script if it is there, and otherwise from ZKCELLS_URL.
 set -eu
 
@@ -19,8 +20,14 @@ fail() {
 
 # A function, so that a download of this script that is cut short does nothing.
 main() {
-    case ${1:-} in
-    -*) fail "usage: sh install.sh [DIRECTORY]; the default is ~/.local/bin" ;;
+    variant=
+    if [ "${1:-}" = --kerberos ]; then
+        variant=-kerberos
+        shift
+    fi
+    case $#:${1:-} in
+    0: | 1:[!-]*) ;;
+    *) fail "usage: sh install.sh [--kerberos] [DIRECTORY]; the default is ~/.local/bin" ;;
     esac
     case $(uname -s) in
     Linux) system=linux ;;
@@ -32,9 +39,9 @@ main() {
     aarch64 | arm64) processor=arm64 ;;
     *) processor=$(uname -m) ;;
     esac
-    archive=zk-$version-$system-$processor.tar.gz
+    archive=zk-$version-$system-$processor$variant.tar.gz
     expected=$(echo "$checksums" | awk -v name="$archive" '$2 == name { print $1 }')
-    [ -n "$expected" ] || fail "there is no binary for $system on $processor; build one with cargo install"
+    [ -n "$expected" ] || fail "there is no binary${variant:+ with Kerberos} for $system on $processor; build one with cargo install"
 
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
@@ -58,6 +65,11 @@ main() {
     directory=$(cd "$directory" && pwd)
     # A rename, so that a running zk keeps its file.
     cp "$work/zk" "$directory/.zk.new"
+    # Started here, because the temporary directory may be mounted noexec.
+    if ! "$directory/.zk.new" --version >/dev/null </dev/null; then
+        rm "$directory/.zk.new"
+        fail "zk does not start, so nothing was installed${variant:+; it needs glibc, and libgssapi-krb5-2 or krb5-libs}"
+    fi
     mv "$directory/.zk.new" "$directory/zk"
     echo "installed zk $version in $directory"
     case :$PATH: in

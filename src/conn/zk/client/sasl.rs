@@ -112,7 +112,7 @@ async fn kerberos(service: &str, host: &str) -> Result<Sasl, Unprepared> {
 
 #[cfg(not(feature = "kerberos"))]
 async fn kerberos(_: &str, _: &str) -> Result<Sasl, Unprepared> {
-    let why = "this build has no Kerberos; build zkcells with --features kerberos";
+    let why = "this build has no Kerberos; install the Kerberos variant of zk, or build zkcells with --features kerberos";
     Err(Unprepared::Failed(why.into()))
 }
 
