@@ -347,7 +347,7 @@ impl Bench {
         client.close()
     }
 
-    /// Opens a session whose first read is answered, so a gateway at `address` has reached the server.
+    /// Opens a session whose first read has succeeded, so a gateway at `address` has reached the server.
     fn ready_reader(&self, address: &str) -> Result<Reader, Failure> {
         let mut reader = Reader::connect(address)?;
         reader.pipeline([&get(&self.root, false)])?;

@@ -88,7 +88,7 @@
 //! | `dns-srv` | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
 //! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
 //!
-//! [`promises`] says what each operation guarantees under each fault,
+//! [`promises`] describes what each operation guarantees under each fault,
 //! and [`replication`] how one tree is kept on several ensembles.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

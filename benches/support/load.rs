@@ -28,7 +28,7 @@ pub(crate) fn connect(address: &str) -> Result<TcpStream, Failure> {
     connect_within(address, Duration::from_secs(20))
 }
 
-/// Opens a session. A server that is starting may never answer its first clients.
+/// Opens a session. A server that is starting may never respond to its first clients.
 pub(crate) fn connect_within(address: &str, wait: Duration) -> Result<TcpStream, Failure> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;

@@ -20,7 +20,7 @@ pub enum TopLevel {
 }
 
 impl TopLevel {
-    /// Converts the reply to a listing of `/`. Errors that say nothing about the tree are returned.
+    /// Converts the reply to a listing of `/`. Errors that reveal nothing about the tree are returned.
     pub fn of(reply: Result<Children>) -> Result<TopLevel> {
         match reply {
             Ok(children) => Ok(TopLevel::Names(children.names)),

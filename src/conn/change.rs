@@ -80,7 +80,7 @@ impl ChangeOptions {
         self
     }
 
-    /// Ends the call and all its requests at `deadline`. By default, conflicts are retried for 10 s.
+    /// Makes the call and all its requests time out at `deadline`. By default, conflicts are retried for 10 s.
     ///
     /// A `Duration` counts from this call, so do not keep such options for later changes.
     #[must_use]

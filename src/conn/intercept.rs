@@ -1,4 +1,4 @@
-//! A connection whose requests a handler observes, answers or delays.
+//! A connection whose requests a handler observes, replies to or delays.
 
 use std::fmt;
 use std::sync::Arc;

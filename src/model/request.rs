@@ -292,7 +292,7 @@ pub enum ReadReply {
     Exists(Option<Stat>),
 }
 
-/// The reply to a request. Each variant says to which [`Op`] it belongs.
+/// The reply to a request. Each variant names the [`Op`] that it belongs to.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Reply {

@@ -27,7 +27,7 @@ pub enum SessionState {
     Disconnected,
     /// Expired by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
     Expired,
-    /// Ended because this process closed the connection.
+    /// This process closed the connection.
     Closed,
 }
 
@@ -115,7 +115,7 @@ impl Session {
     ///
     /// It is the name of the cell in the configuration. For a connection without a configuration it is the
     /// [label](crate::SessionOptions::with_label), or else the list of servers. Fencing
-    /// [tokens](crate::recipes::Token) use names and labels to tell ensembles apart.
+    /// [tokens](crate::recipes::Token) use names and labels to distinguish ensembles.
     pub fn cell(&self) -> &str {
         &self.0.cell
     }

@@ -228,7 +228,7 @@ impl Semaphore {
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
         if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
-                // The empty directory would make that client refuse the path. If it stays, its error says so.
+                // The empty directory would make that client refuse the path. If it stays, its error explains that.
                 let _ = mutex.release().await;
                 let _ = self.queue.conn.delete(wait.path.child(CURATOR_MUTEX), Version::Any).await;
             }

@@ -1,7 +1,7 @@
 //! Background threads of this process: timers, cleanup, views, log reports.
 //!
 //! Each thread has its own current-thread runtime. So its timers use real time even if the caller's
-//! runtime has a paused clock, and its tasks continue after the caller's runtime has ended. The
+//! runtime has a paused clock, and its tasks continue after the caller's runtime has shut down. The
 //! threads are never joined.
 //!
 //! The exception is a test that follows Tokio's paused clock; see `model::paused_clock`. That clock jumps

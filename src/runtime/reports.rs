@@ -56,7 +56,7 @@ pub async fn flush() {
     }
     let (done, is_done) = oneshot::channel::<()>();
     if THREAD.spawn(async move { drop(done) }).is_ok() {
-        // The connection ends even if reports are late.
+        // The connection closes even if reports are late.
         let _ = timeout(FLUSH_TIMEOUT, is_done).await;
     }
 }

@@ -7,7 +7,7 @@
 //! 1. All paths with an event are *dirty*. They are read in one multi-read. The cut is at the highest zxid that
 //!    any reply has shown so far.
 //! 2. Paths whose events arrived during step 1 are *late*: they may have changed before or after the cut. They
-//!    are read, too. Their zxids and events usually tell whether the old or the new value is the one at the cut.
+//!    are read, too. Their zxids and events usually show whether the old or the new value is the one at the cut.
 //! 3. If they do not, the path joins the multi-read of all later rounds.
 //!
 //! ```text
@@ -21,7 +21,7 @@
 //! A dirty set that is too large for one request is first shrunk by ordinary reads.
 //!
 //! A directory is *full* after 2^31 creates. A create then leaves no zxid in its stat, so only a list of its
-//! children in the multi-read tells which creates came before the cut.
+//! children in the multi-read shows which creates came before the cut.
 //!
 //! | part | what it knows | for how long |
 //! |---|---|---|
@@ -283,7 +283,7 @@ impl KnownNodes {
 struct HotPaths {
     /// The paths that were late, and whose value at the cut was unknown.
     nodes: BTreeSet<ZkPath>,
-    /// The parents of such paths that were deleted, and full directories. Only a list tells when they changed.
+    /// The parents of such paths that were deleted, and full directories. Only a list shows when they changed.
     listed: BTreeSet<ZkPath>,
     /// The paths that get a new node or ACL so often that an ACL from before the multi-read may not fit.
     replaced: BTreeSet<ZkPath>,

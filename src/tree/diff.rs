@@ -404,7 +404,7 @@ fn complete(bare: &mut Entry, other: &Entry) {
 }
 
 impl Merge<'_> {
-    /// Returns the next pair or unreadable subtree. The outer error ends the comparison.
+    /// Returns the next pair or unreadable subtree. The outer error aborts the comparison.
     async fn next(&mut self) -> Result<Option<Result<Pair>>> {
         let skip = self.unreadable.as_ref();
         let (source, target) = join(self.source.peek(skip), self.target.peek(skip)).await;

@@ -6,7 +6,7 @@
 //! They need few round trips, because they send up to 1,000 reads or 500 writes in one request.
 //!
 //! One request is atomic, but a whole operation is not. Each function documents what may be left after
-//! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) says whether anything can be.
+//! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) reports whether anything can be.
 //!
 //! [`ensure_path`] and [`remove_all`] continue after a lost request or reply, up to five times in
 //! a row. Reads are resent by the connection. An outage that outlasts the deadline of a request fails any operation.

@@ -75,7 +75,7 @@ struct CellViews {
     views: Option<BTreeMap<ZkPath, TreeView>>,
     /// Why the cells are no longer listed.
     error: Option<Error>,
-    /// Whether the task has ended by itself, so that no cell will be added or removed.
+    /// Whether the task has exited by itself, so that no cell will be added or removed.
     is_final: bool,
 }
 
@@ -122,7 +122,7 @@ impl WildcardView {
 
     /// Returns the node at `path`, if the view has it. No I/O.
     ///
-    /// The cell must be spelled as in the pattern, so `/zk/local/…` is found only by a pattern that says `local`.
+    /// The cell must be spelled as in the pattern, so `/zk/local/…` is found only by a pattern that contains `local`.
     pub fn get(&self, path: impl AsRef<str>) -> Option<Node> {
         self.cells.borrow().iter().find_map(|(_, view)| view.get(&path))
     }

@@ -53,7 +53,7 @@ impl Service {
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // The process has ended, unless the test failed.
+        // The process has exited, unless the test failed.
         let _ = self.child.kill();
     }
 }

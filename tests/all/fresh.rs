@@ -141,7 +141,7 @@ mod real_time {
             // The control is stale more often if its requests wait at the server when the server resumes.
             tokio::time::sleep(Duration::from_millis(100)).await;
             ensemble.cont(old);
-            // A leader that has resigned does not answer.
+            // A leader that has resigned does not respond.
             let replies = tokio::time::timeout(
                 Duration::from_secs(3),
                 futures::future::try_join(synced, read),

@@ -152,7 +152,7 @@ mod real_time {
         (rig, client)
     }
 
-    /// Pings until the connection ends, and notes the time of each frame.
+    /// Pings until the connection closes, and notes the time of each frame.
     async fn keep_pinging(client: &mut RawClient, last_frame: &mut Instant) {
         loop {
             client.send(&[Request::Ping {}]).await;

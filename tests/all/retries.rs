@@ -1,4 +1,4 @@
-//! A recipe call that fails after a lasting effect does not say that a retry is safe.
+//! A recipe call that fails after a lasting effect does not claim that a retry is safe.
 
 use std::sync::Arc;
 use std::time::Duration;

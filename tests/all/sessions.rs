@@ -55,7 +55,7 @@ struct Fate {
     promised: Moment,
     /// When it was lost, and why.
     lost: Option<(Moment, Loss)>,
-    /// When the servers ended the session, or `None` if they did not.
+    /// When the servers expired the session, or `None` if they did not.
     ended: Option<Moment>,
 }
 
@@ -69,7 +69,7 @@ async fn connect(at: &str, wait: Duration) -> ZkConn {
 
 /// Creates an ephemeral node. Returns its path, and a task that ends when `witness` sees its deletion.
 async fn watched_node(conn: &ZkConn, witness: &ZkConn) -> (String, JoinHandle<Moment>) {
-    // On a busy machine, a short session may end before the watch is set.
+    // On a busy machine, a short session may expire before the watch is set.
     let (path, gone) = soon("a watched node", async {
         loop {
             let path = format!("/{}", fresh_root());
@@ -126,14 +126,14 @@ impl Held {
         Held { conn, lease, lost, gone, reads, _witness: witness }
     }
 
-    /// Waits until the servers have ended the session.
+    /// Waits until the servers have expired the session.
     async fn ended(&mut self) -> Moment {
         soon("the servers' end of it", &mut self.gone).await.unwrap()
     }
 
     /// Returns the end of the lease, once servers reply again.
     ///
-    /// `ended` is the time at which the servers ended the session, if they did.
+    /// `ended` is the time at which the servers expired the session, if they did.
     async fn fate(mut self, ended: Option<Moment>) -> Fate {
         soon("service", async { while self.conn.sync("/").await.is_err() {} }).await;
         let session = self.lease.session().clone();
@@ -180,7 +180,7 @@ async fn held(ensemble: &Ensemble, at: &str, witness: usize, timeouts: &[Duratio
     join_all(each).await
 }
 
-/// Waits until the servers have ended all sessions.
+/// Waits until the servers have expired all sessions.
 async fn all_ended(held: &mut [Held]) -> Vec<Moment> {
     join_all(held.iter_mut().map(Held::ended)).await
 }
@@ -201,7 +201,7 @@ async fn kept_or_not(held: Vec<Held>) -> Vec<Fate> {
 
 /// A client that takes each reply as a proof that its session is alive, which this crate does not.
 ///
-/// Returns the deadline that it assumed when the servers ended the session, and the time of that end.
+/// Returns the deadline that it assumed when the servers expired the session, and the time of that end.
 async fn naive(at: &str, witness: &str, wait: Duration) -> impl Future<Output = (Moment, Moment)> {
     let conn = connect(at, wait).await;
     let witness = connect(witness, PATIENT).await;

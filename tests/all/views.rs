@@ -208,7 +208,7 @@ async fn until(
     soon("the change", found).await;
 }
 
-/// Whether the change says that the state of a cell is as expected.
+/// Whether the change reports that the state of a cell is as expected.
 fn in_cell(cell: &str, is_expected: fn(&State) -> bool) -> impl Fn(&Change) -> bool {
     let top = ZkPath::new(format!("/zk/{cell}")).unwrap();
     move |change| matches!(change, Change::State(path, state) if path.is_in(&top) && is_expected(state))

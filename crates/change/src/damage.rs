@@ -113,7 +113,7 @@ impl Damage {
                 continue;
             }
             if identities.is_none() {
-                // Servers before 3.7 do not say, so each of these ACLs may lock this client out.
+                // Servers before 3.7 do not report it, so each of these ACLs may lock this client out.
                 identities = Some(conn.who_am_i(path).await.unwrap_or_default());
             }
             if !may_administer(acl, identities.as_deref().unwrap_or_default()) {

@@ -35,7 +35,7 @@ use crate::rollout::{
 /// How many nodes of one cell may be deleted or overwritten without a confirmation.
 const MAX_UNCONFIRMED_NODES: usize = 100;
 
-/// What the user has said about the damage of a change.
+/// The user's decision about the damage of a change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Consent {
     /// Whether the change reaches nodes or cells that the user has not named, so that any plan is shown.
@@ -229,7 +229,8 @@ impl Execution {
         self.change.rollout.compare(conn, &recorder).await
     }
 
-    /// Writes the nodes, and ends the entry in the journal. `checker` gets the events, and decides after each wave whether to go on.
+    /// Writes the nodes, and ends the entry in the journal. `checker` gets the events, and decides after each wave
+    /// whether to continue.
     ///
     /// # Cancel safety
     ///

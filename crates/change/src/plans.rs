@@ -30,7 +30,7 @@ pub enum Secrets {
 }
 
 impl Secrets {
-    /// Whether `value` is masked, going by its own words and by those of its `field` and of its node's `path`.
+    /// Whether `value` is masked, judging by the words in the value, in its `field` and in its node's `path`.
     pub fn hides(self, path: &str, field: &str, value: &str) -> bool {
         let has_secret_word = |text: &str| {
             let text = text.to_lowercase();
@@ -139,7 +139,7 @@ fn groups_of<'a>(
 #[derive(PartialEq)]
 struct Line {
     text: String,
-    /// A hash of the values, which tells lines apart that are cut or masked.
+    /// A hash of the values, which distinguishes lines that are cut or masked.
     values: u64,
 }
 
@@ -149,7 +149,7 @@ impl Line {
     }
 }
 
-/// Returns the lines that say what `edit` changes in its node.
+/// Returns the lines that show what `edit` changes in its node.
 pub fn details(edit: &Edit, secrets: Secrets) -> Vec<String> {
     shown(&lines(edit, secrets))
 }
@@ -228,7 +228,7 @@ fn value_line(path: &ZkPath, data: &[u8], secrets: Secrets) -> Line {
     Line::new(secrets.value_text(path, "", text.trim_end()), data)
 }
 
-/// Returns all lines that say how the data `old` of the node `path` differs from `new`.
+/// Returns all lines that show how the data `old` of the node `path` differs from `new`.
 pub fn differences(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<String> {
     data_changes(path, old, new, secrets).into_iter().map(|line| line.text).collect()
 }

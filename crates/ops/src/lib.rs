@@ -11,8 +11,8 @@
 //! | Can the members change without risk? | [`ChangePlan`] |
 //! | How does a cell move to its own servers? | [`split`] |
 //!
-//! The obvious signs mislead: a removed member says "follower", and a leader with a stalled disk looks perfect. So
-//! each member must commit a transaction through its own session. `members::survey` records what the servers say, and
+//! The obvious signs mislead: a removed member reports "follower", and a leader with a stalled disk looks perfect. So
+//! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
 //! `members::judge` draws conclusions without I/O, so that recorded [`Survey`]s can be replayed.
 //!
 //! Every check is passed, failed, or unchecked with a reason: see [`CheckResult`]. A server that cannot be reached, does

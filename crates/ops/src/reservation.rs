@@ -65,7 +65,7 @@ pub(crate) struct Run {
     pub(crate) was_down: bool,
     /// A session that it has opened.
     pub(crate) session: Option<i64>,
-    /// How often its process has looked for a leader. This and the next fields need `mntr`, and `srst` resets them.
+    /// How often its process has entered leader election. This and the next fields need `mntr`, and `srst` resets them.
     pub(crate) elections: Option<u64>,
     /// How often it has loaded its tree.
     pub(crate) loads: Option<u64>,

@@ -7,7 +7,7 @@
 //! | the client crate's socket is found by | `pidfd_getfd` | `/dev/fd` | nothing |
 //! | other processes are seen through | `/proc` | `ps` | the crate `sysinfo` |
 //!
-//! `etc/docs/systems.md` says what that means for users.
+//! `etc/docs/systems.md` explains what that means for users.
 
 #[cfg(not(any(target_os = "linux", target_os = "macos", windows)))]
 compile_error!(

@@ -13,7 +13,7 @@ use rustix::process::setrlimit;
 
 /// Returns how long the process `pid` has been running, or `None` if there is none.
 ///
-/// Fails if the system does not tell.
+/// Fails if the system does not report it.
 #[cfg(target_os = "linux")]
 pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
@@ -117,7 +117,7 @@ impl Parent {
     }
 }
 
-/// Returns the number of open files of this process, if the system tells.
+/// Returns the number of open files of this process, if the system reports it.
 pub fn open_files() -> Option<usize> {
     let dir = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
     std::fs::read_dir(dir).ok().map(Iterator::count)

@@ -1,4 +1,4 @@
-//! Reads certificates and private keys from PEM, DER, PKCS12 and JKS files. The content tells the format.
+//! Reads certificates and private keys from PEM, DER, PKCS12 and JKS files. The format is detected from the content.
 //!
 //! All errors are one line of text that names the file.
 
@@ -51,7 +51,7 @@ pub(crate) struct StoreContent {
 
 /// The source of a password. It is asked only for a file that needs one.
 pub trait Password {
-    /// Returns the password, or one line that says why it cannot be read.
+    /// Returns the password, or one line that explains why it cannot be read.
     fn read(&self) -> Result<String, String>;
 }
 

@@ -353,7 +353,7 @@ fn extension<'a, T: Decode<'a> + AssociatedOid>(of: &'a Certificate) -> Verdict<
     Ok(found.map(|(_is_critical, extension)| extension))
 }
 
-/// Whether a trusted certificate may sign others. Version 1 cannot say so, and counts if it is self-signed.
+/// Whether a trusted certificate may sign others. Version 1 cannot state that, and counts if it is self-signed.
 fn is_root(certificate: &Certificate) -> bool {
     let body = certificate.tbs_certificate();
     may_sign(certificate, 0) || (body.version() == Version::V1 && body.subject() == body.issuer())

@@ -112,7 +112,7 @@ op_codes! {
     AddWatch = 106, "addWatch";
     /// Lists the identities of this session.
     WhoAmI = 107, "whoAmI";
-    /// Ends this session.
+    /// Closes this session.
     CloseSession = -11, "closeSession";
 }
 

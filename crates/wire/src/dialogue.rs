@@ -1,4 +1,4 @@
-//! Decodes both directions of a connection. The opcode of each request tells how to decode its reply.
+//! Decodes both directions of a connection. The opcode of each request determines how to decode its reply.
 
 use std::collections::VecDeque;
 

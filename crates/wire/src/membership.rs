@@ -69,7 +69,7 @@ impl Membership {
         self.voters().count() / 2 + 1
     }
 
-    /// Returns where a client reaches `member`, if it was told to connect to `listed`, a list of `host:port`.
+    /// Returns where a client reaches `member`, if it was configured with `listed`, a list of `host:port`.
     ///
     /// The configuration seldom has ports for TLS, and often none at all. Then the member is expected at the port that
     /// all of `listed` have in common, unless it shares its host with another member.

@@ -225,7 +225,7 @@ records! {
         },
         /// Lists the identities of this session.
         WhoAmI {},
-        /// Ends this session.
+        /// Closes this session.
         CloseSession {},
     }
 }

@@ -17,7 +17,7 @@ pub fn gateway_session(bits: i64) -> i64 {
     GATEWAY_SESSION | (bits & ((1 << 48) - 1))
 }
 
-/// Whether the session `id` comes from a gateway's read port, which answers single reads from its cache.
+/// Whether the session `id` comes from a gateway's read port, which serves single reads from its cache.
 pub fn is_gateway_session(id: i64) -> bool {
     gateway_session(id) == id
 }

@@ -24,7 +24,7 @@ impl ReadKind {
         }
     }
 
-    /// Returns the kinds of entries that may answer a read of this kind.
+    /// Returns the kinds of entries that may serve a read of this kind.
     pub(super) fn sources(self) -> &'static [ReadKind] {
         match self {
             ReadKind::Node => &[ReadKind::Node],

@@ -20,7 +20,7 @@ pub(super) enum Callers {
     Independent,
 }
 
-/// The number of unanswered writes and syncs of a subtree.
+/// The number of pending writes and syncs of a subtree.
 #[derive(Default)]
 pub(super) struct InFlightCount(AtomicUsize);
 

@@ -32,7 +32,7 @@ const MAX_SUBTREES: usize = 256;
 /// The subtrees with a watch: one for each cell in use, or just one for a single ensemble.
 pub(super) struct Subtrees {
     table: Arc<SubtreeTable>,
-    /// Dropping it ends all watches.
+    /// Dropping it removes all watches.
     open: watch::Sender<()>,
 }
 
@@ -163,7 +163,7 @@ impl Subtrees {
         known.values().filter(|other| own.may_be(other)).cloned().collect()
     }
 
-    /// Whether the cell of `path` has an unanswered write or sync.
+    /// Whether the cell of `path` has a pending write or sync.
     pub(super) fn has_in_flight(&self, path: &ZkPath) -> bool {
         self.of(path.as_str()).is_some_and(|subtree| !subtree.in_flight.is_empty())
     }
@@ -364,7 +364,7 @@ impl WatchedSubtree {
         if !self.is_local && !other.is_local {
             return self.prefix == other.prefix;
         }
-        // Only a session tells which cell is the local one.
+        // Only a session shows which cell is the local one.
         let periods = self.period().zip(other.period());
         periods.is_none_or(|(own, other)| own.session.cell() == other.session.cell())
     }

@@ -27,7 +27,7 @@ struct SyncQueue {
 }
 
 impl SyncQueues {
-    /// Answers `request`, a sync in `subtree`.
+    /// Handles `request`, a sync in `subtree`.
     pub(super) fn wait(
         self: &Arc<Self>,
         conn: &Arc<dyn Conn>,

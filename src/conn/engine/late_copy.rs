@@ -7,7 +7,7 @@
 //!
 //! | case | late copy |
 //! |---|---|
-//! | the options say that there are no local sessions | impossible: the leader rejects it |
+//! | the options declare that there are no local sessions | impossible: the leader rejects it |
 //! | the server is standalone | impossible: there is no follower |
 //! | the write needs an ephemeral node of its session, or only creates one | no lasting effect: that node ends with the session |
 //! | the session was resumed, and the write creates an ephemeral node | impossible: that needs a live session |
@@ -32,7 +32,7 @@ pub(crate) enum ServerKind {
     Standalone,
     /// A leader, follower or observer.
     Member,
-    /// A gateway, or a server that has not said.
+    /// A gateway, or a server that has not reported it.
     Other,
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum WriteOutcome<T = Reply> {
     ///
     /// It can be sent again. If that fails, the first attempt may still have been applied.
     Absent,
-    /// The servers cannot tell. The text says what they show.
+    /// The servers cannot tell. The text describes what they show.
     Unknown(String),
 }
 

@@ -218,7 +218,7 @@ impl ReplicatedCell {
         loop {
             let is_behind = |awaited: &Option<Position>| {
                 let seen = seen.borrow();
-                // A later round can copy a skipped subtree without moving the position, so reading goes on.
+                // A later round can copy a skipped subtree without moving the position, so reading continues.
                 let has = |it: &ReplicaProgress| it.position >= *awaited && it.skipped.is_empty();
                 (!seen.get(&index).is_some_and(has)).then_some(())
             };

@@ -1,6 +1,6 @@
 //! The leases of a replicated cell. No two primaries have valid leases at the same time.
 //!
-//! 1. A lease ends `max_lease` after the start of its last *renewal*: a term check, together with a committed check
+//! 1. A lease expires `max_lease` after the start of its last *renewal*: a term check, together with a committed check
 //!    that the primary is not sealed. A promotion seals one of these ensembles, so each renewal that succeeds has begun
 //!    before the last seal.
 //! 2. A session gets its first lease only after it has created a node in `holders-<term>` on the primary.

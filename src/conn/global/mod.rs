@@ -15,7 +15,7 @@
 //!
 //! | term | meaning | explained in |
 //! |---|---|---|
-//! | member, identity | an ensemble that belongs to the cell; the node that says so | `nodes` |
+//! | member, identity | an ensemble that belongs to the cell; the node that records this | `nodes` |
 //! | term, position | the period of one primary; a write's term and zxid | `nodes` |
 //! | survey | one read of the metadata of all ensembles | `topology` |
 //! | route, gate | the verified primary; the queue of calls that wait for it | `route` |

@@ -213,7 +213,7 @@ impl Slot {
 
     /// Changes the configuration. Returns whether the connection can still be used.
     ///
-    /// `may_move` says whether the session may move from one address to another.
+    /// `may_move` indicates whether the session may move from one address to another.
     fn change_address(
         &mut self,
         cell: CellConfig,

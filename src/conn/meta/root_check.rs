@@ -1,7 +1,7 @@
 //! `RootCheck`: keeps a cell whose configuration misses its nodes from looking empty.
 //!
 //! One `exists` for the root of the cell follows the first request, in the same round trip. Only replies such as
-//! "no such node" wait for it. If the root is missing, the top level of the ensemble tells whether the cell is new.
+//! "no such node" wait for it. If the root is missing, the top level of the ensemble shows whether the cell is new.
 //! Once the cell has passed, requests are only forwarded.
 
 use std::fmt;
@@ -149,7 +149,7 @@ impl Conn for RootCheck {
                 }
                 // Calls before `close` get their replies.
                 Err(err) if err.kind() == ErrorKind::Closed => reply,
-                // The errors of reads do not say that the write was not applied.
+                // The errors of reads do not imply that the write was not applied.
                 Err(err)
                     if is_write
                         && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::ConnectionLoss) =>

@@ -48,7 +48,7 @@ use shared_session::CellMembership;
 /// A connection to one ensemble.
 ///
 /// It dials on first use, and again when a session has ended. Sessions run on a background thread
-/// of this process, so callers may use any runtime. Dropping the last clone ends the session in the
+/// of this process, so callers may use any runtime. Dropping the last clone closes the session in the
 /// background; [`close`](Conn::close) waits for that.
 ///
 /// The child of a `fork` lacks that thread. If the parent has used zkcells before, the child's calls fail with `Closed`.
@@ -174,7 +174,7 @@ impl ZkConn {
     /// Moves the connection to other servers of the same ensemble. Returns `false` if the chroot
     /// differs.
     ///
-    /// Pending calls are answered, and the session keeps its ephemeral nodes and watches. If the
+    /// Pending calls get their replies, and the session keeps its ephemeral nodes and watches. If the
     /// servers turn out to be another ensemble, the session ends and a new session is opened.
     pub fn move_to(&self, hosts: Hosts) -> bool {
         if hosts != self.address() {

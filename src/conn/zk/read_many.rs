@@ -22,7 +22,7 @@ const READ_OVERHEAD: usize = 16;
 /// A read, and the index of its result.
 type IndexedRead = (usize, Read);
 
-/// Answers `reads` in order. `request` has their deadline and session.
+/// Executes `reads` in order. `request` has their deadline and session.
 pub(super) fn read_many(
     queue: CallQueue,
     limits: Arc<ReadLimits>,

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::model::{Error, ErrorKind, IntoDeadline, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
-/// Extra time at the deadline, so that the error can say what the wait was for.
+/// Extra time at the deadline, so that the error can report what the wait was for.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// A wait that starts when it is awaited. It has no timeout by default.
@@ -64,7 +64,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         self
     }
 
-    /// Ends the wait with `Cancelled` when `stop`, or the `stop` of an earlier call, completes.
+    /// Fails the wait with `Cancelled` when `stop`, or the `stop` of an earlier call, completes.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'a) -> Self {
         let earlier = self.stop.take();
         self.stop = Some(Box::pin(async move {
@@ -184,7 +184,7 @@ impl WaitLimit {
         Error::new(self.op, &self.path, kind)
     }
 
-    /// Records what the recipe waits for. Returns the `Timeout` error that says so.
+    /// Records what the recipe waits for. Returns the `Timeout` error that reports it.
     pub(crate) fn set_wait_reason(&self, what: impl Into<String>) -> Error {
         self.set_timeout_error(self.error(ErrorKind::Timeout).with_detail(what))
     }
@@ -201,7 +201,7 @@ impl WaitLimit {
         recorded.unwrap_or_else(|| self.set_timeout_error(self.error(ErrorKind::Timeout)))
     }
 
-    /// Records that the call may have a lasting effect from now on, so that no error says that a retry is safe.
+    /// Records that the call may have a lasting effect from now on, so that no error claims that a retry is safe.
     pub(crate) fn note_write(&self) {
         self.has_written.store(true, Ordering::Relaxed);
     }

@@ -21,7 +21,7 @@ impl<T> Latest<T> {
 }
 
 impl<T: Send + Sync + 'static> Latest<T> {
-    /// Polls for a value that was not seen yet, and maps it with `read`. Returns `None` once the task has ended.
+    /// Polls for a value that was not seen yet, and maps it with `read`. Returns `None` once the task has exited.
     pub(crate) fn poll_new<U>(
         &mut self,
         cx: &mut Context<'_>,

@@ -22,7 +22,7 @@ const PROBE: &str = "probe-";
 /// How many numbers are left when contenders try to reset their directory early.
 const EARLY_RESET: std::ops::Range<i32> = 8..1 << 20;
 
-/// Whether the number `sequence` tells when its node was created.
+/// Whether the number `sequence` shows when its node was created.
 pub(crate) fn is_ordered(sequence: i32) -> bool {
     (0..i32::MAX).contains(&sequence)
 }
@@ -74,7 +74,7 @@ async fn replace(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<()> {
     if acl.iter().any(|entry| entry.scheme == "digest" && entry.id.ends_with(":x")) {
         return Err(used_up(dir, "copying its ACL needs the permission ADMIN"));
     }
-    // The count tells the old directory from one that has just replaced it.
+    // The count distinguishes the old directory from one that has just replaced it.
     let steps = expect_creations(Multi::new(), dir, count.cast_signed())
         .delete(dir, Version::Exact(node.stat.version))
         .create(dir, node.data, CreateOptions::from(Mode::Persistent).with_acl(acl));

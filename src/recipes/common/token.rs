@@ -22,7 +22,7 @@ use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 /// A [`ZkConn`](crate::ZkConn) without a [label](crate::SessionOptions::with_label) has no cell name, and its
 /// address cannot serve as a name, because one ensemble has many possible connect strings. Its tokens have the
 /// cell `server`, as with `zk --server`, so they are also comparable with tokens of another ensemble without a
-/// name. Use labels to tell ensembles apart. All clients of a lock need the same cell name or label, or none.
+/// name. Use labels to distinguish ensembles. All clients of a lock need the same cell name or label, or none.
 ///
 /// Its text form is `cell/epoch/mode/zxid`:
 ///

@@ -71,7 +71,7 @@ pub(crate) async fn read_double_snapshot(
             members.push(PartyInfo { id, owner, parties, stat, inside: false });
         }
     }
-    // Without `ready`, only the data of this crate's members tells a barrier from any other directory.
+    // Without `ready`, only the data of this crate's members distinguishes a barrier from any other directory.
     // Other libraries make `ready` persistent; an ephemeral one can be a member of a group.
     let has_ready = ready_data.is_some() || ready.is_some_and(|stat| !stat.is_ephemeral());
     if !has_ready && members.iter().all(|member| member.parties.is_none()) {

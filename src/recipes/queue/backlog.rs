@@ -431,7 +431,7 @@ impl Lane {
         let lists_lane = self.names.len() <= items.len() * NAMES_PER_PROBE;
         let lane = [self.dir.clone()];
         let probed = if lists_lane { &lane } else { items };
-        // Listing an item tells whether it exists, without its data.
+        // Listing an item shows whether it exists, without its data.
         let reads =
             std::iter::once(&dirs.claims).chain(probed).cloned().map(Read::Children).collect();
         let mut replies = read_at_once(conn, &dirs.claims, reads).await?.into_iter();

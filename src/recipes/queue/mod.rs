@@ -492,7 +492,7 @@ enum Standing {
 }
 
 impl Standing {
-    /// Returns the standing after an error of the line. The take goes on without it.
+    /// Returns the standing after an error of the line. The take continues without it.
     fn after(err: &Error) -> Standing {
         if err.is_transient() || err.kind() == ErrorKind::NoNode {
             Standing::New

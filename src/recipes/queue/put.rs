@@ -77,7 +77,7 @@ impl NewItem {
 
     /// Keeps the item from being taken for `delay`. Then it goes before undelayed items of its priority.
     ///
-    /// The producer's clock sets the due time, and the worker's clock tells when it has come. The delay is off by
+    /// The producer's clock sets the due time, and the worker's clock decides when it has come. The delay is off by
     /// as much as these clocks differ.
     #[must_use]
     pub fn with_delay(mut self, delay: Duration) -> Self {

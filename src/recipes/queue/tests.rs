@@ -59,7 +59,7 @@ async fn an_item_that_is_given_back_keeps_its_position_and_wakes_a_waiting_worke
         let d = first.take().await.unwrap();
         let (again, ()) = join!(second.take(), async { conn.expire() });
         assert_eq!(d.ack().await.unwrap_err().kind(), ErrorKind::SessionExpired);
-        // The worker that lost its claim goes on.
+        // The worker that lost its claim continues.
         let (last, ()) = join!(first.take(), async { drop(again) });
         assert_eq!(last.unwrap().data(), "d");
     }

@@ -45,7 +45,7 @@ impl ShardGuard {
     /// Releases the range before its work is done, and returns whether it was held until then. The other
     /// members get a request to reshard.
     ///
-    /// The call returns at the latest when the lease ends. The last member deletes the group in the background,
+    /// The call returns at the latest when the lease expires. The last member deletes the group in the background,
     /// as long as the session is alive; otherwise the next worker does.
     ///
     /// # Cancel safety

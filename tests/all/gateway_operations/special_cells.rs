@@ -284,7 +284,7 @@ async fn both_ports_serve_read_only_clients_from_read_only_servers() {
     }
 }
 
-/// `ZkConn` sends no zxid, and takes the new password only once the first request of a connection is answered.
+/// `ZkConn` sends no zxid, and takes the new password only once the first request of a connection has its reply.
 #[tokio::test]
 async fn a_reader_keeps_its_session_after_a_dial_that_it_has_given_up() {
     let (_server, proxy, _direct) = cell().await;

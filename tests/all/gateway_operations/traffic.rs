@@ -1,4 +1,4 @@
-//! What a gateway tells its operators: the log, the audit log, metrics and `zk top`; and its rate limit.
+//! What a gateway reports to its operators: the log, the audit log, metrics and `zk top`; and its rate limit.
 
 use std::num::NonZeroU32;
 use std::path::Path;

@@ -268,7 +268,7 @@ async fn check_on_isolated_follower(recipes: Vec<Arc<dyn Recipe>>, rng: &mut Rng
     until("long holders", || async { contests.iter().all(Contest::has_long_holder) }).await;
     let before = ensemble.held();
     ensemble.cut_from_peers(follower);
-    // The session ends after 2 s, and the follower replies for 5 s.
+    // The session expires after 2 s, and the follower replies for 5 s.
     sleep(2 * TIMEOUT + Duration::from_millis(500)).await;
     assert!(ensemble.held() > before, "the fault affected nothing");
     ensemble.join_peers(follower);

@@ -28,7 +28,7 @@ struct Churn {
     ranges: Ranges,
     stop: AtomicBool,
     crashes: AtomicUsize,
-    /// Originals that came too late. Their process must end, because it may acquire a range in the
+    /// Originals that came too late. Their process must exit, because it may acquire a range in the
     /// background.
     late: AtomicUsize,
 }

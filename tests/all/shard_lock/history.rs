@@ -93,7 +93,7 @@ impl Crew {
         let failed = self.failed.load(Ordering::Relaxed);
         println!("{what}: {verdict}; {lost} lost, {failed} got no range");
         assert_eq!(verdict.violations(), 0, "{verdict:#?}");
-        // Each listed node without a range is of a worker that gave up, got an error, or went on in a new session.
+        // Each listed node without a range is of a worker that gave up, got an error, or continued in a new session.
         let mut ended = 0;
         for conn in &self.conns {
             ended += conn.session("/").await.unwrap().generation() as usize - 1;

@@ -20,7 +20,7 @@ use super::until;
 pub const TIMEOUT: Duration = Duration::from_secs(6);
 /// The session timeout of clients that keep their session, however busy the machine is.
 pub const PATIENT: Duration = Duration::from_secs(20);
-/// The additional time that servers need to end a session: two ticks, and a busy machine.
+/// The additional time that servers need to expire a session: two ticks, and a busy machine.
 pub const GRACE: Duration = Duration::from_secs(8);
 
 /// Three clients, and a path for the recipe that they use.
@@ -82,7 +82,7 @@ impl Clients {
         self.faulty.session("/").await.unwrap()
     }
 
-    /// Returns a future that ends when the servers have ended that session.
+    /// Returns a future that ends when the servers have expired that session.
     pub async fn session_end(&self) -> BoxFuture<'static, ()> {
         let marker = format!("{}-session", self.path);
         self.faulty.create(&marker, "", Mode::Ephemeral).await.unwrap();

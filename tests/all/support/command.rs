@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use zkcells_testkit::cells::fresh_root;
 
-/// How long servers get to reply to checks, so that a busy machine does not make them look sick.
+/// How long servers get to reply to checks, so that a busy machine does not make them look unhealthy.
 pub(crate) const PROBE_TIMEOUT: &str = "60s";
 
 /// The journal is off, because its numbers would depend on other tests. The tests of changes name their own.

@@ -116,7 +116,7 @@ async fn work(servers: &str, path: &str, file: &Path) {
 fn be_a_writer() {
     // Runs only in a process that a pause test starts.
     let Ok(args) = std::env::var(ROLE) else { return };
-    // The process ends with its parent, even if it is stopped.
+    // The process is killed with its parent, even if it is stopped.
     set_parent_process_death_signal(Some(Signal::KILL)).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -163,7 +163,7 @@ async fn write_fenced(register: &FencedRegister, token: &Token, file: &Path) -> 
     true
 }
 
-/// A process that writes. It ends on drop.
+/// A process that writes. It is killed on drop.
 pub struct Writer {
     child: Child,
 }

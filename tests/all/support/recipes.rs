@@ -70,7 +70,7 @@ pub trait Recipe: Send + Sync + 'static {
         OpKind::Check
     }
 
-    /// How many events a handover causes beyond those of a lock.
+    /// How many events a handover causes beyond a plain lock's events.
     fn extra_events(&self) -> usize {
         0
     }

@@ -59,7 +59,7 @@ pub async fn ensemble() -> Taken<'static, Ensemble> {
 
 /// Ends all faults, and waits until each server can commit.
 ///
-/// A follower that its leader has given up still says for a moment that it serves.
+/// A follower that its leader has given up still reports for a moment that it serves.
 pub async fn heal(ensemble: &Ensemble) {
     ensemble.mend().await;
     for n in 1..=ensemble.count() {

@@ -1,4 +1,4 @@
-//! Stalls of the machine or the servers. They end short sessions, so a case that meets one may run again.
+//! Stalls of the machine or the servers. They make short sessions expire, so a case that meets one may run again.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::{Duration, Instant};

@@ -71,7 +71,7 @@ pub(crate) async fn check(
     }
     if options.dry_run {
         let (from, to) = tokio::try_join!(Top::read(other, from), Top::read(conn, to))?;
-        // Nodes that one transaction has created can look alike. Only the write of a real run tells them apart.
+        // Nodes that one transaction has created can look alike. Only the write of a real run distinguishes them.
         let seems_nested = from.is_below(&to).await? || to.is_below(&from).await?;
         return if seems_nested { Err(overlap) } else { Ok(()) };
     }
@@ -247,7 +247,7 @@ impl<'a> Top<'a> {
         path.name() == self.path.name() || is_mount(path) || is_mount(&self.path)
     }
 
-    /// Whether the node `path` may be this node, as far as that can be told without a request.
+    /// Whether the node `path` may be this node, as far as is known without a request.
     fn may_be(&self, path: &ZkPath, stat: &Stat) -> bool {
         self.stat.is_some_and(|own| creation(&own) == creation(stat)) && self.may_be_named(path)
     }

@@ -195,7 +195,7 @@ impl<'a> Cut<'a> {
     ///
     /// After a reconnect or a session expiry the tree is read again, up to five times, and so `on_node` is called again.
     /// If the tree is too busy, each read is interrupted, or the servers are older than ZooKeeper 3.6,
-    /// the result has the nodes of an ordinary scan, and its [`consistency`](Source::consistency) says why.
+    /// the result has the nodes of an ordinary scan, and its [`consistency`](Source::consistency) gives the reason.
     /// Subtrees that the session may not read, and cells that are unreachable from the start or have no
     /// root node, become errors among the entries.
     ///
@@ -495,7 +495,7 @@ impl<'a> Cut<'a> {
     }
 
     /// Looks for changes that raise no event. Returns the nodes with such a change since they were read, and
-    /// a node with more or fewer children than its stat says.
+    /// a node with more or fewer children than its stat reports.
     async fn check(
         &self,
         conn: &dyn Conn,

@@ -43,7 +43,7 @@ pub(super) fn doubtful_after(
     (committed < end.last_write).then_some(committed)
 }
 
-/// Says which transactions are doubtful and what to do, for the result of [`doubtful_after`].
+/// Describes which transactions may be uncommitted and what to do, for the result of [`doubtful_after`].
 pub(super) fn describe_doubt(after: i64) -> String {
     let advice = if is_epoch_start(after) {
         String::new()

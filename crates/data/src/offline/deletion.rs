@@ -37,7 +37,7 @@ pub struct Deletion {
     pub nodes: usize,
     /// Whether the top of the subtree was deleted, too.
     pub is_whole: bool,
-    /// How often other sessions created or set persistent nodes of the subtree while it went on.
+    /// How often other sessions created or set persistent nodes of the subtree during the deletion.
     pub concurrent_writes: usize,
     /// The number of all creates and sets in the subtree before it began.
     writes_before: usize,

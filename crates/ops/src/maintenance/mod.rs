@@ -1,4 +1,4 @@
-//! Stops, restarts, adds and removes members, one at a time, and only on proof that the others can spare it.
+//! Stops, restarts, adds and removes members, one at a time, and only after verifying that the others can spare it.
 
 mod change;
 mod gate;

@@ -45,11 +45,12 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 
 /// Returns the members and the verdict of each of `targets`, in their order.
 ///
-/// Each member is asked for `srvr`, and for `mntr`, `conf` and `hash` if it allows them. It also opens a session, and commits
-/// a transaction that changes no node. Targets with the same servers share one survey. The reports have only the
-/// checks of the members; [`doctor`](crate::doctor) has all.
+/// Each member is queried with `srvr`, and with `mntr`, `conf` and `hash` if it allows them. It also opens a session,
+/// and commits a transaction that changes no node. Targets with the same servers share one survey. The reports have
+/// only the checks of the members; [`doctor`](crate::doctor) has all.
 ///
-/// An ensemble that is down or unreachable is no error, but has the verdict `Down` or `Unknown`. The [crate](crate) has an example.
+/// An ensemble that is down or unreachable is not an error, but has the verdict `Down` or `Unknown`.
+/// The [crate](crate) has an example.
 ///
 /// # Cancel safety
 ///

@@ -1,4 +1,4 @@
-//! `Survey`: what the servers of an ensemble have said and done, without conclusions.
+//! `Survey`: what was observed at the servers of an ensemble, without conclusions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use super::words::{Numbers, WordReply};
 use crate::model::Lag;
 use crate::reservation::Reservation;
 
-/// What the servers of an ensemble have said and done during one check. It has no secrets.
+/// What was observed at the servers of an ensemble during one check. It has no secrets.
 ///
 /// It converts to and from JSON, for bug reports and tests. That format may change with any release.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub struct Survey {
     pub(crate) trees: Option<TreeComparison>,
 }
 
-/// What became of a connection to a port that members use among themselves.
+/// The outcome of a connection to a port that members use among themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PortState {
@@ -85,7 +85,7 @@ pub(crate) enum Source {
     Balancer,
 }
 
-/// What became of a new session, and of one transaction in it.
+/// The outcome of a new session, and of one transaction in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WriteTest {
@@ -99,7 +99,7 @@ pub(crate) enum WriteTest {
     TimedOut,
 }
 
-/// What the leader said when it was asked to resume a session of this server.
+/// What the leader replied when it was asked to resume a session of this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Resumption {
@@ -109,7 +109,7 @@ pub(crate) enum Resumption {
     Unknown,
 }
 
-/// What one address has said and done. `None` means that it was not asked, or did not tell.
+/// What was observed at one address. `None` means that it was not queried, or did not report the value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Observed {
     pub(crate) host: String,

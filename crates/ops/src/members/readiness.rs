@@ -74,7 +74,7 @@ pub async fn check_readiness(
     }
 }
 
-/// Whether `membership`, which is that of the server `own`, has a majority of `expected`.
+/// Whether `membership`, as the server `own` lists it, has a majority of `expected`.
 fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]) -> bool {
     let has_hosts = expected.iter().any(|name| name.parse::<u64>().is_err());
     let is_expected = |member: &Member| {

@@ -3,7 +3,7 @@
 //! 1. Each address is asked for `srvr`, opens a session, reads the configuration, and commits a transaction that
 //!    changes nothing. Members that a configuration names are tried as soon as it is read.
 //! 2. If some members have no usable address, more sessions show whether the connect string is a load balancer.
-//! 3. The leader says its zxid, and each other server must reach it.
+//! 3. The leader reports its zxid, and each other server must reach it.
 //! 4. The leader resumes the session of each other server. A leader of another ensemble does not know it.
 //!
 //! The addresses are tried concurrently, so any number of frozen servers costs one timeout. A single address
@@ -444,7 +444,7 @@ impl<'a> Surveyor<'a> {
         found
     }
 
-    /// Opens one session at the address `entrance`. A server that fails does not say which one it is.
+    /// Opens one session at the address `entrance`. A server that fails does not report which one it is.
     async fn sample_one(&self, entrance: &Observed, prober: &Arc<Prober>) -> Option<Tried> {
         let mut observed =
             Observed::new(entrance.host.clone(), Source::Balancer, entrance.srvr.clone());
@@ -573,7 +573,7 @@ pub(crate) async fn srvr_of(prober: &Prober, server: &Observed) -> WordReply {
     reply
 }
 
-/// Resumes `session` on `reference`, and ends it there. `None` if that shows nothing.
+/// Resumes `session` on `reference`, and closes it there. `None` if that shows nothing.
 async fn resume(session: &ServerSession, reference: &ProbedServer) -> Option<Resumption> {
     for resumption in [Resumption::Known, Resumption::LocalSession] {
         match session.resume_on(reference).await {

@@ -29,11 +29,11 @@ display_as_in_json!(Verdict, Role, MemberState);
 pub enum Verdict {
     /// Each member has committed a transaction, and none has shown a fault.
     Healthy,
-    /// No fault has shown, but some members could not be asked.
+    /// No fault has shown, but some members could not be queried.
     Unknown,
     /// The ensemble works, but a member has a fault.
     Degraded,
-    /// The ensemble commits transactions, but a promise of ZooKeeper does not hold.
+    /// The ensemble commits transactions, but a ZooKeeper guarantee is violated.
     Failing,
     /// No server commits a transaction.
     Down,
@@ -44,7 +44,7 @@ pub enum Verdict {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Role {
-    /// It says that it leads.
+    /// It reports that it is the leader.
     Leader,
     /// It votes, and follows.
     Follower,
@@ -54,7 +54,7 @@ pub enum Role {
     Observer,
     /// It is the only server.
     Standalone,
-    /// It is not a member, whatever it says.
+    /// It is not a member, whatever it reports.
     NonMember,
     /// It is a gateway, behind which the members cannot be seen.
     Gateway,
@@ -79,7 +79,7 @@ pub enum MemberState {
     Down,
     /// It belongs to another ensemble.
     Foreign,
-    /// It is unreachable from here, does not let this client in, or its reply is not understood.
+    /// It is unreachable from here, rejects this client, or its reply is not understood.
     Unchecked,
 }
 
@@ -93,11 +93,11 @@ pub struct Lag {
     pub millis: Option<u64>,
 }
 
-/// One member, or another server in the connect string. A field is `None` if it could not be found out.
+/// One member, or another server in the connect string. A field is `None` if it is unknown.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// The server id. For a server that is no member and refuses `conf`, it is the id modulo 256.
+    /// The server id. For a server that is not a member and refuses `conf`, it is the id modulo 256.
     pub id: Option<u64>,
     /// The `host:port` for clients.
     pub address: Option<String>,
@@ -208,7 +208,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns a report about `name` that says nothing yet.
+    /// Returns an empty report about `name`.
     pub fn new(name: impl Into<String>) -> Self {
         Report {
             cell: name.into(),
@@ -252,7 +252,7 @@ impl Report {
         if has_failed { Some(CheckResult::Failed) } else { self.checks.result(check) }
     }
 
-    /// Returns the checks that could not be made in full. One of them may have a finding, too.
+    /// Returns the checks that could not be run in full. One of them may have a finding, too.
     pub fn unchecked(&self) -> Vec<Unchecked> {
         self.checks.unchecked()
     }

@@ -63,7 +63,7 @@ impl Target {
         Target { subtrees, ..self }
     }
 
-    /// Replaces the servers that are asked first, for a caller that knows newer ones than the configuration.
+    /// Replaces the servers that are queried first, for a caller that knows newer ones than the configuration.
     #[must_use]
     pub fn with_servers(mut self, servers: &[String]) -> Self {
         if let Some(hosts) = self.hosts() {
@@ -75,7 +75,7 @@ impl Target {
         self
     }
 
-    /// Returns this target at the servers to which `zk split` has moved it, if any. The old ones get `wait` to tell.
+    /// Returns this target at the servers to which `zk split` has moved it, if any. The old ones get `wait` to respond.
     ///
     /// # Errors
     ///
@@ -141,7 +141,7 @@ pub struct CheckOptions {
     pub read_timeout: Duration,
     /// The ports at which admin servers are looked for, on the host of each member. Default: none.
     pub admin_ports: Vec<u16>,
-    /// The CA of admin servers with HTTPS. Default: the cell's, or else those of this system.
+    /// The CA of admin servers with HTTPS. Default: the cell's CA, or else the system trust store.
     pub admin_ca: Option<PathBuf>,
     /// The share of a limit from which it is reported, from 0 to 1. Default: 0.8.
     pub warn_at: f64,

@@ -283,7 +283,7 @@ impl GatewayBuilder {
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
     /// | `Config` | A file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
-    /// | `Config` | The cell admits only clients with a certificate, but the gateway demands none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
+    /// | `Config` | The cell admits only clients with a certificate, but the gateway requires none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
@@ -310,7 +310,7 @@ impl GatewayBuilder {
         check::check(&self.cells, std::slice::from_ref(cell), check::AclScope::AllNodes).await
     }
 
-    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must demand one, too.
+    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must require one, too.
     pub async fn check_admission(&self, cell: &CellName) -> Option<Error> {
         check::check_admission(&self.cells, cell).await
     }

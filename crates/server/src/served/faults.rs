@@ -19,7 +19,7 @@ impl Served {
         })
     }
 
-    /// Cuts all members off from each other, or joins them.
+    /// Partitions all members from each other, or joins them.
     pub(crate) fn set_partitioned(&self, is_partitioned: bool) {
         self.locked(|state| {
             state.served.is_partitioned = is_partitioned;
@@ -60,7 +60,7 @@ impl Served {
         })
     }
 
-    /// Ends the session of a network client. Returns whether it existed.
+    /// Expires the session of a network client. Returns whether it existed.
     pub(crate) fn end_served_session(&self, session: i64) -> bool {
         self.locked(|state| state.end_network_session(session))
     }

@@ -103,7 +103,7 @@ impl State<'_> {
         }
     }
 
-    /// Ends a session with its ephemeral nodes. Its client gets their events before its connection closes.
+    /// Closes a session, and deletes its ephemeral nodes. Its client gets their events before its connection closes.
     pub(crate) fn end_network_session(&mut self, session: i64) -> bool {
         if !self.served.clients.contains_key(&session) {
             return false;

@@ -170,7 +170,7 @@ impl Served {
         })
     }
 
-    /// Ends the sessions and nodes that are due. Returns when to call it again.
+    /// Expires the sessions and nodes that are due. Returns when to call it again.
     pub(crate) fn expire_served(&self) -> Duration {
         self.locked(|state| {
             let now = state.now();

@@ -114,7 +114,7 @@ pub(super) fn size_of_plan(plan: &Plan) -> usize {
 }
 
 impl History {
-    /// Adds a rollout, and returns it locked. To make room, forgets the oldest rollouts that have ended.
+    /// Adds a rollout, and returns it locked. To make room, forgets the oldest rollouts that have finished.
     ///
     /// Fails if the key is in use, or if there is no room without forgetting a paused rollout.
     pub(super) fn add(
@@ -159,7 +159,7 @@ impl History {
         Some(stored)
     }
 
-    /// Tells the earlier rollouts of the same author and node that the writes of `receipts` have reverted the rollout of `key`.
+    /// Records in the earlier rollouts of the same author and node that `receipts` reverted the rollout of `key`.
     ///
     /// They would otherwise mistake these for the writes of another client, and could not be undone.
     pub(super) fn note_reverted(&self, key: &RolloutKey, receipts: &[Receipt]) {
@@ -184,7 +184,7 @@ fn size_of_entries<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> usize {
     entries.into_iter().map(|it| it.bytes).sum()
 }
 
-/// Evicts rollouts that have ended, oldest first: from `client` while it exceeds its limit, and then from the client that
+/// Evicts rollouts that have finished, oldest first: from `client` while over its limit, then from the client that
 /// uses the most memory.
 fn make_room(entries: &mut Vec<Entry>, client: &HttpClient) {
     let held_by = |entries: &[Entry], client: &HttpClient| {

@@ -137,7 +137,7 @@ impl AccountFile {
 
     /// Returns the name of the account with this `secret`.
     ///
-    /// It compares every byte of every hash, so the time tells nothing about the secrets or the user names.
+    /// It compares every byte of every hash, so the timing reveals nothing about the secrets or the user names.
     fn find(&self, secret: &[u8]) -> Option<Option<String>> {
         let hash = digest(&SHA256, secret);
         let accounts = self.accounts.lock();

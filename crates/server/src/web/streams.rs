@@ -183,7 +183,7 @@ pub(super) async fn watch(
 /// anything may have changed before. A path below a private or deleted node is replaced by that node.
 ///
 /// No event covers a cell that is not watched: it is down, or has no persistent watches. Then the first event
-/// lists only the other cells, if there are any. `status` events say which cells are watched.
+/// lists only the other cells, if there are any. `status` events report which cells are watched.
 pub(super) async fn changes(
     State(app): State<AppState>,
     client: HttpClient,

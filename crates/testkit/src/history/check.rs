@@ -106,7 +106,7 @@ fn counted(calls: &[RecordedCall]) -> Report {
 
 /// Whether a write that failed with this error may have been applied at an unknown time.
 ///
-/// `NotReplicated` and `Contended` mean that it was applied, but do not say which version it made.
+/// `NotReplicated` and `Contended` mean that it was applied, but do not report which version it made.
 pub(super) fn leaves_open(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated | ErrorKind::Contended)
 }
@@ -241,7 +241,7 @@ fn linearizable(
             CallOutcome::Failed(kind) if is_refusal(*kind) => WriteResult::Refused(*kind),
             CallOutcome::Nothing => WriteResult::Maybe,
             CallOutcome::Failed(kind) if leaves_open(*kind) => WriteResult::Maybe,
-            // Other errors say nothing about the node.
+            // Other errors reveal nothing about the node.
             CallOutcome::Failed(_) => continue,
             CallOutcome::Seen(_) if *fresh => WriteResult::Maybe,
             CallOutcome::Seen(_) => continue,

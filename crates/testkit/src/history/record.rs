@@ -136,7 +136,7 @@ impl History {
         HistoryConn::new(inner, self.clone(), number)
     }
 
-    /// Checks the history. Pending calls count as unanswered.
+    /// Checks the history. Pending calls count as having no reply.
     ///
     /// Computes on other threads, for at most a minute per node.
     pub fn check(&self) -> Report {

@@ -121,7 +121,7 @@ impl Links {
                             .map(|back| back.addr);
                         tokio::spawn(accept(relay.clone(), back, listener, sharing.clone()));
                     }
-                    // Ends when the sender is dropped.
+                    // Exits when the sender is dropped.
                     let _ = ended.await;
                 });
             })?;
@@ -207,7 +207,7 @@ async fn accept(
             sleep(Duration::from_millis(10)).await;
             continue;
         };
-        // The task ends with its streams, and at the latest with the runtime.
+        // The task exits with its streams, and at the latest with the runtime.
         tokio::spawn(serve(relay.clone(), back, caller, shared.clone()));
     }
 }

@@ -26,20 +26,20 @@ struct UnsentFrames {
     end: ConnectionEnd,
 }
 
-/// Whether and when the connection ends.
+/// Whether and when the connection closes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionEnd {
     /// The connection stays open.
     #[default]
     Open,
-    /// The connection ends when all frames are sent.
+    /// The connection closes when all frames are sent.
     WhenSent,
-    /// The connection ends now, and unsent frames are dropped.
+    /// The connection closes now, and unsent frames are dropped.
     Now,
 }
 
 impl Outbox {
-    /// If more bytes than this are unsent after an event is added, the connection ends.
+    /// If more bytes than this are unsent after an event is added, the connection closes.
     const MAX_UNSENT_BYTES: usize = 64 << 20;
 
     /// Adds a payload that is not a reply to a request.
@@ -68,7 +68,7 @@ impl Outbox {
         self.arrived.notify_one();
     }
 
-    /// Ends the connection.
+    /// Closes the connection.
     pub fn end(&self, end: ConnectionEnd) {
         let mut unsent = self.unsent.lock();
         unsent.end = unsent.end.max(end);
@@ -76,7 +76,7 @@ impl Outbox {
         self.arrived.notify_one();
     }
 
-    /// Moves all frames into `to`, which must be empty. Returns whether and when the connection ends.
+    /// Moves all frames into `to`, which must be empty. Returns whether and when the connection closes.
     pub fn take(&self, to: &mut BytesMut) -> ConnectionEnd {
         let mut unsent = self.unsent.lock();
         std::mem::swap(&mut unsent.frames, to);
@@ -94,7 +94,7 @@ impl Outbox {
         self.arrived.notified().await;
     }
 
-    /// Waits until the connection must end as `end` says, or sooner.
+    /// Waits until the connection must close as `end` specifies, or sooner.
     pub async fn ended(&self, end: ConnectionEnd) {
         while self.unsent.lock().end < end {
             self.changed().await;

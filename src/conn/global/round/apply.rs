@@ -76,7 +76,7 @@ impl Batches {
     }
 }
 
-/// Whether `err` says that an ensemble will not accept this read or write, however often it is sent.
+/// Whether `err` means that an ensemble will not accept this read or write, however often it is sent.
 pub(super) fn is_refusal(err: &Error) -> bool {
     use ErrorKind::{InvalidAcl, NoAuth, QuotaExceeded, TooLarge};
     matches!(err.kind(), NoAuth | InvalidAcl | QuotaExceeded | TooLarge)

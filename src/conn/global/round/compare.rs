@@ -45,7 +45,7 @@ impl ReplicaNodes {
         for (path, node) in missing.into_iter().zip(found) {
             match &node {
                 Ok(Some(entry)) => self.bytes += entry.data.len(),
-                // `NoAuth` is stored instead, so that the plan skips the subtree and the round goes on.
+                // `NoAuth` is stored instead, so that the plan skips the subtree and the round continues.
                 Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err.clone()),
                 _ => {}
             }

@@ -44,7 +44,7 @@ pub(super) struct Counters {
     report: Arc<Mutex<RaiserReport>>,
 }
 
-/// What the `Raiser` tells the rounds.
+/// What the `Raiser` reports to the rounds.
 #[derive(Default)]
 struct RaiserReport {
     steps_per_second: u32,

@@ -20,7 +20,8 @@ use crate::tree::Entry;
 ///
 /// All methods run under the ensemble's lock, so they must not use a [`MemoryEnsemble`] or its connections.
 pub trait Frontend: Any + Send + Sync {
-    /// Reports an `event` of the transaction `zxid`. `may_read` tells whether a client with some identities may see it.
+    /// Reports an `event` of the transaction `zxid`. `may_read` returns whether a client with some identities may see
+    /// it.
     fn changed(&self, event: &Event, zxid: i64, may_read: &dyn Fn(&[ClientIdentity]) -> bool);
 
     /// Whether the ensemble has a quorum. Without one, no container or TTL node expires.
@@ -111,7 +112,7 @@ impl EnsembleState {
         self.tree.nodes.keys()
     }
 
-    /// Returns the ephemeral nodes of `session`, sorted, or those of all sessions.
+    /// Returns the ephemeral nodes of `session`, sorted, or the ephemeral nodes of all sessions.
     pub fn ephemerals(&self, session: Option<i64>) -> impl Iterator<Item = &ZkPath> {
         let first = Lifetime::Ephemeral(session.unwrap_or(i64::MIN));
         let last = Lifetime::Ephemeral(session.unwrap_or(i64::MAX));

@@ -123,7 +123,7 @@ impl ClientHandle {
         })
     }
 
-    /// Sends `request` no later than at the first poll, and resolves to `finish(result)`. `watched` says whether
+    /// Sends `request` no later than at the first poll, and resolves to `finish(result)`. `watched` indicates whether
     /// the server must set a watch.
     pub(crate) fn send<T: 'static>(
         &self,
@@ -287,7 +287,7 @@ async fn run_other(
 /// Waits for a quorum commit. Later reads of this session show all writes that were acknowledged before.
 ///
 /// ZooKeeper's own `sync` does not involve the quorum if the leader itself serves the session, and
-/// a deposed leader still answers it. A multi with one check is a proposal like any write, even if
+/// a deposed leader still replies to it. A multi with one check is a proposal like any write, even if
 /// the check fails. So no readable node is needed.
 ///
 /// The read port of a gateway rejects proposals, so it gets a plain `sync`.

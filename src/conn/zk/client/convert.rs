@@ -11,7 +11,7 @@ pub(crate) enum ConnectError {
     AuthFailed,
     /// The server did not reject the SASL exchange, but gave the session no identity.
     Anonymous,
-    /// The session has expired or moved. The text says which.
+    /// The session has expired or moved. The text specifies which.
     SessionEnded(String),
     /// The server closed the connection before there was a session.
     HungUp,

@@ -17,7 +17,7 @@
 //! | reports success if a server ignores SASL | `whoAmI` must show a SASL identity | `transport` |
 //! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
 //! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |
-//! | panics if a watcher is polled after its last event | a batch of events says whether it is the last | `watchers` |
+//! | panics if a watcher is polled after its last event | a batch of events indicates whether it is the last | `watchers` |
 //!
 //! Its other limits decide when and where requests are sent, so `driver` and `dial` make up for them:
 //!
@@ -25,10 +25,10 @@
 //! |---|---|---|
 //! | has an unbounded queue without deadlines | it gets at most 256 calls at once, and only while it is connected | `Driver::send` |
 //! | loses the connection if a request exceeds 1 MiB | the request fails with `TooLarge` before it is sent | `ZkConn::enqueue` |
-//! | sends no ping while one is unanswered, so a session can expire during a large reply | the driver sends its own requests | `Driver::keep_alive` |
+//! | sends no ping while one is outstanding, so a session can expire during a large reply | the driver sends its own requests | `Driver::keep_alive` |
 //! | waits on a silent connection for 2/5 of the session timeout | the driver leaves a frozen server after about 3 s, and a dead connection in time for a second attempt | `driver::state::silence` |
 //! | gives a session up after 7/5 of its timeout | the driver reconnects until a server reports the expiry | `driver::lifecycle` |
-//! | panics if a watcher is polled after its task has ended | all watchers are dropped with their connection | `Driver::disconnected` |
+//! | panics if a watcher is polled after its task has exited | all watchers are dropped with their connection | `Driver::disconnected` |
 //! | removes a watch from the server when its watcher is dropped, which also removes a recursive watch on that path | such watchers are parked | `watches` |
 //! | tries only the first address of a host, and a silent one for 2/5 of the session timeout | all addresses are probed at once, then tried one by one | `dial` |
 

@@ -57,7 +57,7 @@ pub(crate) struct Handshake<'a> {
     pub(crate) allow_read_only: bool,
 }
 
-/// Why a connection has ended.
+/// Why a connection has closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BreakCause {
     /// The session may still be alive.
@@ -209,7 +209,7 @@ impl Transport {
     /// Ends the session. Returns whether a server has confirmed that.
     ///
     /// The server closes the connection with the session, possibly before all requests are
-    /// answered. Then the client crate connects again, and either learns that the session has ended, or
+    /// acknowledged. Then the client crate connects again, and either learns that the session has ended, or
     /// ends it. If that connection hangs, the client crate gives it up after two fifths of the session
     /// timeout and tries once more. So the time limit allows for two attempts.
     ///
@@ -227,7 +227,7 @@ impl Transport {
         let mut states = client.state_watcher();
         // The connection may have broken already, and a watcher reports only changes.
         let mut state = states.state();
-        // Fails if the task has ended.
+        // Fails if the task has exited.
         let _ = allow_reconnect.send(());
         // After a whole session timeout, the client crate would report the end of the session without
         // asking a server.

@@ -65,7 +65,7 @@ impl Drop for Tunnel {
     }
 }
 
-/// Forwards bytes in both directions until the connection ends.
+/// Forwards bytes in both directions until the connection closes.
 async fn relay(
     mut client: TcpStream,
     mut server: impl AsyncRead + AsyncWrite + Unpin,

@@ -31,7 +31,7 @@ const MAX_ADDRESSES: usize = 256;
 /// The result of a probe and its duration; `None` if the probe was cancelled.
 pub(super) type PendingProbe = Shared<BoxFuture<'static, Option<(ProbeResult, Duration)>>>;
 
-/// The handshakes with one ensemble. Dropping it ends the pending probes.
+/// The handshakes with one ensemble. Dropping it cancels the pending probes.
 #[derive(Default)]
 pub(super) struct Handshakes {
     /// By address and host, because the host decides which certificates are valid.
@@ -142,7 +142,7 @@ impl Contact {
         pending.get_or_insert_with(start).1.clone()
     }
 
-    /// Ends the pending probe, and keeps others from starting while the guard exists.
+    /// Cancels the pending probe, and keeps others from starting while the guard exists.
     pub(super) async fn take_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.cancel_probe();
         self.turn.lock().await

@@ -313,7 +313,7 @@ impl Dial<'_> {
         let contact = self.resolver.handshakes.with(server.address, &server.host);
         let _turn = contact.take_turn().await;
         let accepted = self.resolver.accepted.lock().clone();
-        // Servers accept any digest password, so no rejection would tell that such a file has changed.
+        // Servers accept any digest password, so no rejection would show that such a file has changed.
         let known = accepted.unwrap_or_else(|| self.options.auth.clone());
         let mut auth = read_again(known, |auth| !Sasl::uses(auth)).await;
         let start = Moment::now();

@@ -30,7 +30,7 @@ pub(super) async fn targets(srv: SrvName) -> Result<Vec<String>, String> {
     };
     let mut targets = Vec::new();
     for record in found {
-        // The target `.` says that there is no such service.
+        // The target `.` means that there is no such service.
         if let RData::SRV(srv) = record.data
             && !srv.target.is_root()
             && srv.port != 0

@@ -216,7 +216,7 @@ impl Driver {
     fn disconnected(&mut self) {
         // Replies and events that arrived before the break still count.
         self.drain();
-        // The tasks go before the link: polling the client crate's watchers after its task has ended would panic.
+        // The tasks go before the link: polling the client crate's watchers after its task has exited would panic.
         self.tasks = Tasks::default();
         self.link = Link::default();
         self.own_requests = OwnRequests::new();

@@ -1,6 +1,6 @@
 //! Holds the writes of a `ZkConn` whose replies were lost, until a reconnect.
 //!
-//! `outcome::resolve` then decides whether the driver answers each write or sends it again.
+//! `outcome::resolve` then decides whether the driver completes each write or sends it again.
 
 use std::sync::Arc;
 
@@ -88,7 +88,7 @@ impl Driver {
         }
     }
 
-    /// Fails all unresolved writes with `OutcomeUnknown`, when the connection ends.
+    /// Fails all unresolved writes with `OutcomeUnknown`, when the connection closes.
     pub(super) fn give_up_unresolved(&mut self) {
         for (_, mut job) in self.calls.take_unresolved() {
             self.report.resolved(&job.request, UNKNOWN);

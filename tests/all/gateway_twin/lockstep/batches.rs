@@ -47,7 +47,7 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Returns the requests of one turn. `is_shared` says whether the client may be on a shared link.
+    /// Returns the requests of one turn. `is_shared` indicates whether the client may be on a shared link.
     pub fn next(&mut self, role: Role, mut is_shared: bool) -> Vec<Request> {
         let area = if self.rng.u8(..5) == 0 { Area::Private } else { Area::Public };
         let reads = match role {
@@ -71,7 +71,7 @@ impl Batches<'_> {
                 batch.push(request);
             }
         }
-        // It comes last, because servers check later requests by the old ACL until they have answered it.
+        // It comes last, because servers check later requests by the old ACL until they have replied to it.
         if reads < BATCH && self.rng.u8(..6) == 0 {
             let root = self.root(area);
             let mut request =

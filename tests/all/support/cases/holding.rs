@@ -94,7 +94,7 @@ pub async fn partition(rig: Rig) {
     lose_in_black_hole(rig, Direction::Both).await;
 }
 
-/// Requests reach the server, but no replies come back. So the session continues, and its client cannot
+/// Requests reach the server, but no replies arrive. So the session continues, and its client cannot
 /// know.
 pub async fn half_partition(rig: Rig) {
     lose_in_black_hole(rig, Direction::ToClient).await;

@@ -24,9 +24,9 @@ pub enum Foreign {
     Members(Vec<Holder>),
     /// The members of a group: one that this crate has created, or a party of Kazoo.
     Group(Vec<Holder>),
-    /// There is no holder. The text says so.
+    /// There is no holder. The text states that.
     Free(String),
-    /// The layout is unknown. The text says what was seen.
+    /// The layout is unknown. The text describes what was seen.
     Unknown(&'static str),
 }
 

@@ -147,7 +147,7 @@ struct CachedNode {
     fetches: VecDeque<Fetch>,
     /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
     kept: Kinds,
-    /// Whether the entry has answered a read.
+    /// Whether the entry has served a read.
     was_hit: bool,
     /// The node's size in the cache budget; 0 if it is not in `LinkCache::by_age`.
     weight: usize,
@@ -227,7 +227,7 @@ impl LinkCache {
         Some(Ok((body, stat)))
     }
 
-    /// Returns about how many bytes a fetch of `part` transfers, if the current stat of the node tells.
+    /// Returns about how many bytes a fetch of `part` transfers, if the node's current stat is known.
     pub(crate) fn expected_bytes(&self, path: &str, part: Part) -> Option<usize> {
         let node = self.nodes.get(path).filter(|node| node.entry.is_some())?;
         let stat = node.stat.unwrap_or_default();
@@ -607,7 +607,7 @@ impl LinkCache {
         }
     }
 
-    /// Forgets the fetches in flight, and tells all clients. Their watches stay, for the next link to restore.
+    /// Forgets the fetches in flight, and notifies all clients. Their watches stay, for the next link to restore.
     pub(crate) fn announce_break(&mut self) {
         self.nodes.values_mut().for_each(|node| node.fetches.clear());
         self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkDown(it.route)));

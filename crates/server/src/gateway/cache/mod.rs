@@ -3,7 +3,7 @@
 //! | module | question |
 //! |---|---|
 //! | `shared_link` | Which requests go to the server, and what becomes of its frames? |
-//! | `entries`, `counts` | What is cached, who watches it, and how often does it answer a read? |
+//! | `entries`, `counts` | What is cached, who watches it, and how often does it serve a read? |
 //! | `peer` | How do results and events reach a client? |
 //! | `position` | Which events has a client missed between two connections? |
 

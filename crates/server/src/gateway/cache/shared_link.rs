@@ -89,7 +89,7 @@ impl SharedLinkStatus {
     }
 }
 
-/// A read of one node that the cache could answer.
+/// A read of one node that the cache could serve.
 pub(crate) struct NodeRead<'a> {
     /// The path on the servers.
     pub(crate) path: Cow<'a, str>,
@@ -107,7 +107,7 @@ pub(crate) struct ReadTerms {
     pub(crate) accepts_stale: bool,
 }
 
-/// What became of a client's read.
+/// The outcome of a client's read.
 pub(crate) enum ReadOutcome {
     Hit(ReadResult),
     StaleHit(ReadResult),
@@ -387,7 +387,7 @@ impl SharedLink {
         Freshness { at: as_of.minus(self.options.acl_bound()), reply: synced }
     }
 
-    /// Rule 4: answers the first read in a client's queue from the cache as it is now, and registers its watch.
+    /// Rule 4: serves the first read in a client's queue from the cache as it is now, and registers its watch.
     pub(crate) fn read(
         &self,
         (peer, reader): (&Peer, CacheReader),
@@ -434,7 +434,7 @@ impl SharedLink {
         }
     }
 
-    /// Answers the first `reads` in a client's queue, up to one that sets a watch, is no cache hit, or makes the
+    /// Serves the first `reads` in a client's queue, up to one that sets a watch, is no cache hit, or makes the
     /// batch too large.
     ///
     /// They share one lock, for which the threads would otherwise contend at each pipelined read.

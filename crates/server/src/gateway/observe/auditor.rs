@@ -118,7 +118,7 @@ fn parts_of(request: &Request) -> &[Request] {
     }
 }
 
-/// Returns the path of the node that `response` says was created.
+/// Returns the path of the node that `response` reports as created.
 fn created_path(response: &Response) -> Option<&str> {
     match response {
         Response::Create { path }
@@ -230,7 +230,7 @@ impl Auditor {
         self.in_flight.push_back(SentWrite { xid, op: request.op(), parts, identities });
     }
 
-    /// Returns the lines for the write that `reply` answers. Its client may never learn of it.
+    /// Returns the lines for the write that `reply` belongs to. Its client may never learn of it.
     pub(crate) fn on_reply(&mut self, reply: &RawReply) -> Option<Receipt> {
         if self.in_flight.front()?.xid != reply.xid {
             return None;
@@ -254,7 +254,7 @@ impl Auditor {
         Some(receipt)
     }
 
-    /// Logs a write that the read port has answered with `code`.
+    /// Logs a write that the read port has completed with `code`.
     pub(crate) fn on_refusal(&self, request: &Request, code: ErrorCode) {
         let part = |op: &Request| {
             let path = if op.op() == OpCode::Reconfig { Some(CONFIG) } else { op.path() };

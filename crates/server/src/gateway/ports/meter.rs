@@ -1,7 +1,7 @@
 //! `Meter`: measures and paces the requests of one connection, on either kind of port.
 //!
 //! It sees each request when it is read, and each frame when it may be sent. So latencies include all waiting inside
-//! the gateway, whoever answers.
+//! the gateway, whoever replies.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -136,7 +136,7 @@ fn number_at(payload: &[u8], offset: usize) -> i32 {
     payload.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |it| i32::from_be_bytes(*it))
 }
 
-/// Removes the request that a frame with this `xid` answers.
+/// Removes the request that a frame with this `xid` replies to.
 fn take_request(pending: &mut VecDeque<Pending>, xid: i32) -> Option<Pending> {
     match pending.front()?.xid {
         first if first == xid => pending.pop_front(),
@@ -289,7 +289,7 @@ impl Meter {
         }
         self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
         *self.peer.oldest_pending.lock() = self.pending.front().map(|request| request.arrived);
-        // Paths are removed last, because the log entry above reads the path of an answered request.
+        // Paths are removed last, because the log entry above reads the path of a completed request.
         let oldest = self.pending.front().map(|request| request.path.start);
         self.paths.remove_before(oldest.unwrap_or(self.paths.end()));
         // An idle connection must stay small.

@@ -28,7 +28,7 @@ const FENCE_XID: i32 = i32::MAX;
 /// How many bytes of frames may wait for that request, if the server has throttled it.
 const MAX_HELD_BYTES: usize = 64 << 20;
 
-/// The requests in flight on a link. Each carries a `T` that tells who gets the reply.
+/// The requests in flight on a link. Each carries a `T` that identifies who gets the reply.
 pub(super) struct Relay<T> {
     /// The frames that the link must send.
     pub(super) output: BytesMut,
@@ -159,7 +159,7 @@ impl<T> Relay<T> {
                 }
                 self.watch_state(fence);
             }
-            // The server closes the connection, and would have told the client's request why.
+            // The server closes the connection, and would have given the reason in its reply to the client's request.
             (ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH, Guard::Asked) => {
                 let next = self
                     .in_flight

@@ -113,7 +113,7 @@ enum Lock {
     Held,
 }
 
-/// Why a connection has ended.
+/// Why a connection has closed.
 enum End {
     Broken,
     SessionOver,
@@ -143,7 +143,7 @@ struct Connection {
     last_xid: i32,
     last_sent: Instant,
     last_heard: Instant,
-    /// When the last answered request was sent.
+    /// When the last completed request was sent.
     last_proof: Instant,
 }
 
@@ -402,7 +402,7 @@ impl Client {
         }
     }
 
-    /// Works until the connection ends.
+    /// Works until the connection closes.
     async fn serve(&mut self, connection: &mut Connection) -> End {
         let ping_interval = self.role.timeout / 3;
         let mut next_step = Instant::now();
@@ -440,7 +440,7 @@ impl Client {
         }
     }
 
-    /// Tells the history until when the client takes itself for the lock holder.
+    /// Records until when the client considers itself the lock holder.
     ///
     /// A reply that the network has delayed proves little, on a direct connection, too. So the time also counts from
     /// the request.

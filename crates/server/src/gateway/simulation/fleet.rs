@@ -371,7 +371,7 @@ impl Fleet {
         self.history.lock().note(format_args!("end of {fault:?}"));
     }
 
-    /// Tells the history that `cell` has another tree.
+    /// Records that `cell` has another tree.
     async fn on_replaced(&self, cell: usize) {
         self.history.lock().replaced(cell);
         for node in [CONFIG, FLAG] {

@@ -350,7 +350,7 @@ impl Upstream {
         Ok((link, permit))
     }
 
-    /// Fails unless the cell is still served here, now that a server has answered a client's handshake.
+    /// Fails unless the cell is still served here, now that a server has replied to a client's handshake.
     ///
     /// After a move, the old servers report every session of the cell as expired. During a pause, they open sessions that
     /// the copy lacks.

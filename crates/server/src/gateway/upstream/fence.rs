@@ -177,7 +177,7 @@ impl Fence {
         self.has_seen_sasl.load(Ordering::Relaxed)
     }
 
-    /// Lists a session that has no link, until the running `zk split` ends.
+    /// Lists a session that has no link, until the running `zk split` exits.
     pub(super) fn note_session(&self, session: i64) {
         self.sessions.lock().entry(session).or_default();
     }

@@ -84,7 +84,7 @@ impl Access<'_> {
         Ok(matches!(reply.code, ErrorCode::OK | ErrorCode::NO_NODE))
     }
 
-    /// Adds an ephemeral child to `directory`. If that is refused, `zk split` misses this gateway, and says so.
+    /// Adds an ephemeral child to `directory`. If that is refused, `zk split` misses this gateway, and reports that.
     async fn add(&mut self, directory: &ZkPath, data: Vec<u8>) -> Result<(), Unavailable> {
         let path = directory.child("report-");
         let acl = vec![Acl::world(Perms::READ)];
@@ -154,7 +154,7 @@ async fn until_decided(
     Ok(None)
 }
 
-/// Tells the running `zk split`, if there is one, which sessions go through this gateway.
+/// Reports to the running `zk split`, if there is one, which sessions go through this gateway.
 ///
 /// `probe` keeps the connections to the new servers for as long as `zk split` wants them.
 async fn report(

@@ -34,7 +34,7 @@ pub(crate) struct ServerLink {
     pub(crate) greeting: Bytes,
     /// The server, unless the cell is in memory.
     pub(crate) server: Option<SocketAddr>,
-    /// Whether the server is known to answer `whoAmI`. Before 3.7, it closes the connection.
+    /// Whether the server is known to support `whoAmI`. Before 3.7, it closes the connection.
     pub(crate) has_who_am_i: bool,
     /// The events that [`call`](Self::call) has skipped, each with its zxid.
     pub(crate) events: Vec<(i64, WatchEvent)>,
@@ -163,7 +163,7 @@ impl LinkDialer {
                 let (near, far) = tokio::io::duplex(PIPE_BYTES);
                 let shared = shared.clone();
                 let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-                // The task ends when the link is dropped.
+                // The task exits when the link is dropped.
                 tokio::spawn(connection::serve(far, address, shared, None));
                 ServerLink::open(Box::new(near), request)
                     .await
@@ -183,7 +183,7 @@ impl LinkDialer {
         }
     }
 
-    /// Whether `server` does not answer a probe that another server answers.
+    /// Whether `server` ignores a probe that another server responds to.
     pub(crate) async fn has_better_than(&self, server: SocketAddr) -> bool {
         let LinkDialer::Servers(all) = self else { return false };
         let survey = all.survey(Moment::now(), PROBE_TIMEOUT).await;
@@ -193,7 +193,7 @@ impl LinkDialer {
         is_absent && !survey.servers.is_empty()
     }
 
-    /// Whether a server says that it serves clients.
+    /// Whether a server reports that it serves clients.
     pub(crate) async fn is_serving(&self, wait: Duration) -> bool {
         match self {
             LinkDialer::Servers(all) => !all.survey(Moment::now(), wait).await.servers.is_empty(),

@@ -19,7 +19,7 @@ pub(super) enum Violation {
     TwoHolders,
     /// A waiter has passed a barrier that was never open.
     PassedBarrier,
-    /// A token is equal to another, or lower than that of an earlier grant.
+    /// A token is equal to another, or lower than an earlier grant's token.
     BadToken,
     /// A new session has not read a write that was confirmed before it began.
     StaleRead,

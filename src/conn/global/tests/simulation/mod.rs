@@ -2,7 +2,7 @@
 //!
 //! Services write, hold a lock and wait at a barrier, and short commands read and take the same lock. Meanwhile lines become slow or
 //! are cut, ensembles freeze or are lost and return, replicators die, and operators promote at any moment. An operator
-//! always says that the old primary is off, which is often untrue.
+//! always claims that the old primary is off, which is often untrue.
 //!
 //! The seed chooses the cell and the faults. `ZKCELLS_SEED` is the first seed, and `ZKCELLS_RUNS` the number of runs.
 

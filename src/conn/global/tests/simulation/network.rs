@@ -12,7 +12,7 @@ use crate::conn::pending::Responder;
 use crate::conn::{Conn, MemoryConn, MemoryEnsemble, Pending};
 use crate::model::{ErrorKind, Op, Reply, Request};
 
-/// Changes or answers a request before it is sent, to break a rule of the protocol.
+/// Changes or replies to a request before it is sent, to break a rule of the protocol.
 pub(super) type Tamper = Box<dyn FnMut(&mut Request) -> Option<Pending<Reply>> + Send>;
 
 /// A session of one process on one ensemble. Requests and replies each take half of the round trip.

@@ -43,7 +43,7 @@ enum LinkPhase {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Good,
-    /// A call has failed with `ConnectionLoss`. A gateway may still answer the calls for its other cells.
+    /// A call has failed with `ConnectionLoss`. A gateway may still serve the calls for its other cells.
     Failing,
     /// It is silent or broken.
     Dead,

@@ -87,7 +87,7 @@ impl Sessions {
 
     /// Whether the session has had no connection for its whole timeout.
     ///
-    /// By then its leases have ended, and a quorum elsewhere would have expired it.
+    /// By then its leases have expired, and a quorum elsewhere would have expired the session.
     pub(crate) fn is_overdue(&self, now: Moment) -> bool {
         let Some(live) = &self.live else { return false };
         live.disconnected_at.is_some_and(|since| since.plus(live.session.timeout()) <= now)

@@ -1,4 +1,4 @@
-//! `Throttle`: slows down after a server has answered a call with `ThrottledOp`, and so has not executed it.
+//! `Throttle`: slows down after a server has rejected a call with `ThrottledOp`, and so has not executed it.
 //!
 //! A server throttles single requests, and executes the ones behind them. To keep the order of the calls, the driver
 //! stops sending until all replies have arrived, and treats the later calls as follows:

@@ -20,7 +20,7 @@ pub(super) enum ReadOnly {
     Unknown,
     Refused,
     Allowed,
-    /// The greeting has told it that the gateway is read-only.
+    /// The handshake reply has notified it that the gateway is read-only.
     Announced,
 }
 
@@ -69,7 +69,7 @@ impl Client {
         client
     }
 
-    /// Whether exactly one cell has `tag`. A tag of two cells tells nothing about either.
+    /// Whether exactly one cell has `tag`. A tag of two cells reveals nothing about either.
     pub(super) fn is_tag_of_one_cell(&self, tag: Tag) -> bool {
         self.core.upstreams().iter().filter(|it| it.shared.status().tag == Some(tag)).count() == 1
     }

@@ -44,7 +44,7 @@ struct Connection {
     excess: ExcessShare,
 }
 
-/// Answers the handshake `request`, and serves the client until its connection closes.
+/// Replies to the handshake `request`, and serves the client until its connection closes.
 pub(crate) async fn serve(
     core: Arc<Core>,
     peer: Arc<Peer>,

@@ -16,7 +16,7 @@
 //! | `connection` | nothing: it moves bytes, and carries out commands |
 //! | `machine` | what happens at each input, and when the client is disconnected |
 //! | `dispatch`, `queue` | when a request starts, and on which link |
-//! | `spread`, `above`, `writes` | the replies to requests that no single cell answers |
+//! | `spread`, `above`, `writes` | the replies to requests that no single cell serves |
 //! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
 
 mod above;
@@ -57,7 +57,7 @@ enum Input {
     LinkBytes(usize),
     LinkFrame(usize, Bytes),
     LinkBroke(usize),
-    /// The dial for which the machine waits has ended, with the server's reply if it has succeeded.
+    /// The dial for which the machine waits has finished, with the server's reply if it has succeeded.
     Dialed(Option<ConnectResponse>),
 }
 
@@ -77,7 +77,7 @@ struct Dial {
     deadline: Moment,
 }
 
-/// How a connection ends.
+/// How a connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stop {
     /// At once, and nothing more is sent.

@@ -1,4 +1,4 @@
-//! `Queue`: the requests of a client that have not been answered or sent on a dedicated session.
+//! `Queue`: the requests of a client that have not been completed or sent on a dedicated session.
 
 use std::collections::VecDeque;
 
@@ -79,7 +79,7 @@ impl QueuedRequest {
         }
     }
 
-    /// Returns the client's path, the part and the watch of a read that the cache can answer.
+    /// Returns the client's path, the part and the watch of a read that the cache can serve.
     pub(super) fn cached_read(&self) -> Option<(&str, Part, WantedWatch)> {
         let wanted = |watch: &bool| if *watch { WantedWatch::Watch } else { WantedWatch::NoWatch };
         Some(match &self.work {
@@ -182,7 +182,7 @@ impl Queue {
         self.steps.iter()
     }
 
-    /// Removes the first step, which has been answered or sent on a dedicated session.
+    /// Removes the first step, which has been completed or sent on a dedicated session.
     pub(super) fn pop(&mut self) -> Option<QueuedRequest> {
         let step = self.steps.pop_front()?;
         self.bytes -= step.bytes;

@@ -1,4 +1,4 @@
-//! `DedicatedSession`: a session in one cell that reads for one client, and ends with that client's connection.
+//! `DedicatedSession`: a session in one cell that reads for one client, and closes with that client's connection.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl Purpose {
 pub(super) struct DedicatedSession {
     pub(super) relay: Relay<Purpose>,
     pub(super) stage: Stage,
-    /// The client's watches here, by the client's paths. They tell the spellings of the cell apart.
+    /// The client's watches here, by the client's paths. They distinguish the spellings of the cell.
     pub(super) watches: WatchTable,
     /// When the client last sent a request here.
     pub(super) last_used: Moment,

@@ -15,7 +15,7 @@ const FIRST_DELAY: Duration = Duration::from_millis(10);
 /// The longest delay. Later reads of the same client wait, too, because replies keep their order.
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// After this time without a write, the next one is answered at once.
+/// After this time without a write, the next one gets its reply at once.
 const MEMORY: Duration = Duration::from_secs(10);
 
 /// Whether servers would commit `request`. That includes a multi that only checks versions.
@@ -48,7 +48,7 @@ pub(super) struct Rejections {
 }
 
 impl Rejections {
-    /// Returns when a write that has `arrived` then may be answered.
+    /// Returns when a write that has `arrived` then may get its reply.
     pub(super) fn due(&mut self, arrived: Moment) -> Moment {
         if self.last.is_some_and(|last| last.plus(MEMORY) < arrived) {
             *self = Rejections::default();
@@ -56,7 +56,7 @@ impl Rejections {
         arrived.plus(self.delay)
     }
 
-    /// Notes that `write` is answered with `code`, and logs it.
+    /// Notes that `write` gets the reply `code`, and logs it.
     pub(super) fn add(&mut self, client: &Client, write: &Request, code: ErrorCode, now: Moment) {
         if let Some(mut auditor) = Auditor::new(
             client.core.audit.as_ref(),
