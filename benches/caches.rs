@@ -187,7 +187,7 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     let mut live = 0;
     let start = Instant::now();
     while live < CELLS {
-        let change = changes.next().await.ok_or("the changes ended")?;
+        let change = changes.next().await.ok_or("the change stream ended")?;
         live += usize::from(matches!(change, Change::State(_, State::Live)));
         change.apply(&mut nodes);
     }

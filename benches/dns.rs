@@ -28,9 +28,9 @@ fn main() {
 }
 
 /// A process, until it is dropped.
-struct Program(Child);
+struct Process(Child);
 
-impl Drop for Program {
+impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -38,19 +38,19 @@ impl Drop for Program {
 }
 
 /// Starts `zk`, and returns the address in its output after `label`.
-fn zk(arguments: &[&str], label: &str) -> Result<(Program, String), Failure> {
+fn zk(arguments: &[&str], label: &str) -> Result<(Process, String), Failure> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
-    let mut program = Program(command.args(arguments).stdout(Stdio::piped()).spawn()?);
-    for line in BufReader::new(program.0.stdout.take().ok_or("no output")?).lines() {
+    let mut process = Process(command.args(arguments).stdout(Stdio::piped()).spawn()?);
+    for line in BufReader::new(process.0.stdout.take().ok_or("no output")?).lines() {
         if let Some(address) = line?.strip_prefix(label) {
-            return Ok((program, address.to_string()));
+            return Ok((process, address.to_string()));
         }
     }
     Err(format!("no line {label:?} from zk").into())
 }
 
 /// Starts a server with `names` names, and `zk gateway --dns` for them.
-fn serve(directory: &Path, names: usize) -> Result<[(Program, String); 2], Failure> {
+fn serve(directory: &Path, names: usize) -> Result<[(Process, String); 2], Failure> {
     let tree: serde_json::Map<_, _> = (0..names)
         .map(|n| {
             let entry =
@@ -68,7 +68,7 @@ fn serve(directory: &Path, names: usize) -> Result<[(Program, String); 2], Failu
     Ok([tree, dns])
 }
 
-fn powerdns(directory: &Path, settings: &str) -> Result<(Program, String), Failure> {
+fn powerdns(directory: &Path, settings: &str) -> Result<(Process, String), Failure> {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     std::fs::create_dir_all(directory)?;
     let common = format!(
@@ -83,7 +83,7 @@ fn powerdns(directory: &Path, settings: &str) -> Result<(Program, String), Failu
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    Ok((Program(child), format!("127.0.0.1:{port}")))
+    Ok((Process(child), format!("127.0.0.1:{port}")))
 }
 
 /// A query for the address of a name.
@@ -157,9 +157,9 @@ fn run() -> Result<(), Failure> {
 
 fn measure(directory: &Path) -> Result<(), Failure> {
     let [tree, dns] = serve(directory, NAMES)?;
-    let program = env!("CARGO_BIN_EXE_zk");
+    let binary = env!("CARGO_BIN_EXE_zk");
     let pipe = format!(
-        "launch=pipe\npipe-command={program} --server {} pdns --zone zk.example=/zkns\n",
+        "launch=pipe\npipe-command={binary} --server {} pdns --zone zk.example=/zkns\n",
         tree.1
     );
     let pipe = powerdns(&directory.join("pipe"), &pipe)?;

@@ -43,10 +43,12 @@ fn main() -> Result<(), Failure> {
     let [mut alone, mut ours, mut theirs] = [const { Vec::new() }; 3];
     for round in 0..ROUNDS {
         let mut bare = Command::new(std::env::current_exe()?);
-        alone.push(answer(bare.args(["bare", address]))?);
-        ours.push(answer(&mut zk(&["cat", NODE]))?);
+        alone.push(time_to_output(bare.args(["bare", address]))?);
+        ours.push(time_to_output(&mut zk(&["cat", NODE]))?);
         if round % SELDOM == 0 {
-            theirs.push(answer(Command::new(ZK_CLI).args(["-server", address, "get", NODE]))?);
+            theirs.push(time_to_output(
+                Command::new(ZK_CLI).args(["-server", address, "get", NODE]),
+            )?);
         }
     }
     zk(&["rm", NODE]).status()?;
@@ -70,7 +72,7 @@ fn bare(address: &str) -> Result<(), Failure> {
 }
 
 /// Returns the time from the start of `command` until it has printed the reply.
-fn answer(command: &mut Command) -> Result<Duration, Failure> {
+fn time_to_output(command: &mut Command) -> Result<Duration, Failure> {
     let start = Instant::now();
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
@@ -79,7 +81,7 @@ fn answer(command: &mut Command) -> Result<Duration, Failure> {
     let mut buffer = [0; 4096];
     while !printed.windows(DATA.len()).any(|text| text == DATA.as_bytes()) {
         match output.read(&mut buffer)? {
-            0 => return Err(format!("{command:?} has printed no answer").into()),
+            0 => return Err(format!("{command:?} has printed no result").into()),
             read => printed.extend(&buffer[..read]),
         }
     }

@@ -66,7 +66,7 @@ async fn writes(servers: &[String]) -> Result<(), Failure> {
 
     println!("{:12} {:>10} {:>6} {:>5}  {WRITERS} writers", "", "one write", "ratio", "goal");
     let sides: [(_, &dyn Conn, _, _); 3] = [
-        ("one quorum", &one, &alone, 1.0),
+        ("one ensemble", &one, &alone, 1.0),
         ("unconfirmed", &unconfirmed, &cell.top, 1.1),
         ("confirmed", &confirmed, &cell.top, 4.5),
     ];

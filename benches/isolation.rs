@@ -50,10 +50,10 @@ async fn main() -> Result<(), Failure> {
                 if turn == 1 {
                     cells.start_fault();
                 }
-                let answered;
-                (pair[turn], answered) = measure(&conn, &cells).await?;
+                let succeeded;
+                (pair[turn], succeeded) = measure(&conn, &cells).await?;
                 // The fault must affect all calls of its turn, and no others.
-                assert_eq!(answered == 0, turn == 1, "{fault}: {answered} calls were answered");
+                assert_eq!(succeeded == 0, turn == 1, "{fault}: {succeeded} calls succeeded");
                 if turn == 1 {
                     cells.end_fault();
                     // The client must connect again before the next turn.
@@ -95,8 +95,8 @@ async fn measure(conn: &Arc<dyn Conn>, cells: &FaultyCells) -> Result<(Vec<f64>,
                 calls.push(conn.set(&path, "x", Version::Any));
                 tokio::time::sleep(EVERY).await;
             }
-            let answers = futures::future::join_all(calls).await;
-            answers.iter().filter(|answer| answer.is_ok()).count()
+            let results = futures::future::join_all(calls).await;
+            results.iter().filter(|result| result.is_ok()).count()
         })
     };
     let clients = ["nyc", "sjc"].into_iter().flat_map(|cell| {

@@ -48,8 +48,8 @@ def resolve_async(leaf):
     for cell, client in sorted(clients.items()):
         top = f"/zk/{cell}/vt/tablets"
         paths = [f"{top}/{name}/{leaf}" for name in sorted(client.get_children(top))]
-        answers = pipelined(client.exists_async, paths)
-        found.extend(path for path, answer in zip(paths, answers) if answer.get())
+        replies = pipelined(client.exists_async, paths)
+        found.extend(path for path, reply in zip(paths, replies) if reply.get())
     return len(found)
 
 
@@ -72,8 +72,8 @@ def walk_async(path):
     client = client_of(path)
     found, level = [], [path]
     while level:
-        answers = pipelined(client.get_children_async, level)
-        level = [f"{top}/{name}" for top, names in zip(level, answers) for name in names.get()]
+        replies = pipelined(client.get_children_async, level)
+        level = [f"{top}/{name}" for top, names in zip(level, replies) for name in names.get()]
         found.extend(level)
     return len(found)
 
@@ -105,18 +105,18 @@ def create_async(path, directories, leaves, data):
     nodes = [f"{top}/{leaf:03}" for top in tops for leaf in range(leaves)]
     made = pipelined(client.create_async, tops)
     made += pipelined(lambda path: client.create_async(path, value), nodes)
-    return sum(1 for answer in made if answer.get())
+    return sum(1 for reply in made if reply.get())
 
 
 def pipelined(call, paths):
-    answers = []
+    replies = []
     for path in paths:
-        if len(answers) >= AT_ONCE:
-            answers[-AT_ONCE].wait()
-        answers.append(call(path))
-    for answer in answers[-AT_ONCE:]:
-        answer.wait()
-    return answers
+        if len(replies) >= AT_ONCE:
+            replies[-AT_ONCE].wait()
+        replies.append(call(path))
+    for reply in replies[-AT_ONCE:]:
+        reply.wait()
+    return replies
 
 
 def version():
@@ -133,10 +133,10 @@ for line in sys.stdin:
     try:
         start = time.perf_counter()
         result = COMMANDS[command.pop("do")](**command)
-        answer = {"result": result, "seconds": time.perf_counter() - start}
+        reply = {"result": result, "seconds": time.perf_counter() - start}
     except Exception as why:
-        answer = {"error": f"{type(why).__name__}: {why}"}
-    print(json.dumps(answer), flush=True)
+        reply = {"error": f"{type(why).__name__}: {why}"}
+    print(json.dumps(reply), flush=True)
 
 for client in clients.values():
     client.stop()

@@ -205,7 +205,7 @@ async fn requests(
     }
     let mut acknowledged = async || -> Result<(), Failure> {
         let report = timeout(Duration::from_secs(60), reports.recv()).await?;
-        Ok(report.ok_or("all workers have ended")??)
+        Ok(report.ok_or("all workers have exited")??)
     };
     if let Supply::Trickle(pause) = supply {
         acknowledged().await?;

@@ -166,16 +166,16 @@ where
     let start_cpu = processor_time();
     let mut done = 0_u32;
     while start.elapsed() < ROUND {
-        if let Some(answer) = running.next().await {
-            answer.map_err(Into::into)?;
+        if let Some(result) = running.next().await {
+            result.map_err(Into::into)?;
             done += 1;
             running.push(call());
         }
     }
     let took = start.elapsed();
     let cpu = processor_time() - start_cpu;
-    while let Some(answer) = running.next().await {
-        answer.map_err(Into::into)?;
+    while let Some(result) = running.next().await {
+        result.map_err(Into::into)?;
     }
     let done = f64::from(done);
     Ok(Measured { rate: done / took.as_secs_f64(), cost: cpu * 1e6 / done })

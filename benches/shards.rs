@@ -171,9 +171,9 @@ async fn connect(server: &str) -> Result<Arc<ZkConn>, Failure> {
 async fn packets(server: &str) -> Result<f64, Failure> {
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(b"srvr").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let line = answer.lines().find_map(|line| line.strip_prefix("Received: "));
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let line = response.lines().find_map(|line| line.strip_prefix("Received: "));
     Ok(line.ok_or("the server does not report its packets")?.trim().parse()?)
 }
 

@@ -335,19 +335,19 @@ impl Kazoo {
     }
 
     async fn ask(&mut self, command: Value) -> Result<Measured, Failure> {
-        let answer = self.answer(&command).await?;
-        match (answer["result"].as_u64(), answer["seconds"].as_f64()) {
+        let reply = self.exchange(&command).await?;
+        match (reply["result"].as_u64(), reply["seconds"].as_f64()) {
             (Some(found), Some(seconds)) => Ok(Measured { found: found as usize, seconds }),
-            _ => Err(format!("Kazoo's side replied {answer} to {command}").into()),
+            _ => Err(format!("Kazoo's side replied {reply} to {command}").into()),
         }
     }
 
     async fn version(&mut self) -> Result<String, Failure> {
-        let answer = self.answer(&json!({"do": "version"})).await?;
-        Ok(answer["result"].as_str().unwrap_or("?").to_string())
+        let reply = self.exchange(&json!({"do": "version"})).await?;
+        Ok(reply["result"].as_str().unwrap_or("?").to_string())
     }
 
-    async fn answer(&mut self, command: &Value) -> Result<Value, Failure> {
+    async fn exchange(&mut self, command: &Value) -> Result<Value, Failure> {
         self.input.write_all(format!("{command}\n").as_bytes()).await?;
         let line = tokio::time::timeout(PATIENCE, self.output.next_line()).await;
         let line = line.map_err(|_| format!("Kazoo's side takes too long over {command}"))??;

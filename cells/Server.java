@@ -22,7 +22,7 @@ import org.apache.zookeeper.server.quorum.QuorumPeerMain;
 public final class Server {
     private static final long PAUSE_MILLIS = 100;
 
-    /** The nodes of {@code MemoryEnsemble::with_age}, and those of each server. The empty path is the root. */
+    /** The nodes of {@code MemoryEnsemble::with_age}, and each server's own nodes. The empty path is the root. */
     private static final String[][] AGED_NODES = {
         {"", ""}, {"/zookeeper", ""}, {"/zookeeper/config", ""}, {"/zookeeper/quota", ""},
         {"/zk", ""}, {"/zk/retired", ""}, {"/apps", ""}, {"/apps/old", ""},

@@ -27,7 +27,7 @@ install_packages() {
     fi
     say "installing $*"
     # An old package list is often sufficient, so only the installation must succeed.
-    "${as_root[@]}" apt-get update -qq >&2 9>&- </dev/null || say "apt-get update failed; going on"
+    "${as_root[@]}" apt-get update -qq >&2 9>&- </dev/null || say "apt-get update failed; continuing"
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
         -o DPkg::Lock::Timeout=120 "$@" >&2 9>&- </dev/null || die "cannot install $*"
 }

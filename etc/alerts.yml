@@ -76,13 +76,13 @@ groups:
         annotations:
           summary: "{{ $labels.cell }} has the warning {{ $labels.check }}; run zk doctor."
 
-      # A busy tree can be in doubt for moments, so this looks at the share of the time.
+      # A busy tree can be unknown for moments, so this looks at the share of the time.
       - alert: ZkcellsFailoverWouldBeRefused
         expr: avg by (cell) (avg_over_time(zkcells_failover_ready[10m])) < 0.9
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A failover of the cell {{ $labels.cell }} would be refused; zk global status says why."
+          summary: "A failover of the cell {{ $labels.cell }} would be refused; run zk global status for the reason."
 
       - alert: ZkcellsStaleReplies
         expr: rate(zkcells_gateway_stale_replies_total[2m]) > 0

@@ -81,7 +81,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     match timeout(GRACE, end).await {
         Ok(Ok(())) => info!("stopped"),
-        Ok(Err(why)) => warn!(%why, "sessions end by their timeout"),
+        Ok(Err(why)) => warn!(%why, "sessions are left to expire"),
         Err(_) => warn!("work was not finished in time"),
     }
     Ok(())
@@ -111,7 +111,7 @@ async fn work(conn: Arc<MetaConn>, name: String, stopping: watch::Receiver<bool>
 async fn lead(leadership: Leadership) -> ControlFlow<()> {
     info!(token = %leadership.token(), "leading");
     leadership.stopped().await;
-    info!("leading no more");
+    info!("no longer the leader");
     ControlFlow::Continue(())
 }
 

@@ -11,7 +11,7 @@
 //! it is rejected. Here the table is in this process. In a database, the token would be a column, and a
 //! condition of the UPDATE.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example tells what happens")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example prints what happens")]
 
 use std::collections::BTreeMap;
 use std::error::Error;

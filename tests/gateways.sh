@@ -1,4 +1,4 @@
-# For the programs in tests/long.d that run an application through the cell ports of two gateways, and kill them.
+# For the scripts in tests/long.d that run an application through the cell ports of two gateways, and kill them.
 #
 # ZKCELLS_GATEWAY names another `zk` binary. Logs that explain a failure belong in $work/*.log.
 

@@ -1,4 +1,4 @@
-# For the programs in tests/long.d: their settings, their servers, `drill` and `use_zookeeper`.
+# For the scripts in tests/long.d: their settings, their servers, `drill` and `use_zookeeper`.
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 export ZKCELLS_LONG=${ZKCELLS_LONG:-1}

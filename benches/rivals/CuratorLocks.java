@@ -86,9 +86,9 @@ public final class CuratorLocks {
                 continue;
             }
             try {
-                answer(words[0], run(words[0], Arrays.copyOfRange(words, 1, words.length)));
+                respond(words[0], run(words[0], Arrays.copyOfRange(words, 1, words.length)));
             } catch (Exception why) {
-                answer(words[0], new Object[] {"error", why.getClass().getSimpleName() + ": " + why.getMessage()});
+                respond(words[0], new Object[] {"error", why.getClass().getSimpleName() + ": " + why.getMessage()});
                 if (why instanceof Stuck) {
                     Runtime.getRuntime().halt(1);
                 }
@@ -556,7 +556,7 @@ public final class CuratorLocks {
         return ordered.get(Math.max(0, (int) Math.ceil(part * ordered.size()) - 1));
     }
 
-    private static void answer(String did, Object[] rest) {
+    private static void respond(String did, Object[] rest) {
         List<Object> pairs = new ArrayList<>(List.of("did", did));
         pairs.addAll(Arrays.asList(rest));
         System.out.println(json(pairs.toArray()));
@@ -566,7 +566,7 @@ public final class CuratorLocks {
     private static void event(String did, String name, Object... more) throws IOException {
         List<Object> pairs = new ArrayList<>(List.of("event", name));
         pairs.addAll(Arrays.asList(more));
-        answer(did, pairs.toArray());
+        respond(did, pairs.toArray());
         input.readLine();
     }
 

@@ -88,8 +88,8 @@ class Stuck(Exception):
     """Threads that cannot be stopped are still running."""
 
 
-def say(**answer):
-    print(json.dumps(answer), flush=True)
+def say(**fields):
+    print(json.dumps(fields), flush=True)
 
 
 def event(did, name, **more):
@@ -414,12 +414,12 @@ def pause_writer(path, file, until="lost"):
     ends = {"lost": [KazooState.LOST], "suspended": [KazooState.LOST, KazooState.SUSPENDED]}[until]
     (client,) = sessions(1)
     lock = recipe(client, path, "lock")
-    in_doubt, over = threading.Event(), threading.Event()
+    interrupted, over = threading.Event(), threading.Event()
     done = {"lines": 0, "acquired": 0, "lost": 0}
 
     def listen(state):
         if state in ends:
-            in_doubt.set()
+            interrupted.set()
 
     def write():
         out = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -429,17 +429,17 @@ def pause_writer(path, file, until="lost"):
             except CancelledError:
                 break
             # In this order: if the session has ended before, the node is gone. If it ends later, the listener reports it.
-            in_doubt.clear()
+            interrupted.clear()
             stat = client.retry(client.exists, f"{path}/{lock.node}")
             if stat:
                 done["acquired"] += 1
-                while lock.is_acquired and not in_doubt.is_set() and not over.is_set():
+                while lock.is_acquired and not interrupted.is_set() and not over.is_set():
                     ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
                     line = {"ns": ns, "pid": os.getpid(), "czxid": stat.czxid}
                     os.write(out, (json.dumps(line) + "\n").encode())
                     done["lines"] += 1
                     time.sleep(0.005)
-                done["lost"] += in_doubt.is_set()
+                done["lost"] += interrupted.is_set()
             lock.release()
         os.close(out)
 

@@ -1,4 +1,4 @@
-"""Queues and counters of Kazoo: more commands of `kazoo_locks.py`. `CuratorQueues.java` has those of Curator.
+"""Queues and counters of Kazoo: more commands of `kazoo_locks.py`. `CuratorQueues.java` has Curator's equivalents.
 
     queue-put PATH PRIORITY ITEM…
         Stores the items one by one in a LockingQueue. The PRIORITY `-` is the default

@@ -21,7 +21,7 @@ pub struct Side {
     pub version: String,
     _child: Child,
     words: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    replies: Lines<BufReader<ChildStdout>>,
 }
 
 impl Side {
@@ -56,9 +56,9 @@ impl Side {
             .kill_on_drop(true)
             .spawn()?;
         let words = child.stdin.take().ok_or("no standard input")?;
-        let answers = child.stdout.take().ok_or("no standard output")?;
-        let answers = BufReader::new(answers).lines();
-        let mut side = Side { name, version: String::new(), _child: child, words, answers };
+        let replies = child.stdout.take().ok_or("no standard output")?;
+        let replies = BufReader::new(replies).lines();
+        let mut side = Side { name, version: String::new(), _child: child, words, replies };
         let reply = side.ask("version").await?;
         side.version = reply["version"].as_str().unwrap_or("?").to_owned();
         Ok(side)
@@ -67,19 +67,19 @@ impl Side {
     /// Runs `command`, and returns the reply.
     pub async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
         self.words.write_all(format!("{command}\n").as_bytes()).await?;
-        let line = tokio::time::timeout(PATIENCE, self.answers.next_line()).await??;
-        let line = line.ok_or_else(|| format!("{} ended", self.name))?;
-        let answer: Value = serde_json::from_str(&line)?;
-        match &answer["error"] {
-            Value::Null => Ok(answer),
+        let line = tokio::time::timeout(PATIENCE, self.replies.next_line()).await??;
+        let line = line.ok_or_else(|| format!("{} exited", self.name))?;
+        let reply: Value = serde_json::from_str(&line)?;
+        match &reply["error"] {
+            Value::Null => Ok(reply),
             error => Err(format!("{}: {command}: {error}", self.name).into()),
         }
     }
 
     /// Runs `command`, and returns a number from the reply.
     pub async fn measure(&mut self, command: &str, what: &str) -> Result<f64, Failure> {
-        let answer = self.ask(command).await?;
-        answer[what].as_f64().ok_or_else(|| format!("no {what} in {answer}").into())
+        let reply = self.ask(command).await?;
+        reply[what].as_f64().ok_or_else(|| format!("no {what} in {reply}").into())
     }
 }
 

@@ -92,7 +92,7 @@ impl Crowd {
         Ok(())
     }
 
-    /// Waits for each client's event, answers it with `request`, and waits for all replies.
+    /// Waits for each client's event, responds with `request`, and waits for all replies.
     pub(crate) fn ask_after_event(&mut self, request: &[u8]) -> Result<(), Failure> {
         for client in &mut self.clients {
             client.receive()?;
@@ -136,7 +136,7 @@ impl Crowd {
         let mut waiting = Vec::from_iter(0..self.clients.len());
         while !waiting.is_empty() {
             if Instant::now() > deadline {
-                return Err("handshakes are not answered".into());
+                return Err("handshakes get no response".into());
             }
             for number in &waiting {
                 let Client { stream, session, password, zxid } = &mut self.clients[*number];

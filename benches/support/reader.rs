@@ -97,22 +97,22 @@ impl Reader {
         let mut requests = requests.into_iter().fuse();
         let mut batch = Vec::new();
         let mut sent = 0;
-        let mut answered = 0;
+        let mut replied = 0;
         loop {
             // One write replaces all requests whose replies arrived together.
             if self.stream.buffer().is_empty() {
                 batch.clear();
-                for request in requests.by_ref().take(answered + WINDOW - sent) {
+                for request in requests.by_ref().take(replied + WINDOW - sent) {
                     batch.extend_from_slice(request);
                     sent += 1;
                 }
                 self.stream.get_mut().write_all(&batch)?;
             }
-            if answered == sent {
-                return Ok(answered);
+            if replied == sent {
+                return Ok(replied);
             }
             self.receive()?;
-            answered += 1;
+            replied += 1;
         }
     }
 

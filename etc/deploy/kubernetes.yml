@@ -86,7 +86,7 @@ spec:
             "--allow-host=zkcells.$(NAMESPACE).svc.cluster.local"
           ]
           env:
-            # The cell that /zk/local stands for. A pod's host name does not tell it.
+            # The cell that /zk/local stands for. A pod's host name does not reveal it.
             - { name: ZK_CLIENT_LOCAL_CELL, value: nyc }
             - name: NAMESPACE
               valueFrom:

@@ -128,7 +128,7 @@ class Server {
     return this.#post("lose-quorum", arguments);
   }
 
-  /** Ends the partition of `loseQuorum`. */
+  /** Heals the partition of `loseQuorum`. */
   restoreQuorum() {
     return this.#post("restore-quorum", arguments);
   }
@@ -177,7 +177,7 @@ class Server {
     return this.#post("advance", arguments, "ms");
   }
 
-  /** Ends all faults: starts all members, restores the quorum, and cancels `delay` and `loseReply`. */
+  /** Clears all faults: starts all members, restores the quorum, and cancels `delay` and `loseReply`. */
   heal() {
     return this.#post("heal", arguments);
   }
@@ -194,7 +194,7 @@ class Server {
     return members.map((member) => ({ ...member, sessions: member.sessions.map(digits) }));
   }
 
-  /** Ends the server process. Its data is lost. Resolves when its ports are free. */
+  /** Stops the server process. Its data is lost. Resolves when its ports are free. */
   close() {
     this.#child.ref();
     this.#child.kill("SIGKILL");

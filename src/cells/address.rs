@@ -19,7 +19,7 @@ pub enum Address {
     Replicated(Replicas),
 }
 
-const EXPECTED: &str = "expected \"host:port,host:port\", perhaps with /chroot after it, or \
+const EXPECTED: &str = "expected \"host:port,host:port\", optionally followed by /chroot, or \
                         \"memory:\" or \"memory:tree.json\"";
 
 impl Address {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_addresses_say_why() {
+    fn bad_addresses_report_the_reason() {
         for (given, why) in [
             ("", "the address is empty"),
             ("a:1,", "a host is missing in \"a:1,\""),

@@ -241,7 +241,7 @@ fn read_cell(
     }
     let address = match (address, replicas) {
         (Some(_), Some(_)) => {
-            return Err(format!("addrs and replicas exclude each other; {EXPECTED_CELL}"));
+            return Err(format!("addrs and replicas are mutually exclusive; {EXPECTED_CELL}"));
         }
         (Some(_), None)
             if require.is_some()
@@ -451,7 +451,7 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         (Some(file), None) => return Auth::from_file(&scheme, &context.directory.join(file)),
         (None, Some(variable)) => secret::from_variable(&variable, context.environment)?,
         (Some(_), Some(_)) => {
-            return Err(format!("file and env exclude each other; {EXPECTED_AUTH}"));
+            return Err(format!("file and env are mutually exclusive; {EXPECTED_AUTH}"));
         }
         (None, None) => return Err(format!("file or env is missing; {EXPECTED_AUTH}")),
     };

@@ -437,7 +437,7 @@ mod tests {
     use crate::model::Mode;
 
     #[tokio::test]
-    async fn an_error_for_a_missing_parent_says_how_to_create_it() {
+    async fn an_error_for_a_missing_parent_explains_how_to_create_it() {
         let conn = MemoryConn::new();
         let err = conn.create("/a/b", "", Mode::Persistent).await.unwrap_err();
         let why = "its parent /a is missing; tree::create_all creates parents too";

@@ -15,7 +15,7 @@ use crate::model::{Error, Result};
 ///
 /// The request was queued before this was returned. Dropping this cancels a request that was not
 /// sent yet. A request that was sent continues, and its reply is discarded.
-#[must_use = "the reply says whether the request succeeded"]
+#[must_use = "the reply reports whether the request succeeded"]
 pub struct Pending<T>(PendingState<T>);
 
 enum PendingState<T> {

@@ -107,7 +107,7 @@ async fn until_limit<T>(limit: Option<Moment>, optional: impl Future<Output = T>
     }
 }
 
-/// Whether `err`, of [`write_once`], says that the receipt could not be created.
+/// Whether `err` from [`write_once`] means that the receipt could not be created.
 fn is_receipt_rejected(err: &Error) -> bool {
     err.index().is_none()
         && matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::NoChildrenForEphemerals)
@@ -175,7 +175,7 @@ pub(crate) async fn write_once(
                     Ok(None) if creates_parent => receipt.lost_copies.clear(),
                     // A failover has undone the transaction.
                     Ok(None) => {}
-                    Err(err) if err.is_unanswered() => {}
+                    Err(err) if err.has_no_reply() => {}
                     Err(err) => return Err(receipt.final_error(err.at_index(None))),
                 }
             }
@@ -190,7 +190,7 @@ pub(crate) async fn write_once(
                 let index = index.filter(|index| *index != position);
                 return Err(err.at_index(index.map(|index| index.saturating_sub(1))));
             }
-            _ if err.is_unanswered() => {}
+            _ if err.has_no_reply() => {}
             _ => return Err(receipt.final_error(err)),
         }
         sleep(pauses.next_delay().min(give_up.remaining())).await;

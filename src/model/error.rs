@@ -216,7 +216,7 @@ impl Error {
     /// A connection returned a reply that does not match the operation.
     pub fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
-        err.with_detail("the reply does not match the request; this is a bug of the connection")
+        err.with_detail("the reply does not match the request; this is a bug in the connection")
     }
 
     /// Returns the error for an ephemeral node in a local session that cannot be upgraded.
@@ -314,7 +314,7 @@ impl Error {
     /// [`is_safe_to_retry`](Self::is_safe_to_retry). A lost guard stays lost: after `Revoked` or `SessionExpired`,
     /// the retry must acquire a new one.
     pub fn is_transient(&self) -> bool {
-        self.is_unanswered()
+        self.has_no_reply()
             || matches!(
                 self.kind(),
                 ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::Contended
@@ -336,7 +336,7 @@ impl Error {
     }
 
     /// Whether no server has replied. After these transient errors, the session and its nodes may still exist.
-    pub(crate) fn is_unanswered(&self) -> bool {
+    pub(crate) fn has_no_reply(&self) -> bool {
         matches!(
             self.kind(),
             ErrorKind::NotSent
@@ -346,7 +346,7 @@ impl Error {
         )
     }
 
-    /// Whether the cell does not serve this client now, so that the error says nothing about the node.
+    /// Whether the cell does not serve this client now, so that the error reveals nothing about the node.
     ///
     /// Use it to skip a cell and continue with others, not to decide about a retry. The kinds are `NotSent`,
     /// `Timeout`, `ConnectionLoss`, `SessionExpired` and `AuthFailed`.
@@ -457,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unanswered_requests_are_unavailable() {
+    fn requests_without_a_reply_are_unavailable() {
         for kind in [
             ErrorKind::NotSent,
             ErrorKind::Timeout,

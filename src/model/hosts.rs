@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_connect_string_says_why() {
+    fn a_bad_connect_string_reports_the_reason() {
         let err = "a:1,b:0".parse::<Hosts>().unwrap_err();
         assert_eq!(
             err.to_string(),

@@ -51,7 +51,7 @@ pub enum Loss {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-#[must_use = "dropping it ends the renewals"]
+#[must_use = "dropping it stops the renewals"]
 pub struct Lease {
     path: ZkPath,
     session: Session,
@@ -118,13 +118,13 @@ async fn first_loss(loss: &watch::Sender<Option<Loss>>) -> Loss {
 }
 
 impl LeaseLimit {
-    /// Returns a limit that ends `duration` after `start`.
+    /// Returns a limit that expires `duration` after `start`.
     pub(crate) fn new(start: Moment, duration: Duration) -> Arc<LeaseLimit> {
         let period = Mutex::new((start.plus(duration), duration));
         Arc::new(LeaseLimit { period, loss: Default::default(), held: Default::default() })
     }
 
-    /// Moves the end to `duration` after `start`. Returns `false` if the limit has ended already.
+    /// Moves the end to `duration` after `start`. Returns `false` if the limit has expired already.
     pub(crate) fn renew(&self, start: Moment, duration: Duration) -> bool {
         let (until, last_duration) = &mut *self.period.lock();
         let is_valid = !until.is_past() && self.loss.borrow().is_none();

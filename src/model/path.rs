@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_path_says_why() {
+    fn a_bad_path_reports_the_reason() {
         let line = |text: &str| ZkPath::new(text).unwrap_err().to_string();
         assert_eq!(line("zk/nyc"), "path zk/nyc: bad path: it must start with /");
         assert_eq!(line("/zk/nyc/"), "path /zk/nyc/: bad path: it must not end with /");

@@ -236,9 +236,9 @@ impl Barrier {
         // in `unset` fails with `OutcomeUnknown`.
         let mut unknown = None;
         loop {
-            // After a lost reply, an error must not say that nothing was done.
+            // After a lost reply, an error must not claim that nothing was done.
             let describe = |err: Error| match unknown {
-                Some(_) if err.is_unanswered() => {
+                Some(_) if err.has_no_reply() => {
                     Error::new(OP, &path, ErrorKind::OutcomeUnknown).with_cause(err)
                 }
                 Some(_) => err.with_op(OP).after_write(),

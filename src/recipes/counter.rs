@@ -1,7 +1,7 @@
 //! `Counter`: an integer in one node, to which each `add` counts exactly once.
 //!
-//! An add reads the node, and sets it at the version that it has read. The node's data has no room to say who
-//! wrote it. So the same transaction creates a receipt, a short-lived child that tells after a lost reply
+//! An add reads the node, and sets it at the version that it has read. The node's data has no room to record who
+//! wrote it. So the same transaction creates a receipt, a short-lived child that shows after a lost reply
 //! whether the add was applied. The exactly-once mode of `retry_change` writes in the same way.
 
 use std::ops::RangeInclusive;
@@ -134,7 +134,7 @@ impl Counter {
     /// After all other errors it did not count:
     ///
     /// - `BadData` if the data is not valid in the chosen layout. `BadArguments` if the sum does not fit.
-    /// - `Contended` if other clients were faster on every try for 10 s.
+    /// - `Contended` if other clients changed it on every attempt for 10 s.
     ///
     /// # Cancel safety
     ///
@@ -197,7 +197,7 @@ impl Counter {
             }
         }
         Err(Error::new("add", &path, ErrorKind::Contended)
-            .with_detail("other clients were faster on every try; reserve ranges instead"))
+            .with_detail("other clients changed it on every attempt; reserve ranges instead"))
     }
 
     /// Sets `data` if the node is still `old`.

@@ -155,7 +155,7 @@ impl FencedRegister {
                 }
                 Err(err) => {
                     return Err(match unknown_outcome {
-                        // This error says nothing about the write whose reply was lost.
+                        // This error reveals nothing about the write whose reply was lost.
                         Some(unknown) if !err.may_have_applied() => unknown.with_cause(err),
                         _ => err.with_op(OP),
                     });
@@ -291,8 +291,8 @@ mod tests {
         Token::new("nyc", 0, mode, zxid)
     }
 
-    fn register(quorum: &MemoryEnsemble) -> FencedRegister {
-        FencedRegister::new(quorum.connect(), "/app/state")
+    fn register(ensemble: &MemoryEnsemble) -> FencedRegister {
+        FencedRegister::new(ensemble.connect(), "/app/state")
     }
 
     #[tokio::test]
@@ -340,9 +340,9 @@ mod tests {
 
     #[tokio::test]
     async fn foreign_data_is_kept_until_a_reset() {
-        let quorum = MemoryEnsemble::new();
-        let conn = quorum.connect();
-        let register = register(&quorum);
+        let ensemble = MemoryEnsemble::new();
+        let conn = ensemble.connect();
+        let register = register(&ensemble);
         tree::create_all(&conn, "/app/state", "theirs", Mode::Persistent).await.unwrap();
         let err = register.write(&token(LockMode::Exclusive, 1), "").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadData);
@@ -353,8 +353,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_with_a_lost_reply_is_recognized() {
-        let quorum = MemoryEnsemble::new();
-        let conn = Arc::new(quorum.connect());
+        let ensemble = MemoryEnsemble::new();
+        let conn = Arc::new(ensemble.connect());
         let register = FencedRegister::new(conn.clone(), "/state");
         let token = token(LockMode::Exclusive, 5);
         register.write(&token, "a").await.unwrap();
@@ -366,9 +366,9 @@ mod tests {
     }
 
     /// A register whose first set loses its reply. Another client writes `theirs` right after it.
-    fn overtaken(quorum: &MemoryEnsemble, theirs: Bytes) -> FencedRegister {
+    fn overtaken(ensemble: &MemoryEnsemble, theirs: Bytes) -> FencedRegister {
         let mut done = false;
-        let spy = crate::spy::Spy::meddling(quorum.connect(), move |request, conn| {
+        let spy = crate::spy::Spy::meddling(ensemble.connect(), move |request, conn| {
             let is_set = matches!(request.op, crate::model::Op::Set { .. });
             if !is_set || std::mem::replace(&mut done, true) {
                 return None;
@@ -384,13 +384,13 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_outcome_before_another_write_stays_unknown() {
         for newest in [9, 5] {
-            let quorum = MemoryEnsemble::new();
-            let other = register(&quorum);
+            let ensemble = MemoryEnsemble::new();
+            let other = register(&ensemble);
             let mine = token(LockMode::Exclusive, 5);
             other.write(&mine, "a").await.unwrap();
             let mut fence = Fence { write: "theirs".into(), ..Fence::default() };
             fence.admit(&token(LockMode::Exclusive, newest)).unwrap();
-            let register = overtaken(&quorum, encode(&fence, b"new"));
+            let register = overtaken(&ensemble, encode(&fence, b"new"));
             let err = register.write(&mine, "b").await.unwrap_err();
             assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
             assert_eq!(other.read().await.unwrap().unwrap().data, "new");

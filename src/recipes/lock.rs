@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_goes_on_in_a_new_session() {
+    async fn waiting_continues_in_a_new_session() {
         let ensemble = MemoryEnsemble::new();
         let (_a, first) = lock(&ensemble);
         let (conn, second) = lock(&ensemble);

@@ -302,7 +302,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
         return Ok(LockPosition::Granted(node));
     }
     if node.stat.sequences_left() == 0 && has_overflowed_number(own) {
-        return Err(used_up(dir, "the number of this node does not tell its turn"));
+        return Err(used_up(dir, "this node's number does not show its position in the queue"));
     }
     // Connections list names in the order of their bytes.
     if let Some(before) = names.iter().take_while(|name| *name != own).last() {
@@ -490,8 +490,8 @@ mod tests {
         let err = QueueLock::new(spy.clone(), "/queue/a").wait().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NoNode);
         // The background thread runs its tasks in order, and this one needs no pause.
-        let (tell, dropped) = tokio::sync::oneshot::channel::<()>();
-        BACKGROUND.spawn(async { drop(tell) }).unwrap();
+        let (sender, dropped) = tokio::sync::oneshot::channel::<()>();
+        BACKGROUND.spawn(async { drop(sender) }).unwrap();
         assert!(dropped.await.is_err());
         assert_eq!(
             spy.take(),

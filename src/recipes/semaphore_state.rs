@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_waiter_without_a_mark_is_told_from_a_holder_under_an_earlier_limit() {
+    async fn an_unmarked_waiter_is_distinguished_from_a_holder_under_an_earlier_limit() {
         let conn = Arc::new(MemoryConn::new());
         let path = ZkPath::new("/s").unwrap();
         let semaphore =

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_is_wrong_and_never_quote_the_data() {
+    fn errors_explain_what_is_wrong_and_never_quote_the_data() {
         let node = TypedNode::<Config>::new(MemoryConn::new(), "/c");
         for (data, end) in [
             (r#"{"port": "hunter2"}"#, "Config at line 1 column 18: expected u16"),

@@ -47,7 +47,7 @@ pub(super) struct Parsed {
 /// The limit of alternatives. Several braces multiply, so a short text could have millions.
 const MAX_ALTERNATIVES: usize = 1000;
 
-/// Parses `component`. An error says why it is malformed.
+/// Parses `component`. An error explains why it is malformed.
 pub(super) fn parse(component: &str) -> Result<Parsed, String> {
     let mut rest = component.chars().peekable();
     let mut parsed = Parsed { alternatives: vec![Alternative::empty()], has_braces: false };
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_say_what_is_malformed() {
+    fn errors_explain_what_is_malformed() {
         for (text, why) in [
             ("[", "[ has no ]"),
             ("[^", "[ has no ]"),

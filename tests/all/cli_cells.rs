@@ -320,7 +320,7 @@ async fn sessions_are_closed_however_the_command_exits() {
         .await;
     }
     let list = |limit: &str| outcome(limited(limit, &["ls", "-d", &below]).output().unwrap());
-    assert_closes(&proxy, "a partial answer", async || {
+    assert_closes(&proxy, "a partial result", async || {
         let first = list("2s");
         // On a busy machine, nyc may be late, too.
         let (code, _, errors) = if first.2.contains("/zk/nyc") { list("8s") } else { first };
@@ -398,11 +398,11 @@ impl Drawn {
         let path = format!("{path}/sys");
         let mut child = zk.zk(&[args, &[&*path]].concat());
         let mut child = child.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let (tell, lines) = std::sync::mpsc::channel();
+        let (sender, lines) = std::sync::mpsc::channel();
         let output = child.stdout.take().unwrap();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if tell.send(line).is_err() {
+                if sender.send(line).is_err() {
                     break;
                 }
             }

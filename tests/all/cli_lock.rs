@@ -300,12 +300,12 @@ fn an_unconfirmed_release_keeps_the_exit_code_of_the_command() {
     proxy.down();
     File::create(zk.dir.join("done")).unwrap();
     let warning = "warning: the release was not confirmed (no server replied, or an ACL forbids the delete); \
-                   others wait until the session ends";
+                   other clients must wait until the session expires";
     assert_eq!(running.ended(), (Some(7), format!("zk: lock {}: {warning}\n", zk.path("l"))));
 }
 
 #[test]
-fn the_command_ends_with_zk() {
+fn the_command_is_killed_with_zk() {
     let zk = Site::new();
     let mut running = zk.start(&[], STUBBORN);
     running.up();
@@ -392,8 +392,8 @@ fn the_leader_runs_its_command_and_is_listed() {
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!((code, lines.len(), lines[0]), (Some(0), 2, "an election with these candidates"));
     assert!(lines[1].starts_with("leads  ") && lines[1].contains(&token), "{output}");
-    let (_, said, _) = zk.run(&["cat", &format!("{path}/leader")]);
-    assert!(said.contains(&token) && said.contains(r#""info":"it""#), "{said}");
+    let (_, printed, _) = zk.run(&["cat", &format!("{path}/leader")]);
+    assert!(printed.contains(&token) && printed.contains(r#""info":"it""#), "{printed}");
     let late = outcome(elect(&["--timeout", "0", "--", "true"]).output().unwrap());
     assert_eq!((late.0, late.2.lines().count()), (Some(5), 1), "{late:?}");
     leader.signal("-TERM");

@@ -93,7 +93,7 @@ fn start_at(port: tokio::net::TcpSocket) {
         while let Ok((mut client, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut server = tokio::net::TcpStream::connect(addrs("nyc")).await.unwrap();
-                // The task ends when either side closes the connection.
+                // The task exits when either side closes the connection.
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }
@@ -123,7 +123,7 @@ async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     let conn = ZkConn::new(&relay.addr(), hasty).unwrap();
     let patient = conn.exists("/");
-    let err = error_with(&conn, "hung up at once").await;
+    let err = error_with(&conn, "closed the connection immediately").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
     assert!(err.to_string().contains("maxClientCnxns or maxCnxns"), "{err}");
     relay.accept();
@@ -139,7 +139,7 @@ async fn an_invalid_session_timeout_is_refused() {
 }
 
 #[tokio::test]
-async fn a_call_to_a_silent_ensemble_ends_at_its_deadline() {
+async fn a_call_to_a_silent_ensemble_fails_at_its_deadline() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = silent.local_addr().unwrap().to_string();
     let conn = ZkConn::new(&addr, SessionOptions::default()).unwrap();
@@ -170,7 +170,7 @@ async fn reserved(server: String) -> String {
                     client.read_exact(&mut word).await.unwrap();
                     client.write_all(b"srvr is not in the whitelist.").await.unwrap();
                 } else if let Ok(mut server) = tokio::net::TcpStream::connect(server).await {
-                    // The task ends when either side closes the connection.
+                    // The task exits when either side closes the connection.
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
                 }
             });
@@ -240,7 +240,7 @@ async fn missing_permission_names_the_credentials() {
 // --- sessions ---------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn dropping_the_last_handle_ends_the_session() {
+async fn dropping_the_last_handle_closes_the_session() {
     let nyc = addrs("nyc");
     let conn = connect(&nyc).await;
     let witness = connect(&nyc).await;
@@ -353,8 +353,8 @@ async fn deadlines_apply_to_a_silent_server() {
     assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     let more = soon("writes", futures::future::join_all(more)).await;
-    let not_sent = |answer: &&zkcells::Result<_>| {
-        answer.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
+    let not_sent = |result: &&zkcells::Result<_>| {
+        result.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
     };
     assert_eq!(more.iter().filter(not_sent).count(), 300 - 254, "256 are sent at once");
     assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
@@ -390,7 +390,7 @@ async fn repeated_reads_come_before_later_writes() {
     // More requests than are in flight at the same time, so the write is not sent before the disconnection.
     let reads: Vec<_> = (0..300).map(|_| conn.get(&root)).collect();
     let write = conn.set(&root, "later", Version::Any);
-    // This call ends in the queue, so all places are taken then.
+    // This call times out in the queue, so all places are taken then.
     let last = Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_millis(100));
     assert_eq!(conn.call(last).await.unwrap_err().kind(), ErrorKind::NotSent);
     relay.down();
@@ -422,10 +422,10 @@ async fn an_applied_write_is_never_reported_as_failed() {
         let writes: Vec<_> = (0..300).map(|n| conn.create(path(n), "", Mode::Persistent)).collect();
         outage(&relay, &conn, async {}).await;
         for (n, write) in writes.into_iter().enumerate() {
-            let answer = soon("a write", write).await;
+            let result = soon("a write", write).await;
             witness.sync("/").await.unwrap();
             let applied = witness.exists(path(n)).await.unwrap().is_some();
-            match answer.map_err(|err| err.kind()) {
+            match result.map_err(|err| err.kind()) {
                 Ok(_) => assert!(applied, "{n}: reported as applied"),
                 Err(ErrorKind::OutcomeUnknown) => {}
                 // It was queued behind a write of unknown outcome.
@@ -721,7 +721,7 @@ async fn a_lease_is_lost_if_its_node_is_deleted() {
 mod real_time {
     use super::*;
 
-    /// The client sends a ping after the request, which the server never answers because it ends the session.
+    /// The client sends a ping after the request, which the server never replies to because it closes the session.
     #[tokio::test]
     async fn a_slow_close_is_confirmed() {
         again_after_stall(&addrs("nyc"), SHORT, async || {
@@ -742,7 +742,7 @@ mod real_time {
     }
 
     /// The client repeats the request on a new connection. The server applies the first one, and never
-    /// answers the second one.
+    /// replies to the second one.
     #[tokio::test]
     async fn a_close_sent_on_two_connections_is_confirmed() {
         again_after_stall(&addrs("nyc"), SHORT, async || {
@@ -787,7 +787,7 @@ mod real_time {
     }
 
     #[tokio::test]
-    async fn a_lease_is_lost_at_its_deadline_before_the_session_ends() {
+    async fn a_lease_is_lost_at_its_deadline_before_the_session_expires() {
         let (relay, conn, root, witness) = holding(Duration::from_secs(4)).await;
         let lease = conn.lease(&root).await.unwrap();
         let (_, gone) = witness.exists_watch(&root).await.unwrap();

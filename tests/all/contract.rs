@@ -246,7 +246,7 @@ impl Global {
     }
 
     fn client(&self, auth: &[Auth], replicate: Replicate) -> GlobalConn {
-        let quorums = (0..3).map(|index| match &self.servers {
+        let ensembles = (0..3).map(|index| match &self.servers {
             Some(servers) => {
                 Arc::new(ZkConn::new(&servers[index], options(auth).with_null_data()).unwrap())
                     as Arc<dyn Conn>
@@ -260,7 +260,7 @@ impl Global {
             )),
         });
         let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
-        GlobalConn::new(quorums, options.with_top(self.top()).with_replicate(replicate))
+        GlobalConn::new(ensembles, options.with_top(self.top()).with_replicate(replicate))
     }
 
     async fn set_up(&self) -> Result<GlobalConn, Error> {
@@ -311,7 +311,7 @@ impl Dialer for Given {
 }
 
 /// Returns a configuration whose credentials are in files.
-async fn listed(quorums: &[String; 3], auth: &[Auth]) -> Result<Cells, Error> {
+async fn listed(ensembles: &[String; 3], auth: &[Auth]) -> Result<Cells, Error> {
     let dir = std::env::temp_dir().join(fresh_root());
     std::fs::create_dir(&dir).expect("a directory");
     let mut entries = Vec::new();
@@ -322,7 +322,7 @@ async fn listed(quorums: &[String; 3], auth: &[Auth]) -> Result<Cells, Error> {
     }
     let text = format!(
         r#"{{"nyc": {{"replicas": ["{}"], "auth": [{}]}}}}"#,
-        quorums.join("\", \""),
+        ensembles.join("\", \""),
         entries.join(", ")
     );
     let cells = Cells::builder().config_json(text).local_cell("nyc").build();
@@ -459,7 +459,7 @@ mod listed_zk {
         read_many::read_many_reports_errors_per_read,
         sequences::all_prefixes_modes_and_sessions_share_the_numbers,
         sessions::a_lease_ends_with_its_node,
-        sessions::calls_made_before_close_are_answered,
+        sessions::calls_made_before_close_get_replies,
         stats::all_reads_return_the_same_stat,
         tree_watches::a_tree_watch_reports_changes_by_others,
         watches::watches_of_all_kinds_on_a_path_fire,

@@ -152,7 +152,7 @@ async fn recipes_print_an_array_and_explain_that_they_take_no_wildcards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_to_several_cells_shows_a_plan_and_needs_a_yes() {
+async fn a_change_to_several_cells_shows_a_plan_and_needs_confirmation() {
     let fleet = Fleet::start().await;
     for change in CHANGES {
         let before = fleet.state();
@@ -209,7 +209,7 @@ async fn a_dry_run_of_rm_lists_plain_paths_for_xargs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_brings_a_deleted_name_back() {
+async fn undo_restores_a_deleted_name() {
     let fleet = Fleet::start().await;
     let before = fleet.run("dns get /zk/nyc/app/name");
     assert_eq!(fleet.run("dns rm /zk/nyc/app/name").0, Some(0));

@@ -66,7 +66,7 @@ impl Bank {
         self.names += 1;
         let name = old.trim_end_matches("/inner").rsplit('/').next().unwrap();
         let stem = name.split('.').next().unwrap();
-        // Some names come back, so that a path stands for several nodes.
+        // Some names are reused, so that a path stands for several nodes.
         let suffix = if self.random.bool() { self.names } else { 0 };
         let mut new = format!("{}/b{}/{stem}.{suffix}", self.top, self.random.usize(..BRANCHES));
         if self.random.u8(..4) == 0 {
@@ -363,13 +363,13 @@ async fn a_server_without_recursive_watches_gives_a_marked_backup_that_needs_con
     assert!(matches!(saved.unwrap(), Consistency::Inconsistent(why) if why.contains("3.6")));
 
     let restore = ["restore", "old.zst", "zk://memory:/app", "--yes"];
-    let (code, _, said) = dir.run(&restore);
+    let (code, _, stderr) = dir.run(&restore);
     assert!(
-        code == Some(1) && said.contains("nothing was changed; add --allow-inconsistent"),
-        "{said}"
+        code == Some(1) && stderr.contains("nothing was changed; add --allow-inconsistent"),
+        "{stderr}"
     );
-    let (code, _, said) = outcome(dir.zk(&restore).arg("--allow-inconsistent").output().unwrap());
-    assert!(code == Some(0) && said.contains("2 created"), "{said}");
+    let (code, _, stderr) = outcome(dir.zk(&restore).arg("--allow-inconsistent").output().unwrap());
+    assert!(code == Some(0) && stderr.contains("2 created"), "{stderr}");
 }
 
 #[tokio::test]

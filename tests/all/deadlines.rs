@@ -89,7 +89,7 @@ async fn late_and_cancelled_requests_are_never_sent() {
         assert_eq!(asked(&proxy), BTreeSet::new(), "requests were sent during the outage");
         proxy.accept();
         for call in wanted {
-            soon("the answer", call).await.unwrap();
+            soon("the reply", call).await.unwrap();
         }
         // Requests are sent in call order, so all others would have been sent by now.
         conn.sync("/").await.unwrap();
@@ -151,7 +151,7 @@ async fn at_most_256_requests_are_in_flight() {
     };
     until("256 requests", || std::future::ready(sent(&proxy.log()) >= 256)).await;
     proxy.until(|counts| counts.held > 0).await;
-    // This call ends in the queue, so all places are taken then.
+    // This call times out in the queue, so all places are taken then.
     let last = request(Op::Sync, "/").with_timeout(Duration::from_millis(300));
     assert_eq!(conn.call(last).await.unwrap_err().kind(), ErrorKind::NotSent);
     let log = proxy.log();
@@ -225,7 +225,7 @@ impl SilentProxy {
                     let Ok(mut server) = TcpStream::connect(server).await else { return };
                     let passing = tokio::io::copy_bidirectional(&mut client, &mut server);
                     tokio::select! {
-                        // The task ends when either side closes the connection.
+                        // The task exits when either side closes the connection.
                         _ = passing => {}
                         _ = state.wait_for(|state| state.is_some() && !asks) => {}
                     }
@@ -268,8 +268,8 @@ mod real_time {
         let away = ZkConn::new(&other.addr(), SessionOptions::default()).unwrap();
         let start = Instant::now();
         let timed = async |call: Request, conn: &ZkConn| {
-            let answer = conn.call(call).await;
-            (answer.unwrap_err().kind(), start.elapsed())
+            let reply = conn.call(call).await;
+            (reply.unwrap_err().kind(), start.elapsed())
         };
         let get = || request(Op::Get(LeaveWatch::No), &root);
         let set = request(Op::Set { data: "x".into(), version: Version::Any }, &root);

@@ -221,8 +221,8 @@ async fn an_empty_zk_beside_other_nodes_does_not_make_a_cell_new() {
 async fn a_first_cell_is_added_to_an_empty_file_and_needs_no_local_cell() {
     let server = in_use().await;
     let work = Workdir::new("\n");
-    let (code, _, said) = work.run(&["cells", "add", "prod", &server.connect_string()]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = work.run(&["cells", "add", "prod", &server.connect_string()]);
+    assert_eq!(code, Some(0), "{stderr}");
     let listed = work.zk(&["cells"]).env_remove("ZK_CLIENT_LOCAL_CELL").output().unwrap();
     assert_eq!(outcome(listed).2, "");
     assert!(work.run(&["cells"]).2.contains("the local cell is nyc"));

@@ -23,7 +23,7 @@ async fn server() -> zkcells_server::Server {
 }
 
 #[tokio::test]
-async fn a_call_on_a_silent_connection_is_answered_by_another_server() {
+async fn a_call_on_a_silent_connection_fails_over_to_another_server() {
     let server = server().await;
     let address = server.address().to_string();
     let (first, second) =
@@ -52,7 +52,7 @@ async fn stalling_proxy(server: String) -> (String, Arc<Notify>) {
                 tokio::select! {
                     biased;
                     () = stall.notified() => std::future::pending().await,
-                    // The task ends when either side closes the connection.
+                    // The task exits when either side closes the connection.
                     _ = copy_bidirectional(&mut client, &mut server) => {}
                 }
             });
@@ -278,7 +278,7 @@ mod real_time {
         proxy.accept();
         ScopedConn::new(conn.clone()).with_timeout(LIMIT).sync("/").await.unwrap();
         println!(
-            "{} guards: the first call was answered after {:?}",
+            "{} guards: the first call got its reply after {:?}",
             guards.len(),
             start.elapsed()
         );

@@ -48,7 +48,7 @@ fn within(op: Op, path: &str, wait: Duration) -> Request {
 }
 
 /// Returns the error of a short read. Repeats a read that ends before it is sent.
-async fn unanswered_read(conn: &ZkConn, path: &str) -> ErrorKind {
+async fn timed_out_read(conn: &ZkConn, path: &str) -> ErrorKind {
     soon("a read that is sent", async {
         loop {
             let get = within(Op::Get(LeaveWatch::No), path, Duration::from_millis(50));
@@ -117,21 +117,21 @@ async fn a_black_hole_to_the_server_holds_requests() {
     proxy.until(|counts| counts.held > 0).await;
     assert_eq!(witness.exists(format!("{root}/x")).await.unwrap(), None);
     proxy.heal();
-    soon("the answer", made).await.unwrap();
+    soon("the reply", made).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_black_hole_to_the_client_holds_answers() {
+async fn a_black_hole_to_the_client_holds_replies() {
     let (proxy, conn, witness, root) = through().await;
     let path = format!("{root}/x");
     let (_, made) = witness.exists_watch(&path).await.unwrap();
     proxy.black_hole(Direction::ToClient);
-    assert_eq!(unanswered_read(&conn, &root).await, ErrorKind::Timeout);
+    assert_eq!(timed_out_read(&conn, &root).await, ErrorKind::Timeout);
     let create = conn.create(&path, "", Mode::Persistent);
     soon("the node", made).await;
     proxy.until(|counts| counts.held > 0).await;
     proxy.heal();
-    soon("the answer", create).await.unwrap();
+    soon("the reply", create).await.unwrap();
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn a_throttle_slows_large_values_down() {
 }
 
 #[tokio::test]
-async fn a_dropped_proxy_ends() {
+async fn a_dropped_proxy_stops() {
     let (proxy, conn, ..) = through().await;
     let addr = proxy.addr();
     let session = conn.session("/").await.unwrap();
@@ -354,7 +354,7 @@ async fn another(conn: &ZkConn, id: i64) -> Result<Session, Error> {
 // --- servers ----------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn a_dropped_ensemble_ends_its_servers() {
+async fn a_dropped_ensemble_stops_its_servers() {
     let ensemble = Ensemble::start(1).await.unwrap();
     assert_eq!(ensemble.leader().await, Some(1));
     let addr = ensemble.addrs();
@@ -428,7 +428,7 @@ mod real_time {
         let ensemble = ensemble().await;
         let conn = connect(ensemble.addr(1)).await;
         ensemble.stop(1);
-        assert_eq!(unanswered_read(&conn, "/").await, ErrorKind::Timeout);
+        assert_eq!(timed_out_read(&conn, "/").await, ErrorKind::Timeout);
         assert!(ensemble.ask(1, "srvr").await.is_none());
         ensemble.cont(1);
         conn.get("/").await.unwrap();

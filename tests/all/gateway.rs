@@ -156,7 +156,7 @@ async fn a_watch_that_cannot_be_restored_fires_without_another_reconnect() {
     let (gateway, proxy, _direct, root) = rig_with(BOUND).await;
     let (conn, front) = impatient_client(&gateway).await;
     let (_, watch) = conn.get_watch(format!("/zk/nyc{root}")).await.unwrap();
-    // After this, the gateway cannot answer from its cache.
+    // After this, the gateway cannot reply from its cache.
     tokio::time::sleep(BOUND * 2).await;
     proxy.down();
     front.cut();
@@ -437,7 +437,7 @@ async fn cells_are_read_through_their_read_server() {
     assert_eq!(conn.get(&path).await.unwrap().data, "1");
     assert_eq!(conn.get(format!("{path}/a")).await.unwrap_err().path(), format!("{path}/a"));
     assert_eq!((cell.opened(), server.sessions().len()), (0, 1));
-    // Without the read server, the cell answers.
+    // Without the read server, the cell replies.
     server.down();
     direct.set(&root, "2", Version::Any).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
@@ -622,13 +622,13 @@ fn metric_families(page: &str) -> BTreeMap<&str, &str> {
 
 #[tokio::test]
 async fn the_binary_has_the_metrics_of_its_connections() {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
+    let mut process = Command::new(env!("CARGO_BIN_EXE_zk"))
         .args(["--server", &nyc(), "gateway", "--port", "0", "--http", "127.0.0.1:0"])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+    let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
     let mut address = String::new();
     while !address.starts_with("http on ") {
         address = soon("the address", lines.next_line()).await.unwrap().unwrap();
@@ -742,7 +742,7 @@ async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
         (json!({ "nyc": { "replicas": replicas, "root": "/b" } }), "/b to /c/b"),
         (json!({ "nyc": cell("/c", "/b") }), "/b to /c/b"),
         (json!({ "new": with_port(1) }), "port 1 is open for sjc"),
-        (json!({ "new": with_port(2), "other": with_port(2) }), "new has the gateway_port 2, too"),
+        (json!({ "new": with_port(2), "other": with_port(2) }), "new also has the gateway_port 2"),
     ] {
         let refusal = running.reload(config);
         assert!(refusal.contains(expected), "{refusal}");

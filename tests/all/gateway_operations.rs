@@ -406,7 +406,7 @@ mod real_time {
 
     /// APScheduler 3.11.3 deletes a job whose read fails.
     #[tokio::test]
-    async fn a_shutdown_answers_the_requests_in_flight() {
+    async fn a_shutdown_completes_the_requests_in_flight() {
         let (server, proxy, _direct) = cell().await;
         let Running { gateway, read_port, cell_port, http } =
             Running::start(gateway_to(whole(&proxy.addr()))).await;

@@ -193,7 +193,7 @@ async fn client_certificates_are_demanded_on_all_ports_but_the_metrics_port() {
             let is_good = ["client", "v1", "pinned"].contains(&name);
             assert_verdict(name, found, (!is_good).then_some("rejected the client certificate"));
         }
-        assert_verdict("none", refusal(port, anonymous).await, Some("demands a client cert"));
+        assert_verdict("none", refusal(port, anonymous).await, Some("requires a client cert"));
     }
     let get = "GET /healthz HTTP/1.0\r\n\r\n";
     let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();

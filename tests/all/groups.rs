@@ -126,7 +126,7 @@ async fn a_deleted_group_is_created_again_with_its_marker() {
 }
 
 #[tokio::test]
-async fn a_member_whose_id_was_taken_while_it_was_away_gives_up() {
+async fn a_member_whose_id_was_taken_while_it_was_disconnected_gives_up() {
     let conn = Arc::new(MemoryConn::new());
     let other = Arc::new(conn.ensemble().connect());
     let old = group(&conn).join("a", "old").await.unwrap();
@@ -142,7 +142,7 @@ async fn a_member_whose_id_was_taken_while_it_was_away_gives_up() {
 }
 
 #[tokio::test]
-async fn a_create_in_doubt_does_not_claim_the_node_of_a_twin() {
+async fn an_unconfirmed_create_does_not_claim_the_node_of_a_twin() {
     for data in ["", "same"] {
         let conn = Arc::new(MemoryConn::new());
         let other = Arc::new(conn.ensemble().connect());
@@ -383,7 +383,7 @@ async fn a_shared_list_is_current_without_next_and_ends_with_its_last_clone() {
     assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/g/a"));
     assert!(!format!("{err:?}").contains("hunter2"));
     drop(live);
-    until("the task has ended", async || Arc::strong_count(&conn) == 1).await;
+    until("the task has exited", async || Arc::strong_count(&conn) == 1).await;
 }
 
 #[tokio::test(start_paused = true)]

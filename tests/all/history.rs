@@ -354,11 +354,11 @@ fn flawed(inner: Arc<dyn Conn>, flaw: Flaw) -> Arc<dyn Conn> {
             Flaw::WritesAgain => {
                 let inner = inner.clone();
                 let request = request.clone();
-                let answer = inner.call(request.clone());
+                let response = inner.call(request.clone());
                 Some(Pending::new(async move {
-                    match answer.await {
+                    match response.await {
                         Err(err) if unknown(&err) => inner.call(request).await,
-                        answer => answer,
+                        response => response,
                     }
                 }))
             }

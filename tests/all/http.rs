@@ -150,7 +150,7 @@ async fn streams_tell_nginx_not_to_buffer() {
 }
 
 #[tokio::test]
-async fn only_health_checks_are_answered_under_a_foreign_host_name() {
+async fn only_health_checks_are_served_under_a_foreign_host_name() {
     let site = Site::new(|options| options).await;
     let foreign = "Host: other.example:8080";
     for target in ["/", "/v1/zk/nyc", "/v1/cells", "/v1/changes?path=/zk", "/metrics"] {
@@ -180,7 +180,7 @@ async fn the_control_port_refuses_web_pages() {
 }
 
 #[tokio::test]
-async fn who_lists_the_locks_below_a_path_and_says_when_it_stops() {
+async fn who_lists_the_locks_below_a_path_and_reports_when_it_stops() {
     let site = Site::new(|options| options).await;
     tree::create_all(&site.admin, "/locks/a/lock-", "", Mode::EphemeralSequential).await.unwrap();
     let nodes = (0..1100).map(|n| (format!("/locks/b/{n}"), ""));

@@ -79,10 +79,10 @@ async fn other_cells_are_not_affected(fault: CellFault) {
         )
         .await;
         for call in calls {
-            let answer = call.now_or_never();
+            let result = call.now_or_never();
             // If another call had waited for this one, it would have a reply now.
-            assert!(answer.is_none() || !fault.is_silent(), "{fault}: {answer:?}");
-            assert!(!matches!(answer, Some(Ok(_))), "{fault}: {answer:?}");
+            assert!(result.is_none() || !fault.is_silent(), "{fault}: {result:?}");
+            assert!(!matches!(result, Some(Ok(_))), "{fault}: {result:?}");
         }
     }
     cells.until_affected().await;

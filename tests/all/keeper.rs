@@ -158,9 +158,9 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
 #[tokio::test]
 async fn a_replicated_cell_refuses_keeper() {
     let keeper = Keeper::start(WRITABLE).await;
-    let quorums: [Arc<dyn zkcells::Conn>; 2] =
+    let ensembles: [Arc<dyn zkcells::Conn>; 2] =
         [Arc::new(MemoryEnsemble::new().connect()), keeper.connect().await];
-    let conn = GlobalConn::new(quorums, GlobalOptions::default());
+    let conn = GlobalConn::new(ensembles, GlobalOptions::default());
     assert_names(soon("the error", conn.init()).await, "replicated cell");
 }
 

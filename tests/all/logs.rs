@@ -37,7 +37,7 @@ struct Relay {
 }
 
 impl Relay {
-    /// It runs until the runtime ends.
+    /// It runs until the runtime shuts down.
     async fn to(server: String) -> Relay {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let relay = Relay { address: listener.local_addr().unwrap(), passwords: Arc::default() };
@@ -302,7 +302,7 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     }
     std::fs::write(site.dir.join("tokens"), format!("{TOKEN} {TOKEN}")).unwrap();
     signal(gateway.child.id().unwrap(), "-HUP");
-    for part in ["wrong token", "wrong user or password", "tokens, line 1", "bad entries", "TRACE"]
+    for part in ["wrong token", "wrong user or password", "tokens, line 1", "has invalid", "TRACE"]
     {
         gateway.until_logged(part).await;
     }

@@ -1,7 +1,7 @@
 //! Every test that uses the public interface: one binary, so that the library is linked once.
 //!
 //! `cargo test --test all NAME` runs the tests whose names contain `NAME`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail here")]
+#![allow(clippy::unwrap_used, reason = "a test that cannot continue should fail here")]
 
 #[macro_use]
 mod support;

@@ -21,7 +21,7 @@ use crate::support::soon;
 /// Connects to in-memory ensembles, one for each cell, and logs all requests.
 #[derive(Debug, Default)]
 struct Memories {
-    quorums: Mutex<Vec<(CellName, MemoryEnsemble)>>,
+    ensembles: Mutex<Vec<(CellName, MemoryEnsemble)>>,
     dials: AtomicUsize,
     fails: AtomicBool,
     log: Arc<Mutex<Vec<String>>>,
@@ -29,12 +29,12 @@ struct Memories {
 
 impl Memories {
     fn ensemble(&self, cell: &CellName) -> MemoryEnsemble {
-        let mut quorums = self.quorums.lock().unwrap();
-        if let Some((_, ensemble)) = quorums.iter().find(|(name, _)| name == cell) {
+        let mut ensembles = self.ensembles.lock().unwrap();
+        if let Some((_, ensemble)) = ensembles.iter().find(|(name, _)| name == cell) {
             return ensemble.clone();
         }
-        quorums.push((cell.clone(), MemoryEnsemble::new()));
-        quorums.last().unwrap().1.clone()
+        ensembles.push((cell.clone(), MemoryEnsemble::new()));
+        ensembles.last().unwrap().1.clone()
     }
 
     fn take(&self) -> Vec<String> {
@@ -347,7 +347,7 @@ async fn results_events_and_errors_use_the_path_of_the_caller() {
         }
         assert_eq!(conn.ephemerals(at("")).await.unwrap(), std::slice::from_ref(&made));
         let missing = at("/missing");
-        let one = |answer: Error| (answer.kind(), answer.path().to_string());
+        let one = |err: Error| (err.kind(), err.path().to_string());
         let no_node = (ErrorKind::NoNode, missing.clone());
         assert_eq!(one(conn.get(&missing).await.unwrap_err()), no_node);
         assert_eq!(one(conn.children(&missing).await.unwrap_err()), no_node);

@@ -171,7 +171,7 @@ async fn the_last_answers_of_a_cell_stay_while_it_is_down() {
     until("its return", || async { strict.answer("c.zk", Kind::A) == Answer::NoName }).await;
 }
 
-fn question(name: &str, kind: RecordType) -> Message {
+fn query(name: &str, kind: RecordType) -> Message {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
     message
@@ -187,7 +187,7 @@ async fn any_resolver_can_ask_by_udp_and_tcp() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(server.address()).await.unwrap();
     let ask = async |name: &str, kind| {
-        socket.send(&question(name, kind).to_vec().unwrap()).await.unwrap();
+        socket.send(&query(name, kind).to_vec().unwrap()).await.unwrap();
         let mut reply = [0; 4096];
         let length = soon("a reply", socket.recv(&mut reply)).await.unwrap();
         Message::from_vec(&reply[..length]).unwrap()
@@ -214,9 +214,9 @@ async fn any_resolver_can_ask_by_udp_and_tcp() {
     let mut stream = TcpStream::connect(server.address()).await.unwrap();
     // glibc asks twice in one connection.
     for _ in 0..2 {
-        let question = question("large.zk.example.", RecordType::A).to_vec().unwrap();
-        stream.write_u16(question.len() as u16).await.unwrap();
-        stream.write_all(&question).await.unwrap();
+        let query = query("large.zk.example.", RecordType::A).to_vec().unwrap();
+        stream.write_u16(query.len() as u16).await.unwrap();
+        stream.write_all(&query).await.unwrap();
         let mut reply = vec![0; stream.read_u16().await.unwrap().into()];
         stream.read_exact(&mut reply).await.unwrap();
         assert_eq!(Message::from_vec(&reply).unwrap().answers.len(), 100);
@@ -225,7 +225,7 @@ async fn any_resolver_can_ask_by_udp_and_tcp() {
 
 /// `zk pdns` as PowerDNS starts it.
 struct Pipe {
-    program: Child,
+    process: Child,
     input: Option<ChildStdin>,
     output: Lines<BufReader<ChildStdout>>,
 }
@@ -233,16 +233,16 @@ struct Pipe {
 impl Pipe {
     /// Serves the names below `root` on the servers of `nyc`.
     fn to(domain: &str, root: &str) -> Pipe {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_zk"))
+        let mut process = Command::new(env!("CARGO_BIN_EXE_zk"))
             .args(["--server", &nyc(), "pdns", "--zone", &format!("{domain}={root}")])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let input = program.stdin.take();
-        let output = BufReader::new(program.stdout.take().unwrap()).lines();
-        Pipe { program, input, output }
+        let input = process.stdin.take();
+        let output = BufReader::new(process.stdout.take().unwrap()).lines();
+        Pipe { process, input, output }
     }
 
     /// Sends a line, and returns the reply.
@@ -292,7 +292,7 @@ async fn powerdns_gets_its_answers_through_a_pipe() {
     assert_eq!(pipe.ask(&"x".repeat(9000)).await, ["FAIL"]);
     assert_eq!(pipe.ask("PING").await, ["END"]);
     drop(pipe.input.take());
-    assert!(soon("its end", pipe.program.wait()).await.unwrap().success());
+    assert!(soon("its end", pipe.process.wait()).await.unwrap().success());
 }
 
 /// The nodes and queries of the tests of Vitess's `zkns2pdns`.
@@ -330,15 +330,15 @@ async fn names_of_vitess_have_its_answers() {
 }
 
 #[tokio::test]
-async fn no_packet_ends_the_server_or_gets_a_record_for_another_name() {
+async fn no_packet_crashes_the_server_or_gets_a_record_for_another_name() {
     let mut random = random("packets");
     let (_conn, zone) = zone().await;
     let server = Dns::bind("127.0.0.1:0", [zone]).await.unwrap();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(server.address()).await.unwrap();
-    let good = question("a.zk.example.", RecordType::ANY).to_vec().unwrap();
+    let good = query("a.zk.example.", RecordType::ANY).to_vec().unwrap();
     let mut reply = [0; 4096];
-    let mut answered = 0;
+    let mut responses = 0;
     for _ in 0..rounds(5000, 1_000_000) {
         let mut packet = good.clone();
         for _ in 0..random.usize(1..4) {
@@ -349,15 +349,15 @@ async fn no_packet_ends_the_server_or_gets_a_record_for_another_name() {
         socket.send(&packet).await.unwrap();
         while let Ok(length) = socket.try_recv(&mut reply) {
             let Ok(reply) = Message::from_vec(&reply[..length]) else { continue };
-            answered += 1;
+            responses += 1;
             for one in &reply.answers {
                 assert_eq!(Some(&one.name), reply.queries.first().map(Query::name), "{reply}");
             }
         }
     }
-    assert!(answered > 100, "{answered}");
+    assert!(responses > 100, "{responses}");
     // Its reply comes after all others.
-    let last = question("alias.zk.example.", RecordType::CNAME).to_vec().unwrap();
+    let last = query("alias.zk.example.", RecordType::CNAME).to_vec().unwrap();
     let is_last = async {
         loop {
             socket.send(&last).await.unwrap();

@@ -95,7 +95,7 @@ fn listen() {
     });
 }
 
-/// The events of one cell, except those of single requests.
+/// The events of one cell, except per-request events.
 fn events(cell: &str) -> Vec<Event> {
     let all = ALL.lock().unwrap();
     let is_wanted = |event: &&Event| event.get("cell") == cell && event.level != Level::TRACE;
@@ -397,8 +397,8 @@ fn metrics_have_labels_for_cell_and_operation_only() {
 }
 
 #[test]
-fn metrics_show_the_lag_of_a_replica_that_is_away() {
-    in_own_process(metrics_show_the_lag_of_a_replica_that_is_away, async {
+fn metrics_show_the_lag_of_a_replica_that_is_down() {
+    in_own_process(metrics_show_the_lag_of_a_replica_that_is_down, async {
         let recorder = DebuggingRecorder::new();
         let snapshots = recorder.snapshotter();
         recorder.install().unwrap();

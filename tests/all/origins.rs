@@ -1,4 +1,4 @@
-//! Backups and copies of chroots, whole ensembles and cells behind a gateway, and what a backup says about itself.
+//! Backups and copies of chroots, whole ensembles and cells behind a gateway, and what a backup records about itself.
 
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -148,7 +148,7 @@ fn saved_paths_are_no_default_target_below_another_chroot() {
 }
 
 #[test]
-fn a_plan_says_where_and_when_its_backup_was_made_and_what_it_lacks() {
+fn a_plan_shows_where_and_when_its_backup_was_made_and_what_it_lacks() {
     let site = Site::new();
     site.zk("backup /zk/nyc/kafka --no-acl --exclude hosts -o kafka", 0);
     let plan = site.zk("restore kafka --no-acl", 0);
@@ -273,8 +273,11 @@ fn a_cell_that_loses_its_root_behind_a_gateway_makes_backups_partial() {
     site.zk("--server GATEWAY backup /zk -o all", 0);
     site.runtime.block_on(async { tree::remove_all(&conn, "/zk/sjc").await.unwrap() });
     for path in ["/zk", "/", "/zk/*", "/zk/*/kafka"] {
-        let said = site.zk(&format!("--server GATEWAY backup {path} -o all"), 3);
-        assert!(said.contains("backup /zk/sjc") && said.contains("root is missing"), "{said}");
+        let printed = site.zk(&format!("--server GATEWAY backup {path} -o all"), 3);
+        assert!(
+            printed.contains("backup /zk/sjc") && printed.contains("root is missing"),
+            "{printed}"
+        );
         site.zk("--offline all stat /zk/sjc/kafka", 0);
     }
 }
@@ -285,8 +288,8 @@ fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
     for entry in ["127.0.0.1:1", "HOST", "memory:"] {
         site.configure_a(json!(entry));
         for path in ["/zk", "/zk/*/kafka", "/zk/*/k*"] {
-            let said = site.zk(&format!("backup {path} -o part"), 3);
-            assert_eq!(said.matches("backup /zk/a").count(), 1, "{said}");
+            let printed = site.zk(&format!("backup {path} -o part"), 3);
+            assert_eq!(printed.matches("backup /zk/a").count(), 1, "{printed}");
             site.zk("set /zk/nyc/kafka/hosts changed", 0);
             assert!(site.zk("restore part --yes --partial", 3).contains("the backup is partial"));
             assert_eq!(site.zk("cat /zk/nyc/kafka/hosts", 0), "k");

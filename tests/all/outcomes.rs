@@ -256,7 +256,7 @@ impl Ring {
         // The client must not connect again before the rival has acted.
         self.proxy.refuse();
         self.faults += 1;
-        let answer = self.conn.call(round.request());
+        let response = self.conn.call(round.request());
         self.proxy.until(|counts| counts.swallowed + counts.dropped == self.faults).await;
         self.witness.sync("/").await.unwrap();
         let ours = History::until_now(&self.witness, &mut tree).await;
@@ -267,22 +267,27 @@ impl Ring {
         let created = self.witness.exists(&node).await.unwrap();
         let rival_did = round.rival(&self.witness, rival, &node, rng).await;
         self.proxy.accept();
-        let answer = soon("the answer", answer).await;
+        let response = soon("the response", response).await;
         let later = History::until_now(&self.witness, &mut tree).await;
         let again = round.applied(&self.witness, &later, Some(&rival_did)).await;
-        let wrong = round.check(&self.witness, (fault, rival), (applied, again), created, &answer);
-        Outcome { wrong: wrong.await, unknown: is_unknown(&answer), answer: format!("{answer:?}") }
+        let wrong =
+            round.check(&self.witness, (fault, rival), (applied, again), created, &response);
+        Outcome {
+            wrong: wrong.await,
+            unknown: is_unknown(&response),
+            response: format!("{response:?}"),
+        }
     }
 }
 
 struct Outcome {
     wrong: Option<&'static str>,
     unknown: bool,
-    answer: String,
+    response: String,
 }
 
-fn is_unknown(answer: &Result<Reply, Error>) -> bool {
-    answer.as_ref().is_err_and(|err| err.kind() == ErrorKind::OutcomeUnknown)
+fn is_unknown(response: &Result<Reply, Error>) -> bool {
+    response.as_ref().is_err_and(|err| err.kind() == ErrorKind::OutcomeUnknown)
 }
 
 /// How often a rival did the same as the write.
@@ -446,7 +451,7 @@ impl Round {
         (fault, rival): (Fault, Rival),
         (applied, again): (usize, usize),
         created: Option<Stat>,
-        answer: &Result<Reply, Error>,
+        response: &Result<Reply, Error>,
     ) -> Option<&'static str> {
         let is_acl = matches!(self.kind, Kind::AclExact | Kind::AclAny);
         // The ACL version counts from the creation, and a new node starts again.
@@ -455,7 +460,7 @@ impl Round {
         // If another client deleted the node, the create may be applied again.
         let made_again = applied == 1 && again == 1 && rival == Rival::Delete;
         let twice = times > 1 && !(made_again && self.options.id.is_some());
-        match answer {
+        match response {
             _ if twice => return Some("applied twice"),
             Ok(_) if times == 0 && self.kind != Kind::Checks => {
                 return Some("reported as applied, but was not");
@@ -465,12 +470,12 @@ impl Round {
             }
             _ => {}
         }
-        let result = answer.as_ref().map(|_| ()).map_err(Error::kind);
+        let result = response.as_ref().map(|_| ()).map_err(Error::kind);
         match self.kind.exactly(fault, rival) {
             Some(must) if must != result => return Some("not as exact as it must be"),
             _ => {}
         }
-        let Ok(reply) = answer else { return None };
+        let Ok(reply) = response else { return None };
         let now = |path: &str| witness.exists(path);
         match reply {
             Reply::Created(path, stat) => {
@@ -480,7 +485,7 @@ impl Round {
                 if node.czxid != stat.czxid
                     || (applied == 1 && again == 0 && created != Some(*stat))
                 {
-                    return Some("the stat is that of another write");
+                    return Some("the stat belongs to another write");
                 }
                 if self.kind.is_sequential() {
                     let names = witness.children(&self.dir).await.unwrap().names;
@@ -499,12 +504,12 @@ impl Round {
                 let theirs = usize::from(matches!(rival, Rival::Equal | Rival::Different));
                 let ours = if applied == 1 { 1 } else { 1 + theirs };
                 if set.version != i32::try_from(ours).unwrap() {
-                    return Some("the version is that of the rival");
+                    return Some("the version belongs to the rival");
                 }
             }
             Reply::Stat(stat) if matches!(self.kind, Kind::SetExact | Kind::SetAny) => {
                 let now = now(&self.path).await.unwrap();
-                return (Some(*stat) != now).then_some("the stat is that of another write");
+                return (Some(*stat) != now).then_some("the stat belongs to another write");
             }
             _ => {}
         }
@@ -527,8 +532,8 @@ async fn a_write_with_a_lost_reply_never_gets_a_wrong_reply() {
                     let outcome = ring.round(kind, fault, rival, &mut rng).await;
                     unknown += usize::from(outcome.unknown);
                     if let Some(why) = outcome.wrong {
-                        let answer = outcome.answer;
-                        wrong.push(format!("{kind:?}, {fault:?}, {rival:?}: {why}: {answer}"));
+                        let response = outcome.response;
+                        wrong.push(format!("{kind:?}, {fault:?}, {rival:?}: {why}: {response}"));
                     }
                 }
             }
@@ -542,7 +547,7 @@ async fn a_write_with_a_lost_reply_never_gets_a_wrong_reply() {
     let wrong: Vec<&String> = all.iter().flat_map(|(wrong, ..)| wrong).collect();
     let broken: u64 = all.iter().map(|(_, broken, _)| broken).sum();
     let unknown: usize = all.iter().map(|(.., unknown)| unknown).sum();
-    println!("{broken} writes broken, {unknown} unknown, {} answered wrongly", wrong.len());
+    println!("{broken} writes broken, {unknown} unknown, {} with a wrong result", wrong.len());
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -560,13 +565,13 @@ async fn a_create_that_another_client_undid_is_not_reported_as_refused() {
     ring.proxy.swallow_reply(OpKind::Create);
     ring.proxy.refuse();
     let options = CreateOptions::from(Mode::Persistent).with_id(id);
-    let answer = ring.conn.create(format!("{dir}/node"), id, options);
+    let response = ring.conn.create(format!("{dir}/node"), id, options);
     ring.proxy.until(|counts| counts.swallowed == 1).await;
     ring.witness.delete(format!("{dir}/node"), Version::Any).await.unwrap();
     ring.witness.delete(&dir, Version::Any).await.unwrap();
     ring.proxy.accept();
     // The second try fails, which proves nothing about the first one.
-    let err = soon("the answer", answer).await.unwrap_err();
+    let err = soon("the response", response).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::OutcomeUnknown);
     assert!(err.to_string().ends_with("no such node"), "{err}");
 }
@@ -584,7 +589,7 @@ async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
     proxy.fake_expiry();
     proxy.accept();
     proxy.until(|counts| counts.false_expirations == 1).await;
-    let err = soon("the answer", create).await.unwrap_err();
+    let err = soon("the response", create).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
     assert!(soon("the node", conn.exists(&path)).await.unwrap().is_some());
     assert_eq!(conn.session("/").await.unwrap().generation(), 2);

@@ -76,11 +76,11 @@ async fn calls_follow_the_paused_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disconnected_holder_loses_its_lease_and_then_its_lock() {
-    let quorum = MemoryEnsemble::new();
+    let ensemble = MemoryEnsemble::new();
     let options = SessionOptions::default().with_session_timeout(40 * SECOND);
-    let holder = Arc::new(quorum.connect_with(options));
+    let holder = Arc::new(ensemble.connect_with(options));
     let guard = Lock::new(holder.clone(), "/lock").acquire().await.unwrap();
-    let lock = Lock::new(quorum.connect(), "/lock");
+    let lock = Lock::new(ensemble.connect(), "/lock");
     holder.lose_connection();
     let (_, next) =
         tokio::join!(takes(20 * SECOND, guard.lost()), takes(40 * SECOND, lock.acquire()));

@@ -26,7 +26,7 @@ use crate::support::{soon, until};
 on_each_backend![
     one_holder_at_a_time_with_growing_tokens,
     a_deleted_node_ends_the_guard_and_the_next_contender_acquires,
-    a_register_on_another_quorum_refuses_old_tokens,
+    a_register_on_another_ensemble_refuses_old_tokens,
     locks_with_names_of_all_libraries_exclude_each_other,
     a_node_that_a_stale_listing_lacks_is_deleted,
     a_pid_node_stays_after_an_event_for_another_node,
@@ -77,7 +77,7 @@ async fn a_deleted_node_ends_the_guard_and_the_next_contender_acquires(backend: 
     }
 }
 
-async fn a_register_on_another_quorum_refuses_old_tokens(backend: Backend) {
+async fn a_register_on_another_ensemble_refuses_old_tokens(backend: Backend) {
     let conn = backend.conn().await;
     let lock = Lock::new(conn.clone(), backend.at("lock"));
     let elsewhere = Backend::memory();

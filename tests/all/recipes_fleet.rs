@@ -16,7 +16,7 @@ use crate::support::fleet::{libraries, mixed, mixed_latches, mixed_sides};
 use crate::support::recipes::{Recipe, all};
 use crate::support::rig::acquired;
 use crate::support::servers::nyc;
-use crate::support::{all_answered, until};
+use crate::support::{all_replied, until};
 
 /// Longer than any pause of this machine.
 const LONG: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ async fn settle(conns: &[Arc<ZkConn>], proxy: &FaultProxy) {
     for _ in 0..3 {
         let synced = join_all(conns.iter().map(|conn| conn.sync("/"))).await;
         synced.into_iter().for_each(|synced| synced.unwrap());
-        until("the replies", || async { all_answered(&without_polls(proxy)) }).await;
+        until("the replies", || async { all_replied(&without_polls(proxy)) }).await;
     }
 }
 

@@ -65,7 +65,7 @@ mod real_time {
     }
 
     #[test]
-    fn a_killed_holder_is_followed_when_its_session_ends() {
+    fn a_killed_holder_is_followed_when_its_session_expires() {
         let (servers, path, file) = place("killed");
         let mut all = Vec::new();
         for n in 0..rounds(1, 10) {

@@ -187,7 +187,7 @@ async fn a_slow_file_does_not_delay_calls() {
         }
     })
     .await;
-    soon("an answer meanwhile", tree.exists("/zk/nyc")).await.unwrap();
+    soon("a reply meanwhile", tree.exists("/zk/nyc")).await.unwrap();
     let text = format!(r#"{{"nyc": "{nyc}", "sjc": "{nyc}"}}"#);
     pipe.write_all(text.as_bytes()).await.unwrap();
     drop(pipe);

@@ -425,8 +425,8 @@ async fn a_tree_is_read_again_after_a_gap_but_not_for_ever() {
 async fn zk(dir: &Workdir, args: &str) {
     let args: Vec<_> = ["--timeout", "60s"].into_iter().chain(args.split(' ')).collect();
     let output = tokio::process::Command::from(dir.zk(&args)).output().await;
-    let (code, _, said) = outcome(output.unwrap());
-    assert_eq!(code, Some(0), "zk {args:?}: {said}");
+    let (code, _, stderr) = outcome(output.unwrap());
+    assert_eq!(code, Some(0), "zk {args:?}: {stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -93,7 +93,7 @@ fn no_write_spans_cells_without_yes() {
 }
 
 #[test]
-fn a_question_depends_on_the_damage() {
+fn the_prompt_depends_on_the_damage() {
     let fleet = Fleet::new();
     fleet.ok("mkdir dir; for n in $(seq 101); do echo 1 > dir/$n; echo rm /zk/a/app/many/$n; done > deletes
         zk cp -r dir /zk/a/app/many; zk zip /zk/a/app/many old.zip
@@ -159,7 +159,7 @@ fn a_saved_plan_is_applied_only_if_nothing_that_it_has_read_has_changed() {
     }
     fleet.ok(&format!("{PATCH} --save plan --check 'touch checked'; head -n -1 plan > cut"));
     assert_eq!(fs::metadata(fleet.0.dir.join("plan")).unwrap().permissions().mode() & 0o077, 0);
-    fleet.fails("zk apply cut --yes", 1, "not a whole plan");
+    fleet.fails("zk apply cut --yes", 1, "the plan is incomplete");
     fleet.fails("zk apply plan", 1, "add --yes");
     fleet.ok("ZK_JOURNAL=elsewhere zk apply plan --yes; test -e checked");
     assert_eq!(fleet.pools(), "222");
@@ -299,7 +299,7 @@ fn a_rival_stops_a_rollout_and_keeps_its_writes() {
 }
 
 #[test]
-fn a_killed_rollout_goes_on_with_its_check_or_goes_back() {
+fn a_killed_rollout_resumes_with_its_check_or_rolls_back() {
     let fleet = Fleet::new();
     let check =
         "echo $ZK_CELLS >> checked; if [ $ZK_CELLS = b ] && mkdir killed; then kill -9 $PPID; fi";

@@ -25,7 +25,7 @@ use crate::support::{soon, until};
 const MINUTE: Duration = Duration::from_secs(60);
 
 on_each_backend![
-    missing_parents_are_created_and_names_are_those_of_zksync,
+    missing_parents_are_created_and_names_match_zksync,
     readers_do_not_block_each_other,
     a_writer_blocks_readers_until_it_releases,
     writers_acquire_in_the_order_of_arrival,
@@ -47,7 +47,7 @@ fn spawned<G: Send + 'static>(
     tokio::spawn(acquire)
 }
 
-async fn missing_parents_are_created_and_names_are_those_of_zksync(b: Backend) {
+async fn missing_parents_are_created_and_names_match_zksync(b: Backend) {
     let conn = b.conn().await;
     let dir = b.at("a/b/lock");
     let lock = RwLock::new(conn.clone(), &dir);
@@ -539,9 +539,9 @@ mod real_time {
                     let is_watch =
                         matches!(request.op, Op::Exists(LeaveWatch::Yes)) && request.path == before;
                     is_watch.then(|| {
-                        let answer = waits.call(request.clone());
+                        let pending = waits.call(request.clone());
                         watches.notify_one();
-                        answer
+                        pending
                     })
                 }
             });

@@ -45,7 +45,7 @@ async fn connect(server: &Secured, tls: Tls) -> Result<ZkConn, Error> {
     ZkConn::connect(&address, SessionOptions::default().with_tls(tls)).await
 }
 
-/// Asserts that a connection fails at once, and says why.
+/// Asserts that a connection fails at once, and reports why.
 async fn assert_refused(server: &Secured, tls: Tls, why: &str) {
     let start = Instant::now();
     let err = connect(server, tls).await.expect_err("a connection");
@@ -76,7 +76,7 @@ async fn missing_client_certificate_is_named_and_server_name_replaces_the_host()
     let conn = connect(&server, server.tls().with_server_name("zk.example")).await.unwrap();
     conn.get("/").await.unwrap();
     let tls = Tls::default().with_ca(server.file("ca.pem")).with_server_name("zk.example");
-    assert_refused(&server, tls, "demands a client certificate").await;
+    assert_refused(&server, tls, "requires a client certificate").await;
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ use crate::support::command::Workdir;
 use crate::support::fleet::{Side, install, libraries, now};
 use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;
-use crate::support::{LIMIT, all_answered, soon, until, within};
+use crate::support::{LIMIT, all_replied, soon, until, within};
 
 const LAYOUTS: [Layout; 3] = [Native, Curator, Kazoo];
 /// The session timeout on real servers.
@@ -498,7 +498,7 @@ async fn a_release_wakes_two_of_twenty_waiters() {
     let settle = async || {
         for _ in 0..5 {
             join_all(conns.iter().map(|conn| conn.sync("/"))).await;
-            until("the replies", || async { all_answered(&proxy.log()) }).await;
+            until("the replies", || async { all_replied(&proxy.log()) }).await;
         }
     };
     settle().await;

@@ -90,7 +90,7 @@ async fn a_session_can_be_resumed_only_with_its_password() {
     assert!(first.payload().await.is_some());
     let (_second, response) = Raw::connect(&address, session_id, passwd).await;
     assert_eq!(response.unwrap().session_id, session_id);
-    assert_eq!(first.payload().await, None, "the older connection ends");
+    assert_eq!(first.payload().await, None, "the older connection is closed");
 }
 
 #[tokio::test]
@@ -209,7 +209,7 @@ async fn users_authenticate_with_sasl() {
 }
 
 #[tokio::test]
-async fn monitoring_tools_get_their_answers() {
+async fn monitoring_tools_get_their_responses() {
     let (_server, address) = server().await;
     let (_raw, _) = Raw::connect(&address, 0, Hidden(None)).await;
     assert_eq!(ask(&address, "ruok\n").await, "imok");
@@ -225,24 +225,24 @@ async fn monitoring_tools_get_their_answers() {
 }
 
 /// `zk test-server`, and the addresses that it has printed.
-struct Program(std::process::Child, Vec<String>);
+struct Process(std::process::Child, Vec<String>);
 
-impl Program {
-    fn start(arguments: &[&str], lines: usize) -> Program {
+impl Process {
+    fn start(arguments: &[&str], lines: usize) -> Process {
         let mut command = zk();
-        Program::of(command.args(["test-server", "--port", "0"]).args(arguments), lines)
+        Process::of(command.args(["test-server", "--port", "0"]).args(arguments), lines)
     }
 
-    fn of(command: &mut Command, lines: usize) -> Program {
+    fn of(command: &mut Command, lines: usize) -> Process {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap()).lines();
         let last = |line: std::io::Result<String>| line.unwrap().rsplit(' ').next().unwrap().into();
         let addresses = output.take(lines).map(last).collect();
-        Program(child, addresses)
+        Process(child, addresses)
     }
 }
 
-impl Drop for Program {
+impl Drop for Process {
     fn drop(&mut self) {
         signal(self.0.id(), "-KILL");
         self.0.wait().unwrap();
@@ -260,8 +260,8 @@ async fn post(address: &str, path: &str) -> String {
 
 #[tokio::test]
 async fn tests_reset_the_tree_and_end_sessions_by_http() {
-    let program = Program::start(&["--control", "127.0.0.1:0"], 2);
-    let [address, control] = &program.1[..] else { panic!("{:?}", program.1) };
+    let process = Process::start(&["--control", "127.0.0.1:0"], 2);
+    let [address, control] = &process.1[..] else { panic!("{:?}", process.1) };
     let conn = ZkConn::connect(address, SessionOptions::default()).await.unwrap();
     conn.create("/a", "", Mode::Persistent).await.unwrap();
     assert!(post(control, "/reset").await.starts_with("HTTP/1.1 200"));
@@ -280,8 +280,8 @@ async fn tests_reset_the_tree_and_end_sessions_by_http() {
 
 #[tokio::test]
 async fn tests_stop_and_start_members_by_http() {
-    let program = Program::start(&["--members", "3", "--control", "127.0.0.1:0"], 2);
-    let [addresses, control] = &program.1[..] else { panic!("{:?}", program.1) };
+    let process = Process::start(&["--members", "3", "--control", "127.0.0.1:0"], 2);
+    let [addresses, control] = &process.1[..] else { panic!("{:?}", process.1) };
     let second = addresses.split(',').nth(1).unwrap();
     for (request, mode) in [
         ("/stop?member=3", "Mode: leader"),
@@ -336,9 +336,9 @@ fn the_pytest_fixture_and_its_examples_work_with_kazoo() {
     let test = Path::new(env!("CARGO_TARGET_TMPDIR")).join("test_config.py");
     std::fs::write(&test, example).unwrap();
     let packages = std::env::join_paths([file("etc/python"), package().into()]).unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap().into();
+    let binaries = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap().into();
     let path = std::env::var_os("PATH").unwrap();
-    let path = std::env::join_paths([programs].into_iter().chain(std::env::split_paths(&path)));
+    let path = std::env::join_paths([binaries].into_iter().chain(std::env::split_paths(&path)));
     let mut python = Command::new("python3");
     python.args(["-B", "-m", "pytest", "-p", "zkcells.pytest", "-p", "no:cacheprovider"]);
     python.arg(test).arg(file("tests/data/test_fixture.py"));
@@ -350,8 +350,8 @@ fn the_pytest_fixture_and_its_examples_work_with_kazoo() {
 fn inputs_of_the_fuzzer_do_no_harm() {
     let mut command = zk();
     command.args(["test-server", "--port", "0", "--tick", "50ms"]).stderr(Stdio::piped());
-    let mut program = Program::of(&mut command, 1);
-    let address = program.1[0].parse().unwrap();
+    let mut process = Process::of(&mut command, 1);
+    let address = process.1[0].parse().unwrap();
     let inputs = std::fs::read_dir(file("fuzz/corpus/client")).unwrap();
     let inputs: Vec<_> = inputs.map(|it| std::fs::read(it.unwrap().path()).unwrap()).collect();
     let mut rng = random("inputs");
@@ -367,12 +367,12 @@ fn inputs_of_the_fuzzer_do_no_harm() {
             play::play(address, &changed).unwrap();
         }
     }
-    let status = std::fs::read_to_string(format!("/proc/{}/status", program.0.id())).unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.0.id())).unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     let peak: usize = peak.trim().trim_end_matches(" kB").parse().unwrap();
     assert!(peak < 100_000, "{peak} kB");
-    let errors = program.0.stderr.take().unwrap();
-    drop(program);
+    let errors = process.0.stderr.take().unwrap();
+    drop(process);
     assert_eq!(std::io::read_to_string(errors).unwrap(), "");
 }
 

@@ -243,7 +243,7 @@ async fn no_session_expires_while_the_server_is_stopped() {
 }
 
 #[tokio::test]
-async fn the_moved_clock_ends_ttl_nodes_and_containers_but_no_connected_session() {
+async fn the_moved_clock_expires_ttl_nodes_and_containers_but_no_connected_session() {
     let (server, address) = start(Server::memory().with_container_check_interval(HOUR)).await;
     let mut client = RawClient::connect(&address).await;
     let data = None;

@@ -301,18 +301,21 @@ fn restore_refuses_a_directory_that_is_not_empty() {
     let work = Workdir::new("");
     let run = || restore(&work, r#""roots":["/a"]"#, &[r#"{"path":"/a"}"#], &["--data-dir", "d"]);
     fs::create_dir_all(work.dir.join("d/lost+found")).unwrap();
-    let (code, _, said) = run();
-    assert!(code == Some(0) && said.contains("has no versions"), "{said}");
-    let (code, _, said) = run();
-    assert!(code == Some(1) && said.contains("not empty") && said.lines().count() == 1, "{said}");
+    let (code, _, stderr) = run();
+    assert!(code == Some(0) && stderr.contains("has no versions"), "{stderr}");
+    let (code, _, stderr) = run();
+    assert!(
+        code == Some(1) && stderr.contains("not empty") && stderr.lines().count() == 1,
+        "{stderr}"
+    );
 }
 
 #[test]
 fn restore_opens_no_acl_unless_asked() {
     let work = Workdir::new("");
     let run = |args| restore(&work, r#""roots":["/a"],"no_acl":true"#, &[r#"{"path":"/a"}"#], args);
-    let (code, _, said) = run(&["--data-dir", "d"]);
-    assert!(code == Some(1) && said.contains("--no-acl"), "{said}");
+    let (code, _, stderr) = run(&["--data-dir", "d"]);
+    assert!(code == Some(1) && stderr.contains("--no-acl"), "{stderr}");
     assert_eq!(run(&["--data-dir", "d", "--no-acl"]).0, Some(0));
 }
 
@@ -326,8 +329,11 @@ fn restore_leaves_out_unreadable_subtrees_and_hidden_hashes_with_exit_code_3() {
         r#"{"path":"/a/private","unreadable":"permission denied"}"#,
         r#"{"path":"/a/public"}"#,
     ];
-    let (code, _, said) = restore(&work, r#""roots":["/a"]"#, &nodes, &["--data-dir", "d"]);
-    assert!(code == Some(3) && said.contains("/a/hidden") && said.contains("/a/private"), "{said}");
+    let (code, _, stderr) = restore(&work, r#""roots":["/a"]"#, &nodes, &["--data-dir", "d"]);
+    assert!(
+        code == Some(3) && stderr.contains("/a/hidden") && stderr.contains("/a/private"),
+        "{stderr}"
+    );
     assert!(has(&work, "d", "/a/public") && !has(&work, "d", "/a/hidden"));
 }
 
@@ -338,22 +344,22 @@ fn restore_selects_and_moves_cells() {
     let nodes = nodes.map(|path| format!(r#"{{"path":"{path}"}}"#));
     let nodes = nodes.each_ref().map(String::as_str);
     let run = |args| restore(&work, r#""roots":["/zk/nyc","/zk/sjc"]"#, &nodes, args);
-    let (code, _, said) = run(&["--data-dir", "both"]);
-    assert!(code == Some(0) && said.contains("the cells nyc, sjc"), "{said}");
+    let (code, _, stderr) = run(&["--data-dir", "both"]);
+    assert!(code == Some(0) && stderr.contains("the cells nyc, sjc"), "{stderr}");
     assert!(has(&work, "both", "/zk/nyc/app") && has(&work, "both", "/zk/sjc"));
-    let (code, _, said) = run(&["/", "--only", "/zk/nyc", "--data-dir", "nyc"]);
-    assert!(code == Some(0) && !said.contains("cells"), "{said}");
+    let (code, _, stderr) = run(&["/", "--only", "/zk/nyc", "--data-dir", "nyc"]);
+    assert!(code == Some(0) && !stderr.contains("cells"), "{stderr}");
     assert!(has(&work, "nyc", "\x04/app") && !has(&work, "nyc", "/zk/"));
-    let (code, _, said) = run(&["/", "--only", "/zk/sjc", "--data-dir", "sjc"]);
-    assert!(code == Some(1) && said.contains("servers' own /zookeeper"), "{said}");
+    let (code, _, stderr) = run(&["/", "--only", "/zk/sjc", "--data-dir", "sjc"]);
+    assert!(code == Some(1) && stderr.contains("servers' own /zookeeper"), "{stderr}");
 }
 
 #[test]
 fn restore_needs_the_real_path_of_the_local_cell() {
     let work = Workdir::new("");
     let run = |args| restore(&work, r#""roots":["/zk/local"]"#, &[r#"{"path":"/zk/local"}"#], args);
-    let (code, _, said) = run(&["--data-dir", "d"]);
-    assert!(code == Some(2) && said.contains("alias local"), "{said}");
+    let (code, _, stderr) = run(&["--data-dir", "d"]);
+    assert!(code == Some(2) && stderr.contains("alias local"), "{stderr}");
     assert_eq!(run(&["/zk/nyc", "--data-dir", "d"]).0, Some(0));
 }
 
@@ -366,14 +372,17 @@ async fn restore_needs_consent_for_an_inconsistent_backup_and_names_the_settings
     source.consistency = Consistency::Inconsistent("too busy".into());
     let file = fs::File::create(work.dir.join("saved")).unwrap();
     archive::backup(&source, file, archive::BackupOptions::default(), |_| {}).await.unwrap();
-    let (code, _, said) = work.run(&["restore", "saved", "--data-dir", "d"]);
-    assert!(code == Some(1) && said.contains("too busy") && !work.dir.join("d").exists(), "{said}");
-    let (code, _, said) =
-        work.run(&["restore", "saved", "--data-dir", "d", "--allow-inconsistent"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = work.run(&["restore", "saved", "--data-dir", "d"]);
     assert!(
-        said.contains("extendedTypesEnabled=true") && said.contains("jute.maxbuffer"),
-        "{said}"
+        code == Some(1) && stderr.contains("too busy") && !work.dir.join("d").exists(),
+        "{stderr}"
+    );
+    let (code, _, stderr) =
+        work.run(&["restore", "saved", "--data-dir", "d", "--allow-inconsistent"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(
+        stderr.contains("extendedTypesEnabled=true") && stderr.contains("jute.maxbuffer"),
+        "{stderr}"
     );
 }
 
@@ -449,8 +458,8 @@ mod real_time {
             conn.create("/app/later", "", Mode::Persistent).await.unwrap();
             drop(conn);
 
-            let (code, json, said) = work.run(&["restore", "saved", "--data-dir", "d", "--json"]);
-            assert_eq!(code, Some(0), "{said}");
+            let (code, json, stderr) = work.run(&["restore", "saved", "--data-dir", "d", "--json"]);
+            assert_eq!(code, Some(0), "{stderr}");
             let json: serde_json::Value = serde_json::from_str(&json).unwrap();
             start_from(&ensemble, &work.dir.join(json[0]["file"].as_str().unwrap())).await;
             assert_all_serve(&ensemble, "/app", &expected).await;

@@ -382,7 +382,7 @@ async fn a_stranger_can_end_a_pause_but_cannot_write_the_state() {
     let config = pair.cells(pair.old.connect_string(), json!({})).cell(&nyc()).unwrap();
     let (claim, _) = claim(&pair.old, config, &pair.new.connect_string()).await;
     let outcome = claim.switch(LIMIT, &mut Stranger(pair.old.ensemble().connect())).await;
-    assert!(format!("{outcome:?}").contains("the pause has ended"), "{outcome:?}");
+    assert!(format!("{outcome:?}").contains("the pause ended"), "{outcome:?}");
     let forged = pair.on_old.create(STATE, "closed", Mode::Persistent).await;
     assert_eq!(forged.unwrap_err().kind(), ErrorKind::NoAuth);
     let unclaimed = pair.on_old.delete("/zkcells/splits/app/plan", Version::Any).await;
@@ -594,7 +594,7 @@ impl Steps for Copier {
         conn.create(STATE, State::Arriving { copy: copy.into() }.to_json(), Mode::Persistent)
             .await?;
         self.new = Some(new);
-        // Other applications go on writing, so the commit has a higher zxid than the first writes on the new servers.
+        // Other applications keep writing, so the commit has a higher zxid than the first writes on the new servers.
         let neighbour = self.old.connect();
         for _ in 0..50 {
             neighbour.set("/", "", Version::Any).await?;
@@ -774,7 +774,7 @@ async fn a_revert_reopens_the_old_copy_only_after_the_locks_have_expired() {
     let Pair { on_old, on_new, old, new } = &moved.pair;
     old.expire(session);
 
-    // This run is killed while it waits, so the next one must go on from there.
+    // This run is killed while it waits, so the next one must resume from there.
     let mut first =
         moved.command("--revert").stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let is_closed =

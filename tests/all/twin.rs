@@ -86,7 +86,7 @@ impl Client {
         self.stream.write_all(&bytes).await.unwrap();
         let mut frames = Vec::new();
         loop {
-            let frame = self.frame().await.expect("the connection ended");
+            let frame = self.frame().await.expect("the connection closed");
             let is_last = matches!(frame, ServerFrame::Reply { xid: -2, .. });
             frames.push(frame);
             if is_last {
@@ -184,7 +184,7 @@ impl Side {
 }
 
 #[tokio::test]
-async fn the_server_in_memory_answers_as_a_real_one() {
+async fn the_in_memory_server_responds_like_a_real_one() {
     let mut rng = random("twin");
     let count = rounds(400, 200_000);
     for done in (0..count).step_by(STAGE) {
@@ -220,8 +220,8 @@ async fn compare(count: usize, rng: &mut Rng) {
         let client = rng.usize(..CLIENTS);
         let mut requests = Requests { rng, root: &root, is_persistent: client == CLIENTS - 1 };
         let requests: Vec<Request> = match round % 25 {
-            // These are alone: servers authenticate before they answer earlier requests, and check later
-            // requests by the old ACL until they have answered the one that sets it.
+            // These are alone: servers authenticate before they reply to earlier requests, and check later
+            // requests by the old ACL until they have replied to the one that sets it.
             23 => vec![requests.auth()],
             _ if round % 5 == 4 => vec![requests.set_acl()],
             _ => (0..BATCH).map(|_| requests.any()).collect(),
@@ -232,10 +232,10 @@ async fn compare(count: usize, rng: &mut Rng) {
             let place = expected.iter().zip(&found).position(|(one, other)| one != other);
             let place = place.unwrap_or(expected.len().min(found.len()));
             let replies = expected[..place].iter();
-            let answered = replies.filter(|it| matches!(it, ServerFrame::Reply { .. })).count();
-            let differs = requests.get(answered);
+            let replied = replies.filter(|it| matches!(it, ServerFrame::Reply { .. })).count();
+            let differs = requests.get(replied);
             let path = differs.and_then(Request::path);
-            latest.extend(requests[..answered].iter().map(|request| (client, request.clone())));
+            latest.extend(requests[..replied].iter().map(|request| (client, request.clone())));
             for (client, request) in latest.iter().filter(|(_, request)| request.path() == path) {
                 println!("client {client}: {request:?}");
             }
@@ -280,9 +280,9 @@ impl QuotaTwins {
 async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     let version = version_of(&nyc()).await;
     let is_enforced = version >= [3, 7, 0];
-    let quorum = MemoryEnsemble::new();
-    let quorum = if is_enforced { quorum.with_enforced_quotas() } else { quorum };
-    let server = Server::builder(quorum.clone()).with_version(version).bind("127.0.0.1:0");
+    let ensemble = MemoryEnsemble::new();
+    let ensemble = if is_enforced { ensemble.with_enforced_quotas() } else { ensemble };
+    let server = Server::builder(ensemble.clone()).with_version(version).bind("127.0.0.1:0");
     let server = server.await.unwrap();
     let root = format!("/{}", fresh_root());
     let top = format!("{root}/a");
@@ -319,7 +319,7 @@ async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     for mut owner in owners {
         owner.call(Request::CloseSession {}).await.unwrap();
     }
-    quorum.advance(std::time::Duration::from_secs(60));
+    ensemble.advance(std::time::Duration::from_secs(60));
     until("the deletion of the container", || async {
         let mut client = RawClient::connect(&nyc()).await;
         let found = client.call(raw::get(&path)).await;

@@ -200,9 +200,9 @@ impl Raw {
             read_only,
         };
         raw.send(ClientFrame::Connect(connect)).await;
-        let answer = raw.receive().await;
-        raw.dialogue.server(answer.clone()).unwrap();
-        (raw, answer)
+        let response = raw.receive().await;
+        raw.dialogue.server(response.clone()).unwrap();
+        (raw, response)
     }
 
     async fn send(&mut self, frame: ClientFrame) {
@@ -212,7 +212,7 @@ impl Raw {
     }
 
     async fn receive(&mut self) -> Bytes {
-        soon("an answer", async {
+        soon("a response", async {
             loop {
                 if let Some(payload) = frame::next(&mut self.bytes, frame::FROM_SERVER).unwrap() {
                     return payload;
@@ -289,8 +289,8 @@ async fn a_real_server_accepts_encoded_requests() {
     ];
     for request in asked {
         let op = request.op();
-        let answer = raw.ask(request).await.unwrap_or_else(|err| panic!("{op}: {err}"));
-        assert_eq!(answer.op(), op);
+        let response = raw.ask(request).await.unwrap_or_else(|err| panic!("{op}: {err}"));
+        assert_eq!(response.op(), op);
     }
     let refused = [
         (Request::RemoveWatches { path: path.clone(), kind: 3 }, ErrorCode::NO_WATCHER),
@@ -312,14 +312,14 @@ async fn a_real_server_accepts_encoded_requests() {
 async fn old_clients_get_replies_without_a_read_only_flag() {
     use zkcells_wire::ConnectResponse;
     for read_only in [None, Some(false)] {
-        let (mut raw, answer) = Raw::connect(None, read_only).await;
-        let opened = ConnectResponse::decode(answer.clone()).unwrap();
-        assert_eq!((opened.read_only, opened.encode()), (read_only, answer));
+        let (mut raw, response) = Raw::connect(None, read_only).await;
+        let opened = ConnectResponse::decode(response.clone()).unwrap();
+        assert_eq!((opened.read_only, opened.encode()), (read_only, response));
         assert_eq!(opened.timeout, 4000);
         let session = (opened.session_id, opened.passwd);
         raw.ask(Request::CloseSession {}).await.unwrap();
         // The session is closed, so the encoded reply must be the same.
-        let (_, answer) = Raw::connect(Some(session.clone()), read_only).await;
+        let (_, response) = Raw::connect(Some(session.clone()), read_only).await;
         let ask = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
@@ -328,6 +328,6 @@ async fn old_clients_get_replies_without_a_read_only_flag() {
             passwd: session.1,
             read_only,
         };
-        assert_eq!(ConnectResponse::expired(&ask).encode(), answer);
+        assert_eq!(ConnectResponse::expired(&ask).encode(), response);
     }
 }

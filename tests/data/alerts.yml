@@ -79,7 +79,7 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { cell: global, severity: warning }
-            exp_annotations: { summary: "A failover of the cell global would be refused; zk global status says why." }
+            exp_annotations: { summary: "A failover of the cell global would be refused; run zk global status for the reason." }
       - alertname: ZkcellsClientThrottled
         eval_time: 25m
         exp_alerts:

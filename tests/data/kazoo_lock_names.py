@@ -1,4 +1,4 @@
-"""Shares a lock and an election of Kazoo with `zk`. Neither side is told about the other one.
+"""Shares a lock and an election of Kazoo with `zk`. Neither side is configured for the other one.
 
 Arguments: the server, a new path, and the binary `zk`.
 """

@@ -65,7 +65,7 @@ def prometheus_fires_the_alerts_for_a_stopped_member_and_for_certificates():
     (WORK / "cells.json").write_text(json.dumps({"nyc": {"addrs": ensemble.address, "root": "/", "tls": tls}}))
     metrics, web = free_port(), free_port()
     background("zk", "--config", WORK / "cells.json", "gateway", "--port", "0", "--metrics", f"127.0.0.1:{metrics}")
-    # The rules are those of the project, except that they fire after seconds instead of minutes.
+    # These are the project's rules, except that they fire after seconds instead of minutes.
     (WORK / "alerts.yml").write_text(re.sub(r"for: (\d+)m", r"for: \1s", (REPOSITORY / "etc/alerts.yml").read_text()))
     job = {"job_name": "zkcells", "static_configs": [{"targets": [f"127.0.0.1:{metrics}"]}]}
     intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
@@ -88,7 +88,7 @@ def prometheus_fires_the_alerts_for_a_stopped_member_and_for_certificates():
     outage = {("ZkcellsMemberUnhealthy", str(stopped.id)), ("ZkcellsNoSpareVoter", None)}
     until("the stopped member has alerts", lambda: firing() == certificates | outage, 120)
     stopped.start()
-    until("those alerts have ended", lambda: firing() == certificates, 120)
+    until("those alerts have resolved", lambda: firing() == certificates, 120)
 
 
 if __name__ == "__main__":

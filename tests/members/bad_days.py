@@ -289,7 +289,7 @@ def certificates_that_expire_soon_are_found():
 
 
 @test
-def quota_set_says_when_the_quota_is_not_enforced():
+def quota_set_warns_when_the_quota_is_not_enforced():
     for is_enforced in True, False:
         ensemble = Ensemble(ids=(1,), settings={"enforceQuota": str(is_enforced).lower()}).start()
         zk(ensemble.address, "create", "/app")

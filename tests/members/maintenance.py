@@ -48,7 +48,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
 def a_restart_stops_at_the_first_problem():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     first = ensemble.followers()[0].id
-    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "nobody will stop it"):
+    for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "it will not be stopped"):
         assert text in zk(ensemble.address, "--timeout", "2s", "member", "restart", "--yes", "--", restart, code=code)
         assert "reservation" in zk(ensemble.address, "status")
         zk(ensemble.address, "member", "restart", "--dry-run", "--", restart, code=5)
@@ -56,7 +56,7 @@ def a_restart_stops_at_the_first_problem():
 
 
 @test
-def the_old_process_does_not_end_a_reservation_when_it_rejoins():
+def the_old_process_does_not_clear_a_reservation_when_it_rejoins():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     member = ensemble.followers()[0]
     for is_frozen_before in False, True:
@@ -67,7 +67,7 @@ def the_old_process_does_not_end_a_reservation_when_it_rejoins():
         time.sleep(7)
         member.thaw()
         ensemble.until_all_serve()
-        assert "cannot tell" in zk(ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
+        assert "cannot determine" in zk(ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
         member.kill()
         member.start()
         zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)

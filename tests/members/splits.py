@@ -406,7 +406,7 @@ def ephemeral_nodes_that_are_lost_at_the_real_start_stop_the_move():
     new = move.new.servers[0]
 
     def leave_a_log():
-        # As if the server had run on this copy before, and the session had ended there.
+        # As if the server had run on this copy before, and the session had closed there.
         new.start()
         until("the server serves", new.mode)
         ended = client(new.address, client_id=session)
@@ -441,7 +441,7 @@ def only_copies_that_were_not_committed_are_ever_moved_away():
 
 
 @test
-def a_revert_ends_the_sessions_and_never_gives_a_lock_twice():
+def a_revert_expires_the_sessions_and_never_grants_a_lock_twice():
     # The new ensemble starts a new epoch, so its clients see zxids that the old server refuses.
     move = started(old=1, new=3, settings={"maxSessionTimeout": 20000})
     kazoo = client(move.cell_ports)

@@ -13,7 +13,7 @@ const until = async (page, cell, state) => {
 };
 
 module.exports = {
-  async a_cell_that_is_down_says_so_within_two_seconds(browser) {
+  async a_cell_is_shown_as_down_within_two_seconds(browser) {
     const page = await open(browser, (await gateway()).url);
     const times = [];
     for (const pause of [1500, 1800, 2100, 2400]) {
@@ -131,7 +131,7 @@ module.exports = {
     for (const page of pages) await page.getByText("after").waitFor();
   },
 
-  async without_events_the_page_says_so_and_polls(browser) {
+  async without_events_the_web_ui_shows_a_notice_and_polls(browser) {
     put("/zk/nyc/unwatched", "before");
     const before = (page) => page.route("**/v1/changes*", () => {});
     const page = await open(browser, `${(await gateway()).url}#/zk/nyc/unwatched`, { before });

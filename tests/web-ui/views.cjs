@@ -32,7 +32,7 @@ module.exports = {
     await inspect(page, "overview");
   },
 
-  async thirty_cells_fit_on_a_screen_and_the_sick_ones_of_300_come_first(browser) {
+  async thirty_cells_fit_on_a_screen_and_the_unhealthy_ones_of_300_come_first(browser) {
     const cells = Object.fromEntries(Array.from({ length: 295 }, (_, number) => [`cell${number}`, "memory:"]));
     const page = await open(browser, (await gateway([], { ...cells, split: `${config.nyc},${config.sjc}` })).url);
     const rows = page.locator(".fleet tbody tr");

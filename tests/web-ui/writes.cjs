@@ -134,7 +134,7 @@ module.exports = {
     assert.equal(zk("cat", path), "third");
   },
 
-  async a_delete_names_how_many_nodes_go_and_takes_no_more(browser) {
+  async a_delete_shows_its_node_count_and_deletes_no_more(browser) {
     zk("touch", "-p", "/zk/nyc/doomed/a/b", "/zk/nyc/doomed/c");
     const page = await open(browser, `${(await gateway(["--write"])).url}#/zk/nyc/doomed`);
     await page.press("New child");

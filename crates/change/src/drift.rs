@@ -88,7 +88,7 @@ impl Comparison {
             return Ok(());
         }
         let why =
-            format!("they have more than {} MiB; compare smaller subtrees", self.max_bytes >> 20);
+            format!("their data exceeds {} MiB; compare smaller subtrees", self.max_bytes >> 20);
         Err(Error::new("", "the matches", ErrorKind::TooLarge).with_detail(why))
     }
 

@@ -248,7 +248,7 @@ impl FieldEdit {
         }
     }
 
-    /// Fails unless this edit may go on without its field.
+    /// Fails unless this edit may continue without its field.
     fn check_missing(&self, missing: MissingFields) -> Result<(), String> {
         let name = self.name();
         match self {
@@ -311,7 +311,11 @@ impl FieldEdit {
             if !container.starts_with(['{', '[']) {
                 return match self {
                     FieldEdit::Remove(_) => self.check_missing(missing).map(|()| None),
-                    _ => Err(format!("{} leads through {}", self.name(), type_of(container))),
+                    _ => Err(format!(
+                        "{} is below {}, which has no fields",
+                        self.name(),
+                        type_of(container)
+                    )),
                 };
             }
             let members = members(text, &span);
@@ -358,7 +362,9 @@ impl FieldEdit {
             FieldEdit::Assign(_, value)
                 if value.contains(['\n', '\r']) || value.ends_with('\\') =>
             {
-                return Err(format!("the value of {key} would not end with its line"));
+                return Err(format!(
+                    "the value of {key} contains a line break, or ends with a backslash"
+                ));
             }
             FieldEdit::Assign(_, value) => Some(value),
             FieldEdit::Replace(..) => {
@@ -836,7 +842,7 @@ mod tests {
     fn a_patch_that_does_not_fit_is_refused() {
         for (text, edit, why) in [
             (r#"{"pool":10}"#, "pool=2O", "is a number"),
-            (r#"{"pool":10}"#, "pool.size=2", "leads through a number"),
+            (r#"{"pool":10}"#, "pool.size=2", "is below a number"),
             (r#"{"a":1,"a":2}"#, "a=3", "twice"),
             ("[1]", "5=3", "no element 5"),
             ("{", "a=3", "not JSON"),

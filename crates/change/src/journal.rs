@@ -152,7 +152,7 @@ pub enum Ending {
     RolledBack,
     /// Some nodes were left, because other clients have written them.
     PartlyRolledBack,
-    /// It was to be rolled back, but a cell did not respond, or refused a write. Or a write is in doubt.
+    /// It was to be rolled back, but a cell did not respond, or refused a write. Or the outcome of a write is unknown.
     Unfinished,
 }
 
@@ -240,7 +240,7 @@ fn file_error(path: &Path, err: io::Error) -> Error {
 
 fn damaged(path: &Path) -> Error {
     Error::new("", path.display().to_string(), ErrorKind::BadData)
-        .with_detail("it is not a whole plan of this version of zk; make the plan again")
+        .with_detail("the plan is incomplete, or from another version of zk; make the plan again")
 }
 
 /// The directory of the journal.

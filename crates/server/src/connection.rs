@@ -26,7 +26,7 @@ const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state shared by all connections to one member of a `MemoryEnsemble`.
 pub(super) struct ServerState {
-    quorum: Served,
+    served: Served,
     limits: Limits,
     member: usize,
     pub(super) config: ServerConfig,
@@ -51,24 +51,24 @@ impl Drop for Admitted {
 
 impl ServerState {
     /// Returns the state of a server without ports.
-    pub(super) fn new(quorum: Served, limits: Limits) -> Arc<ServerState> {
-        Self::of_member(quorum, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
+    pub(super) fn new(served: Served, limits: Limits) -> Arc<ServerState> {
+        Self::of_member(served, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
     }
 
     pub(super) fn of_member(
-        quorum: Served,
+        served: Served,
         limits: Limits,
         member: usize,
         config: ServerConfig,
     ) -> Arc<ServerState> {
         let (open, delay) = Default::default();
-        Arc::new(ServerState { quorum, limits, member, config, open, delay })
+        Arc::new(ServerState { served, limits, member, config, open, delay })
     }
 
     /// Expires sessions and nodes until the future is dropped.
     pub(super) async fn expire_sessions(&self) {
         loop {
-            sleep(self.quorum.expire_served()).await;
+            sleep(self.served.expire_served()).await;
         }
     }
 
@@ -94,18 +94,18 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     admitted: Option<Admitted>,
 ) {
     let mut socket = Socket::new(stream);
-    let answer = |word: &str| {
-        four_letter_words::answer_as_member(word, &shared.quorum, shared.member, &shared.config)
+    let respond = |word: &str| {
+        four_letter_words::respond_as_member(word, &shared.served, shared.member, &shared.config)
     };
-    let Some(request) = socket.handshake(answer).await else { return };
+    let Some(request) = socket.handshake(respond).await else { return };
     let out = Arc::new(Outbox::default());
-    let Some(attached) = shared.quorum.attach(&request, (shared.member, address), &out) else {
+    let Some(attached) = shared.served.attach(&request, (shared.member, address), &out) else {
         out.take(&mut socket.output);
         drop(admitted);
         return socket.close().await;
     };
     let done = run(&mut socket, &out, attached, &shared).await;
-    shared.quorum.detach(attached);
+    shared.served.detach(attached);
     drop(admitted);
     if done.is_ok() {
         socket.output.clear();
@@ -113,7 +113,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Waits until the unsent frames of a connection that has ended are given up.
+/// Waits until the unsent frames of a connection that has closed are given up.
 async fn abandoned(out: &Outbox) {
     out.ended(ConnectionEnd::WhenSent).await;
     // Either way, the connection closes.
@@ -162,7 +162,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         let room = shared.limits.unsent.checked_sub(delayed.bytes);
         while room.is_some_and(|room| out.has_room(room)) {
             match socket.next_frame(shared.limits.frame) {
-                Ok(Some(payload)) => shared.quorum.answer(attached, payload, out),
+                Ok(Some(payload)) => shared.served.respond(attached, payload, out),
                 Ok(None) => break,
                 // Like ZooKeeper, closes the connection without a reply if the frame length is invalid.
                 Err(_) => return Ok(()),

@@ -149,9 +149,9 @@ async fn reset(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
 }
 
 async fn expire(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
-    let quorum = &ensemble.quorum;
-    let sessions = query.session()?.map_or_else(|| quorum.served_sessions(None), |one| vec![one]);
-    let ended = sessions.into_iter().filter(|session| quorum.end_served_session(*session)).count();
+    let served = &ensemble.served;
+    let sessions = query.session()?.map_or_else(|| served.served_sessions(None), |one| vec![one]);
+    let ended = sessions.into_iter().filter(|session| served.end_served_session(*session)).count();
     if ended == 0 && query.session.is_some() {
         return Err(bad_request(
             "there is no such session; expected its id in hexadecimal, as in GET /state",
@@ -161,7 +161,7 @@ async fn expire(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
 }
 
 async fn cut(ensemble: Ensemble, query: Query<SessionQuery>) -> Reply {
-    let closed = ensemble.quorum.close_served_connections(query.session()?);
+    let closed = ensemble.served.close_served_connections(query.session()?);
     Ok(format!("{closed} connections closed\n"))
 }
 
@@ -186,8 +186,8 @@ async fn restart(ensemble: Ensemble, query: Query<MemberQuery>) -> Reply {
 }
 
 fn partition(ensemble: Ensemble, is_partitioned: bool) -> &'static str {
-    ensemble.quorum.set_partitioned(is_partitioned);
-    if is_partitioned { "the members are cut off\n" } else { "the members are joined\n" }
+    ensemble.served.set_partitioned(is_partitioned);
+    if is_partitioned { "the members are partitioned\n" } else { "the partition is healed\n" }
 }
 
 async fn lose_reply(ensemble: Ensemble, query: Query<RequestQuery>) -> Reply {
@@ -219,12 +219,12 @@ async fn throttle(ensemble: Ensemble, Query(Percent { percent }): Query<Percent>
     if percent > 100 {
         return Err(bad_request("expected a percent from 0 to 100"));
     }
-    ensemble.quorum.set_throttled_percent(percent);
+    ensemble.served.set_throttled_percent(percent);
     Ok(format!("{percent} % of the requests get ThrottledOp\n"))
 }
 
 async fn snapshot(ensemble: Ensemble, _: Query<NoQuery>) -> &'static str {
-    *ensemble.snapshot.lock() = Some(ensemble.quorum.ensemble.snapshot());
+    *ensemble.snapshot.lock() = Some(ensemble.served.ensemble.snapshot());
     "saved\n"
 }
 
@@ -232,7 +232,7 @@ async fn restore(ensemble: Ensemble, _: Query<NoQuery>) -> Reply {
     let Some(snapshot) = &*ensemble.snapshot.lock() else {
         return Err(bad_request("there is no snapshot; POST /snapshot first"));
     };
-    ensemble.quorum.ensemble.restore(snapshot);
+    ensemble.served.ensemble.restore(snapshot);
     Ok("restored; all sessions have expired\n".into())
 }
 
@@ -240,7 +240,7 @@ async fn advance(ensemble: Ensemble, Query(Millis { ms }): Query<Millis>) -> Rep
     if Duration::from_millis(ms) > MAX_ADVANCE {
         return Err(bad_request("that is too far; expected at most 100 years"));
     }
-    ensemble.quorum.ensemble.advance(Duration::from_millis(ms));
+    ensemble.served.ensemble.advance(Duration::from_millis(ms));
     Ok(format!("the clock has moved by {ms} ms\n"))
 }
 

@@ -46,9 +46,9 @@ pub(super) struct MemberPort {
     member: usize,
     address: SocketAddr,
     tls: Option<SecurePort>,
-    /// The task that serves the port, and the signal that ends it.
+    /// The task that serves the port, and the signal that stops it.
     open: Option<(JoinHandle<()>, oneshot::Sender<()>)>,
-    /// Keeps other programs from getting the number of the closed port.
+    /// Keeps other processes from getting the number of the closed port.
     reservation: Option<TcpSocket>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct MemberPort {
 pub(super) struct ServedEnsemble {
     /// The copy that the control port has saved.
     pub(super) snapshot: parking_lot::Mutex<Option<MemorySnapshot>>,
-    pub(super) quorum: Served,
+    pub(super) served: Served,
     tree: InitialTree,
     pub(super) members: Vec<Arc<ServerState>>,
     ports: Mutex<Vec<MemberPort>>,
@@ -70,7 +70,7 @@ pub(super) type MemberListeners = Vec<(TcpListener, SocketAddr, Option<SecurePor
 impl ServedEnsemble {
     /// Serves the `listeners` of each member until the sender of `alive` is dropped.
     pub(super) fn start(
-        quorum: Served,
+        served: Served,
         tree: InitialTree,
         members: Vec<(Arc<ServerState>, MemberListeners)>,
         alive: watch::Receiver<()>,
@@ -86,7 +86,7 @@ impl ServedEnsemble {
             states.push(state);
         }
         ServedEnsemble {
-            quorum,
+            served,
             tree,
             snapshot: parking_lot::Mutex::default(),
             members: states,
@@ -100,8 +100,8 @@ impl ServedEnsemble {
             id: index + 1,
             address: state.config.address,
             secure_address: state.config.secure_address,
-            mode: self.quorum.member_mode(index),
-            sessions: self.quorum.served_sessions(Some(index)),
+            mode: self.served.member_mode(index),
+            sessions: self.served.served_sessions(Some(index)),
         });
         members.collect()
     }
@@ -119,7 +119,7 @@ impl ServedEnsemble {
 
     pub(super) async fn stop(&self, members: Range<usize>) {
         let mut ports = self.ports.lock().await;
-        self.quorum.set_running(members.clone(), false);
+        self.served.set_running(members.clone(), false);
         for port in ports.iter_mut().filter(|port| members.contains(&port.member)) {
             port.close().await;
         }
@@ -137,7 +137,7 @@ impl ServedEnsemble {
                 port,
             ));
         }
-        self.quorum.set_running(members, true);
+        self.served.set_running(members, true);
         for (listener, port) in bound {
             // Invariant: each port belongs to a member.
             port.serve(listener, self.members[port.member].clone(), self.alive.clone());
@@ -146,7 +146,7 @@ impl ServedEnsemble {
     }
 
     pub(super) fn reset(&self) -> Result<(), Error> {
-        self.quorum.reset(&self.tree)
+        self.served.reset(&self.tree)
     }
 
     pub(super) fn delay(&self, delay: Duration) {
@@ -171,7 +171,7 @@ impl ServedEnsemble {
             )
         {
             "that request has no path"
-        } else if !self.quorum.plan_fault(fault, op, prefix.into()) {
+        } else if !self.served.plan_fault(fault, op, prefix.into()) {
             "too many faults are waiting for their requests; heal the server"
         } else {
             return Ok(());
@@ -185,8 +185,8 @@ impl ServedEnsemble {
 
     pub(super) async fn heal(&self) -> Result<(), Error> {
         self.delay(Duration::ZERO);
-        self.quorum.clear_request_faults();
-        self.quorum.set_partitioned(false);
+        self.served.clear_request_faults();
+        self.served.set_partitioned(false);
         self.start_again(0..self.members.len()).await
     }
 }

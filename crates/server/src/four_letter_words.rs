@@ -1,4 +1,4 @@
-//! Answers ZooKeeper's four-letter commands (`ruok`, `srvr`, `mntr`, …) for the server and the gateway.
+//! Responds to ZooKeeper's four-letter commands (`ruok`, `srvr`, `mntr`, …) for the server and the gateway.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const NEED_SERVICE: [&str; 12] = [
 /// The commands of ZooKeeper that a gateway does not support.
 const NOT_IN_GATEWAY: [&str; 7] = ["dump", "wchc", "wchp", "dirs", "gtmk", "stmk", "hash"];
 
-/// What `conf` says about the ports of a server.
+/// What `conf` reports about the ports of a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerConfig {
     pub(super) address: SocketAddr,
@@ -44,7 +44,7 @@ pub(super) enum Health {
 }
 
 /// Returns the reply to `word` in ZooKeeper's format, or `None` for an unknown command.
-fn answer(
+fn respond(
     word: &str,
     health: Health,
     config: &ServerConfig,
@@ -167,7 +167,7 @@ fn conf(status: &ServerStatus, config: &ServerConfig) -> String {
 }
 
 /// Returns the reply of a gateway, which treats the commands that it lacks as if they were not in its whitelist.
-pub(super) fn answer_as_gateway(
+pub(super) fn respond_as_gateway(
     word: &str,
     health: Health,
     config: &ServerConfig,
@@ -176,11 +176,11 @@ pub(super) fn answer_as_gateway(
     if NOT_IN_GATEWAY.contains(&word) {
         return Some(format!("{word} is not executed because it is not in the whitelist.\n"));
     }
-    answer(word, health, config, status)
+    respond(word, health, config, status)
 }
 
 /// Returns the reply of `member` of the in-memory server, which knows more commands than a gateway.
-pub(super) fn answer_as_member(
+pub(super) fn respond_as_member(
     word: &str,
     ensemble: &Served,
     member: usize,
@@ -201,7 +201,7 @@ pub(super) fn answer_as_member(
         "crst" => ensemble.reset_connection_status(member),
         _ => {}
     }
-    answer(word, health, config, || ensemble.status(member))
+    respond(word, health, config, || ensemble.status(member))
 }
 
 /// Returns a heading with one indented line for each item.

@@ -91,7 +91,7 @@ pub struct Server {
 #[derive(Debug)]
 #[must_use = "call `bind` to start the server"]
 pub struct ServerBuilder {
-    quorum: MemoryEnsemble,
+    ensemble: MemoryEnsemble,
     tree: InitialTree,
     settings: ServedSettings,
     allowed_hosts: Vec<String>,
@@ -109,13 +109,13 @@ impl Server {
         Self::builder(MemoryEnsemble::new().with_version([3, 9, 5]))
     }
 
-    /// Returns the options for a server that serves the nodes of `quorum`, which this process can use at the same time.
-    pub fn builder(quorum: MemoryEnsemble) -> ServerBuilder {
+    /// Returns the options for a server with the nodes of `ensemble`, which this process can use at the same time.
+    pub fn builder(ensemble: MemoryEnsemble) -> ServerBuilder {
         let settings = ServedSettings::default();
         let limits = Limits::default();
         let tree = InitialTree::Json("{}".into());
         ServerBuilder {
-            quorum,
+            ensemble,
             tree,
             settings,
             allowed_hosts: Vec::new(),
@@ -144,7 +144,7 @@ impl Server {
 
     /// Returns the [`MemoryEnsemble`] that holds the nodes. Its `connect` opens a session without the network.
     pub fn ensemble(&self) -> &MemoryEnsemble {
-        &self.ensemble.quorum.ensemble
+        &self.ensemble.served.ensemble
     }
 
     /// Restores the initial tree. Sessions stay open, and their watches fire.
@@ -157,12 +157,12 @@ impl Server {
 
     /// Expires a session, as if it had timed out. Returns whether the session existed.
     pub fn expire(&self, session: i64) -> bool {
-        self.ensemble.quorum.end_served_session(session)
+        self.ensemble.served.end_served_session(session)
     }
 
     /// Closes all connections, and returns their number. Clients can reconnect at once.
     pub fn cut(&self) -> usize {
-        self.ensemble.quorum.close_served_connections(None)
+        self.ensemble.served.close_served_connections(None)
     }
 
     /// Delays each reply and event, also those that are waiting. Requests are still executed at once.
@@ -173,7 +173,7 @@ impl Server {
     /// Stops all members: their connections close, and their ports refuse new ones.
     ///
     /// The tree and the sessions survive. As in ZooKeeper, no session expires without a quorum, and each gets its
-    /// whole timeout when the quorum is back.
+    /// whole timeout when the quorum is restored.
     ///
     /// # Cancel safety
     ///
@@ -186,7 +186,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `AddressInUse` if another program has taken a port. Then no member has started.
+    /// `AddressInUse` if another process has taken a port. Then no member has started.
     pub async fn start(&self) -> Result<(), Error> {
         self.ensemble.start_again(self.ensemble.select(None)?).await
     }
@@ -215,20 +215,20 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// `BadArguments` if there is no such member, or `AddressInUse` if another program has taken its port.
+    /// `BadArguments` if there is no such member, or `AddressInUse` if another process has taken its port.
     pub async fn start_member(&self, id: usize) -> Result<(), Error> {
         self.ensemble.start_again(self.ensemble.select(Some(id))?).await
     }
 
-    /// Cuts all members off from each other. Their ports stay open, but serve no client, or only
+    /// Partitions all members from each other. Their ports stay open, but serve no client, or only
     /// [read-only clients](ServerBuilder::with_read_only_mode). It also works with one member.
     pub fn lose_quorum(&self) {
-        self.ensemble.quorum.set_partitioned(true);
+        self.ensemble.served.set_partitioned(true);
     }
 
     /// Undoes [`lose_quorum`](Self::lose_quorum).
     pub fn restore_quorum(&self) {
-        self.ensemble.quorum.set_partitioned(false);
+        self.ensemble.served.set_partitioned(false);
     }
 
     /// Executes the next request for `op` whose path starts with `prefix`, and closes its connection before the reply.
@@ -256,7 +256,7 @@ impl Server {
     ///
     /// Pings, authentication, and requests that open or close a session are exempt.
     pub fn throttle(&self, percent: u8) {
-        self.ensemble.quorum.set_throttled_percent(percent);
+        self.ensemble.served.set_throttled_percent(percent);
     }
 
     /// Moves the server's clock, so that TTL nodes, emptied containers and disconnected sessions expire.
@@ -266,7 +266,7 @@ impl Server {
         self.ensemble().advance(by);
     }
 
-    /// Ends all faults: starts all members, restores the quorum, and sends all replies without delay.
+    /// Clears all faults: starts all members, restores the quorum, and sends all replies without delay.
     ///
     /// # Errors
     ///
@@ -276,7 +276,7 @@ impl Server {
     }
 
     /// Opens an HTTP control port at `address`, with a request for each fault, such as `POST /stop?member=1`.
-    /// `zk gateway --help` lists them. Anyone who can connect may use them, except web pages. The `Host` of a request
+    /// `zk test-server --help` lists them. Any client may use them, except web pages. The `Host` of a request
     /// must be [allowed](ServerBuilder::with_allowed_host). Returns the address.
     ///
     /// # Errors
@@ -298,7 +298,7 @@ impl ServerBuilder {
     /// `BadData`, with the key and what was expected.
     pub fn with_tree(mut self, tree: impl Into<String>) -> Result<Self, Error> {
         self.tree = InitialTree::Json(tree.into().into());
-        Served::of(&self.quorum).reset(&self.tree)?;
+        Served::of(&self.ensemble).reset(&self.tree)?;
         Ok(self)
     }
 
@@ -318,27 +318,27 @@ impl ServerBuilder {
         let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
         nodes.retain(|node| !zkcells_data::sources::is_above_cells(node));
         self.tree = InitialTree::Saved(nodes.into());
-        Served::of(&self.quorum).reset(&self.tree)?;
+        Served::of(&self.ensemble).reset(&self.tree)?;
         Ok(self)
     }
 
     /// Sets the ZooKeeper version to report, and to imitate where versions differ; by default 3.9.5.
     pub fn with_version(mut self, version: [u32; 3]) -> Self {
-        self.quorum = self.quorum.with_version(version);
+        self.ensemble = self.ensemble.with_version(version);
         self
     }
 
     /// Makes the server look as if it had run for years, also after a reset. See [`MemoryEnsemble::with_age`].
     pub fn with_age(mut self, seed: u64) -> Self {
-        self.quorum = self.quorum.with_age(seed);
+        self.ensemble = self.ensemble.with_age(seed);
         self
     }
 
-    /// Gives the ensemble local sessions, which end at each election and cannot move to another member.
+    /// Gives the ensemble local sessions, which expire at each election and cannot move to another member.
     ///
     /// As in ZooKeeper, this needs at least two [members](Self::with_members). Unlike there, no write arrives late.
     pub fn with_local_sessions(mut self, local_sessions: LocalSessions) -> Self {
-        self.quorum = self.quorum.with_local_sessions(local_sessions);
+        self.ensemble = self.ensemble.with_local_sessions(local_sessions);
         self
     }
 
@@ -362,13 +362,13 @@ impl ServerBuilder {
 
     /// Sets how often emptied containers are deleted; by default every minute.
     pub fn with_container_check_interval(mut self, interval: Duration) -> Self {
-        self.quorum = self.quorum.with_container_check_interval(interval);
+        self.ensemble = self.ensemble.with_container_check_interval(interval);
         self
     }
 
     /// Sets `enforceQuota`. See [`MemoryEnsemble::with_enforced_quotas`].
     pub fn with_enforced_quotas(mut self) -> Self {
-        self.quorum = self.quorum.with_enforced_quotas();
+        self.ensemble = self.ensemble.with_enforced_quotas();
         self
     }
 
@@ -463,7 +463,7 @@ impl ServerBuilder {
             let why = format!("expected {needed} to {MAX_MEMBERS}, and at least one for each port");
             return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
-        if self.members == 1 && self.quorum.lock().local_sessions() != LocalSessions::Disabled {
+        if self.members == 1 && self.ensemble.lock().local_sessions() != LocalSessions::Disabled {
             let why = "a standalone server has no local sessions; use at least 2 members";
             return Err(Error::new("serve", "members", ErrorKind::BadArguments).with_detail(why));
         }
@@ -476,7 +476,7 @@ impl ServerBuilder {
             let wanted = SocketAddr::new(address.ip(), port.copied().unwrap_or(0));
             socket::listen(wanted).await.map_err(|err| listen_error(err).at(wanted.to_string()))
         };
-        let served = Served::of(&self.quorum);
+        let served = Served::of(&self.ensemble);
         let mut first = Some((listener, address));
         let mut members = Vec::new();
         for index in 0..self.members {
@@ -512,7 +512,7 @@ impl ServerBuilder {
 impl Drop for Server {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.ensemble.quorum.close_served_connections(None);
+        self.ensemble.served.close_served_connections(None);
     }
 }
 

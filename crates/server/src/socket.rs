@@ -56,7 +56,7 @@ pub(super) fn listen_error(err: std::io::Error) -> Error {
     let failed = |kind| Error::new("listen", "", kind);
     match err.kind() {
         io::ErrorKind::AddrInUse => failed(ErrorKind::AddressInUse)
-            .with_detail("another program has this port; choose another, or 0 for a free one"),
+            .with_detail("another process is using this port; choose another, or 0 for a free one"),
         _ => failed(ErrorKind::Io).with_cause(err),
     }
 }
@@ -206,17 +206,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         let _ = timeout(LINGER, closing).await;
     }
 
-    /// Reads a client's handshake. If a four-letter command arrives instead, replies with `answer`.
+    /// Reads a client's handshake. If a four-letter command arrives instead, replies with the result of `respond`.
     pub(super) async fn handshake(
         &mut self,
-        answer: impl FnOnce(&str) -> Option<String>,
+        respond: impl FnOnce(&str) -> Option<String>,
     ) -> Option<ConnectRequest> {
         let reading = async {
             while self.input.len() < 4 {
                 self.fill().await.ok()?;
             }
             if let Some(word) = frame::four_letter_word(&self.input) {
-                self.output.extend_from_slice(answer(word).unwrap_or_default().as_bytes());
+                self.output.extend_from_slice(respond(word).unwrap_or_default().as_bytes());
                 self.flush().await.ok()?;
                 self.close().await;
                 return None;

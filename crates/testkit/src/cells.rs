@@ -114,11 +114,11 @@ fn start() -> Result<LocalCells, Error> {
         .output()
         .map_err(|err| wrong("cannot run it").with_cause(err))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(wrong(said.trim().lines().last().unwrap_or("it printed nothing")));
+        let printed = String::from_utf8_lossy(&output.stderr);
+        return Err(wrong(printed.trim().lines().last().unwrap_or("it printed nothing")));
     }
-    let said = String::from_utf8_lossy(&output.stdout);
-    let config = said.trim().strip_prefix("export ZK_CLIENT_CONFIG=");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let config = printed.trim().strip_prefix("export ZK_CLIENT_CONFIG=");
     let config = unquoted(config.ok_or_else(|| wrong("it names no configuration"))?);
     let text = std::fs::read_to_string(&config)
         .map_err(|err| wrong("its configuration cannot be read").with_cause(err))?;

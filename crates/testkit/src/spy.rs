@@ -44,14 +44,14 @@ impl Spy {
     /// Delays each reply until all other tasks had a turn.
     pub fn slow(inner: MemoryConn) -> Self {
         Spy::with(inner, |request, inner, in_flight| {
-            let answer = inner.call(request.clone());
+            let pending = inner.call(request.clone());
             let in_flight = in_flight.clone();
             let now = in_flight.now.fetch_add(1, Ordering::SeqCst) + 1;
             in_flight.most.fetch_max(now, Ordering::SeqCst);
             Some(Pending::new(async move {
                 tokio::task::yield_now().await;
                 in_flight.now.fetch_sub(1, Ordering::SeqCst);
-                answer.await
+                pending.await
             }))
         })
     }

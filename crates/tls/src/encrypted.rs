@@ -102,7 +102,7 @@ pub(crate) fn read_jks(
         content.certificates.extend(chain.into_iter().map(|it| it.content.into()));
         if part == StorePart::ChainAndKey && store.is_private_key_entry(&alias) {
             let entry = store.get_private_key_entry(&alias, &password).map_err(|_| {
-                "its key has another password than the store; change it with keytool -keypasswd"
+                "its key and the store have different passwords; change it with keytool -keypasswd"
             })?;
             content.keys.push(PrivateKeyDer::Pkcs8(entry.private_key.into()));
         }

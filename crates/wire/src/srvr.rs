@@ -1,6 +1,6 @@
 //! Parses the reply to `srvr`, the only four-letter word that servers enable by default, and version numbers.
 
-/// What a server says about itself. A field is `None` if its line is missing or malformed.
+/// What a server reports about itself. A field is `None` if its line is missing or malformed.
 ///
 /// ```
 /// use zkcells_wire::SrvrReply;
@@ -13,7 +13,7 @@
 pub struct SrvrReply<'a> {
     /// The role, such as `leader`, `follower`, `observer`, `standalone` or `read-only`.
     pub mode: Option<&'a str>,
-    /// Whether the server says that it serves no requests, as it does without a quorum.
+    /// Whether the server reports that it serves no requests, as it does without a quorum.
     pub is_not_serving: bool,
     /// The version, without the build.
     pub version: Option<&'a str>,
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn other_replies_are_told_apart() {
+    fn other_replies_are_distinguished() {
         let keeper = SrvrReply::parse("ClickHouse Keeper version: v24.3.1.1-stable-abc\n");
         assert!(keeper.is_keeper);
         assert_eq!(keeper.version, Some("v24.3.1.1"));

@@ -289,7 +289,7 @@ fn every_operation_is_covered() {
 }
 
 #[test]
-fn errors_say_what_is_wrong() {
+fn errors_explain_what_is_wrong() {
     let decode = |op, bytes: &'static [u8]| Request::decode(op, Bytes::from_static(bytes));
     let wrong = |op, bytes| decode(op, bytes).unwrap_err();
     assert_eq!(wrong(OpCode::Sync, b"\0\0\0\x09/x"), WireError::Short { missing: 7 });
@@ -307,7 +307,7 @@ fn errors_say_what_is_wrong() {
     let mut dialogue = Dialogue::connected();
     let reply = ServerFrame::Reply { xid: 4, zxid: 0, result: Err(ErrorCode::NO_NODE) };
     assert_eq!(dialogue.server(reply.encode()), Err(WireError::Xid(4)));
-    // The server answers unknown operations with an error.
+    // The server replies to unknown operations with an error.
     let unknown = Bytes::from_static(b"\0\0\0\x04\0\0\x03\xe7");
     assert_eq!(dialogue.client(unknown), Err(WireError::OpCode(999)));
     let reply = ServerFrame::Reply { xid: 4, zxid: 0, result: Err(ErrorCode::UNIMPLEMENTED) };

@@ -1,4 +1,4 @@
-//! How a subcommand ends: the exit codes, and `Stop` for stopping early.
+//! How a subcommand exits: the exit codes, and `Stop` for stopping early.
 
 use std::io;
 

@@ -2,7 +2,7 @@
 //!
 //! Subcommands limit how many paths they work on at once, to bound their memory. A cell that is down would occupy such
 //! a slot for a whole timeout, and the next one only afterwards. So the first request to a cell of a pattern sends a
-//! probe to all of its cells. Until a cell has answered, its requests end with that probe. No request waits for a probe.
+//! probe to all of its cells. Until a cell responds, its requests fail with that probe. No request waits for a probe.
 //! A failure counts for one timeout. After that, the next request probes all such cells again.
 
 use std::collections::HashMap;
@@ -26,11 +26,11 @@ pub(crate) struct FanOut {
     /// The timeout of `inner`.
     timeout: Duration,
     runtime: Handle,
-    /// The expected cells that have not answered yet.
-    cells: Mutex<HashMap<CellName, Unanswered>>,
+    /// The expected cells that have not responded yet.
+    cells: Mutex<HashMap<CellName, SilentCell>>,
 }
 
-enum Unanswered {
+enum SilentCell {
     Expected,
     /// With the deadline of the probe.
     Probed(Probe, Instant),
@@ -38,7 +38,7 @@ enum Unanswered {
     Down(Failure, Option<Probe>),
 }
 
-/// Yields `None` if the cell has answered.
+/// Yields `None` if the cell has responded.
 type Probe = BoxFuture<'static, Option<Failure>>;
 
 struct Failure {
@@ -46,12 +46,12 @@ struct Failure {
     at: Instant,
 }
 
-impl Unanswered {
-    /// Takes the result of a probe that has ended. Returns whether the cell has answered.
-    fn poll_answer(&mut self) -> bool {
-        if let Unanswered::Probed(probe, _) | Unanswered::Down(_, Some(probe)) = self {
+impl SilentCell {
+    /// Takes the result of a probe that has finished. Returns whether the cell has responded.
+    fn poll_response(&mut self) -> bool {
+        if let SilentCell::Probed(probe, _) | SilentCell::Down(_, Some(probe)) = self {
             match probe.now_or_never() {
-                Some(Some(failure)) => *self = Unanswered::Down(failure, None),
+                Some(Some(failure)) => *self = SilentCell::Down(failure, None),
                 Some(None) => return true,
                 None => {}
             }
@@ -61,9 +61,9 @@ impl Unanswered {
 
     fn needs_probe(&self, timeout: Duration) -> bool {
         match self {
-            Unanswered::Expected => true,
-            Unanswered::Probed(..) => false,
-            Unanswered::Down(failure, _) => failure.at.elapsed() > timeout,
+            SilentCell::Expected => true,
+            SilentCell::Probed(..) => false,
+            SilentCell::Down(failure, _) => failure.at.elapsed() > timeout,
         }
     }
 }
@@ -88,28 +88,28 @@ impl FanOut {
         if names.len() > 1 {
             let mut cells = self.cells.lock();
             for name in names {
-                cells.entry(name).or_insert(Unanswered::Expected);
+                cells.entry(name).or_insert(SilentCell::Expected);
             }
         }
     }
 
-    /// Returns the cell of `path` if it has not answered yet. Starts the probes that are due.
-    fn unanswered(&self, path: &ZkPath) -> Option<CellName> {
+    /// Returns the cell of `path` if it has not responded yet. Starts the probes that are due.
+    fn silent_cell(&self, path: &ZkPath) -> Option<CellName> {
         let mut cells = self.cells.lock();
         if cells.is_empty() {
             return None;
         }
         let name = Cells::cell_of(path).ok()?;
         let cell = cells.get_mut(&name)?;
-        if cell.poll_answer() {
+        if cell.poll_response() {
             cells.remove(&name);
             return None;
         }
         if cell.needs_probe(self.timeout) {
-            cells.retain(|_, cell| !cell.poll_answer());
+            cells.retain(|_, cell| !cell.poll_response());
             let deadline = Instant::now() + self.timeout;
             for (name, cell) in cells.iter_mut().filter(|(_, it)| it.needs_probe(self.timeout)) {
-                *cell = Unanswered::Probed(self.probe(name), deadline);
+                *cell = SilentCell::Probed(self.probe(name), deadline);
             }
         }
         Some(name)
@@ -126,15 +126,15 @@ impl FanOut {
         async move { task.join_next().await?.ok()? }.boxed()
     }
 
-    /// Sends `request`, which concerns one `unanswered` cell, or only cells that have answered.
-    fn send(&self, unanswered: Option<&CellName>, request: Request) -> Pending<Reply> {
-        let Some(name) = unanswered else { return self.inner.call(request) };
+    /// Sends `request`, which concerns one `silent` cell, or only cells that have responded.
+    fn send(&self, silent: Option<&CellName>, request: Request) -> Pending<Reply> {
+        let Some(name) = silent else { return self.inner.call(request) };
         match self.cells.lock().get_mut(name) {
-            Some(Unanswered::Probed(_, deadline)) => {
+            Some(SilentCell::Probed(_, deadline)) => {
                 let left = deadline.saturating_duration_since(Instant::now());
                 ScopedConn::new(self.inner.clone()).with_timeout(left).call(request)
             }
-            Some(Unanswered::Down(Failure { err, .. }, probe)) => {
+            Some(SilentCell::Down(Failure { err, .. }, probe)) => {
                 probe.get_or_insert_with(|| self.probe(name));
                 Pending::ready(Err(err.clone().with_op(request.op.name()).at(&request.path)))
             }
@@ -142,11 +142,11 @@ impl FanOut {
         }
     }
 
-    /// Sends the `reads` of each unanswered cell apart from the others.
+    /// Sends the `reads` of each silent cell apart from the others.
     fn split_reads(&self, request: &Request, reads: &[Read]) -> Pending<Reply> {
         let mut parts: HashMap<Option<CellName>, Vec<(usize, Read)>> = HashMap::new();
         for (index, read) in reads.iter().enumerate() {
-            parts.entry(self.unanswered(read.path())).or_default().push((index, read.clone()));
+            parts.entry(self.silent_cell(read.path())).or_default().push((index, read.clone()));
         }
         if parts.keys().all(Option::is_none) {
             return self.inner.call(request.clone());
@@ -182,7 +182,7 @@ impl Conn for FanOut {
         match &request.op {
             _ if is_idle => self.inner.call(request),
             Op::ReadMany(reads) => self.split_reads(&request, reads),
-            _ => self.send(self.unanswered(&request.path).as_ref(), request),
+            _ => self.send(self.silent_cell(&request.path).as_ref(), request),
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dead_cells_cost_one_timeout_even_if_they_are_asked_in_turn() {
+    async fn dead_cells_cost_one_timeout_even_if_they_are_queried_in_turn() {
         let names = ["a", "b", "c"];
         let cells = Cells::builder().cell("up", "memory:").cell("empty", "memory:");
         let cells = names.iter().fold(cells, |cells, name| cells.cell(*name, "memory:"));

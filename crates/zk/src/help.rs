@@ -91,7 +91,7 @@ fn with_global_options(command: Command) -> Command {
     command.after_help(own + &global).mut_subcommands(with_global_options)
 }
 
-/// Returns the line that says what `zk` is, and its usage.
+/// Returns the line that describes `zk`, and its usage.
 fn introduction(command: &Command) -> String {
     let title = command.get_styles().get_header();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();

@@ -123,7 +123,7 @@ public class Ensemble implements Closeable {
         post("lose-quorum");
     }
 
-    /** Ends the partition of {@link #loseQuorum}. */
+    /** Heals the partition of {@link #loseQuorum}. */
     public void restoreQuorum() throws IOException {
         post("restore-quorum");
     }
@@ -164,7 +164,7 @@ public class Ensemble implements Closeable {
     }
 
     /**
-     * Ends all faults: starts all members, restores the quorum, and cancels {@link #delay} and {@link #loseReply}.
+     * Clears all faults: starts all members, restores the quorum, and cancels {@link #delay} and {@link #loseReply}.
      */
     public void heal() throws IOException {
         post("heal");
@@ -184,7 +184,7 @@ public class Ensemble implements Closeable {
         return members;
     }
 
-    /** Ends the server process, and frees its ports. Its data is lost. */
+    /** Stops the server process, and frees its ports. Its data is lost. */
     @Override
     public void close() throws IOException {
         synchronized (LOCK) {

@@ -104,7 +104,7 @@ class Server:
         self._post("lose-quorum")
 
     def restore_quorum(self) -> None:
-        """Ends the partition of `lose_quorum`."""
+        """Heals the partition of `lose_quorum`."""
         self._post("restore-quorum")
 
     def lose_reply(self, op: str | None = None, path: str | None = None) -> None:
@@ -135,7 +135,7 @@ class Server:
         self._post("advance", ms=_milliseconds(milliseconds))
 
     def heal(self) -> None:
-        """Ends all faults: starts all members, restores the quorum, and cancels `delay` and `lose_reply`."""
+        """Clears all faults: starts all members, restores the quorum, and cancels `delay` and `lose_reply`."""
         self._post("heal")
 
     def state(self) -> list[Member]:
@@ -144,7 +144,7 @@ class Server:
         return [Member(it["id"], it["address"], it["mode"], [*map(_signed, it["sessions"])]) for it in members]
 
     def close(self) -> None:
-        """Ends the server process. Its data is lost."""
+        """Stops the server process. Its data is lost."""
         self._process.kill()
         self._process.wait()
         self._process.stdout.close()

@@ -72,7 +72,7 @@ fn bad_values_are_errors() {
     let duration = "expected a duration such as \"15s\" or \"500ms\"";
     let fields = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, gateway_port or may_move_to, or for a replicated cell \
                   replicas, require, max_lease, exclude and reads instead of addrs";
-    let address = "expected \"host:port,host:port\", perhaps with /chroot after it, or \
+    let address = "expected \"host:port,host:port\", optionally followed by /chroot, or \
                    \"memory:\" or \"memory:tree.json\"";
     let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
     let whole = "is a whole ensemble, but a list has single servers; for a replicated cell write \
@@ -108,7 +108,7 @@ fn bad_values_are_errors() {
         ),
         (
             object("\"replicas\": [\"b:1\"]"),
-            format!("addrs and replicas exclude each other; {cell}"),
+            format!("addrs and replicas are mutually exclusive; {cell}"),
         ),
         (
             object("\"require\": 1"),
@@ -195,7 +195,7 @@ fn bad_values_are_errors() {
         (auths("{\"env\": \"PLAIN\"}"), format!("auth[0]: scheme is missing; {auth}")),
         (
             auths("{\"scheme\": \"digest\", \"env\": \"PLAIN\", \"file\": \"x\"}"),
-            format!("auth[0]: file and env exclude each other; {auth}"),
+            format!("auth[0]: file and env are mutually exclusive; {auth}"),
         ),
         (
             auths("{\"scheme\": \"digest\", \"password\": \"geheim\"}"),
@@ -310,7 +310,7 @@ fn bad_settings_fail_the_build() {
     assert_eq!(
         line(Cells::builder().global_addrs("a:0")),
         "config: bad configuration: global addrs: \"0\" is not a port from 1 to 65535 in \"a:0\"; \
-         expected \"host:port,host:port\", perhaps with /chroot after it, or \"memory:\" or \
+         expected \"host:port,host:port\", optionally followed by /chroot, or \"memory:\" or \
          \"memory:tree.json\""
     );
     assert_eq!(

@@ -135,7 +135,7 @@ fn an_object_has_more_settings() {
 }
 
 #[test]
-fn a_list_is_the_servers_of_one_quorum() {
+fn a_list_is_the_servers_of_one_ensemble() {
     let text = r#"{"nyc": ["a1", "a2:2182"], "sjc": {"addrs": ["b1:1", "b2/x"], "root": "/app"},
                    "lax": {"replicas": [["a1", "a2"], "b1"]}}"#;
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
@@ -146,7 +146,7 @@ fn a_list_is_the_servers_of_one_quorum() {
 }
 
 #[test]
-fn replicas_are_several_quorums() {
+fn replicas_are_several_ensembles() {
     let text = r#"{"nyc": {"replicas": ["a1,a2:2182", "b1/x", "memory:"]},
                    "sjc": {"replicas": ["a", "b"], "require": 1, "reads": "compare", "root": "/app"},
                    "lax": {"replicas": ["a", "b"], "require": "all", "reads": "first"}}"#;

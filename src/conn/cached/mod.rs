@@ -37,7 +37,7 @@ use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
 
-/// A connection that answers reads from memory. Everything else goes to the connection that it wraps.
+/// A connection that serves reads from memory. Everything else goes to the connection that it wraps.
 ///
 /// Callers see what they would see without it: their own writes, and never an older state after a newer
 /// state. Missing nodes are cached, too. Reads that leave a watch, and reads of ACLs, always go to the
@@ -99,7 +99,7 @@ struct Fill {
     id: u64,
     ticket: Ticket,
     deadline: Moment,
-    answer: WeakShared<FillReply>,
+    response: WeakShared<FillReply>,
 }
 
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
@@ -179,7 +179,7 @@ impl CachedConn {
         self.0.entries.weighted_size()
     }
 
-    /// Reads a node, and says where the reply comes from.
+    /// Reads a node, and reports where the reply comes from.
     ///
     /// # Errors
     ///
@@ -190,7 +190,7 @@ impl CachedConn {
         self.0.read(request, ReadKind::of(&read), reuse).into_reply(read)
     }
 
-    /// Reads as [`read_many`](crate::ConnExt::read_many) does, and says where each reply comes from.
+    /// Reads as [`read_many`](crate::ConnExt::read_many) does, and reports where each reply comes from.
     pub fn read_together(&self, reads: Vec<Read>) -> Pending<Vec<Result<CachedReply>>> {
         let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
         let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
@@ -232,7 +232,7 @@ impl CachedConn {
     }
 }
 
-/// Which earlier replies may answer a read.
+/// Which earlier replies may serve a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reuse {
     /// All entries, and reads in flight.
@@ -333,7 +333,7 @@ impl CacheState {
         }
     }
 
-    /// Returns what may answer a read of `path` without overtaking an earlier call.
+    /// Returns what may serve a read of `path` without overtaking an earlier call.
     fn reuse(&self, path: &ZkPath) -> Reuse {
         if self.subtrees.has_in_flight(path) { Reuse::Nothing } else { Reuse::All }
     }
@@ -388,26 +388,26 @@ impl CacheState {
                 && self.subtrees.is_current(&fill.ticket)
                 && !fill.ticket.predates_sync()
                 && fill.deadline <= request.deadline();
-            if can_join { fill.answer.upgrade() } else { None }
+            if can_join { fill.response.upgrade() } else { None }
         });
         let is_joined = joined.is_some();
-        let answer = joined.unwrap_or_else(|| {
+        let response = joined.unwrap_or_else(|| {
             let id = fastrand::u64(..);
             let deadline = request.deadline();
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let stored = ticket.clone();
             let sent = Moment::now();
             let read = self.conn.call(request.clone());
-            let answer = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
-            if let Some(answer) = answer.downgrade() {
-                fills.insert(key, Fill { id, ticket, deadline, answer });
+            let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
+            if let Some(response) = response.downgrade() {
+                fills.insert(key, Fill { id, ticket, deadline, response });
             }
-            answer
+            response
         });
         drop(fills);
         let conn = self.conn.clone();
         Pending::new(async move {
-            match answer.await {
+            match response.await {
                 Ok(value) => {
                     let unexpected =
                         || Err(Error::unexpected_reply(request.op.name(), &request.path));
@@ -455,7 +455,7 @@ impl CacheState {
         hits
     }
 
-    /// Answers `reads` from memory in the cells in which all are cached. Fetches the rest with one request.
+    /// Serves `reads` from memory in the cells in which all are cached. Fetches the rest with one request.
     fn read_many(
         self: &Arc<Self>,
         request: &Request,
@@ -466,7 +466,7 @@ impl CacheState {
         self.fetch_missing(request, reads, hits)
     }
 
-    /// Answers `reads` from `hits`. Fetches the misses with one request, and stores the replies.
+    /// Serves `reads` from `hits`. Fetches the misses with one request, and stores the replies.
     fn fetch_missing(
         self: &Arc<Self>,
         request: &Request,
@@ -488,11 +488,11 @@ impl CacheState {
             return Pending::ready(Ok(Reply::Many(replies)));
         }
         let reads = missing.iter().map(|(.., read)| read.clone()).collect();
-        let answer = self.conn.call(request.subrequest(Op::ReadMany(reads), request.path.clone()));
+        let pending = self.conn.call(request.subrequest(Op::ReadMany(reads), request.path.clone()));
         let cache = self.clone();
         let sent = Moment::now();
-        answer.and_then(move |answer| {
-            let Reply::Many(found) = answer else { return Ok(answer) };
+        pending.and_then(move |response| {
+            let Reply::Many(found) = response else { return Ok(response) };
             let mut last_node: Option<(ZkPath, Stat)> = None;
             for ((index, ticket, read), reply) in missing.into_iter().zip(found) {
                 let stat = last_node.take().filter(|(path, _)| path == read.path());

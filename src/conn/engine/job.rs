@@ -66,8 +66,8 @@ impl<S: Default> Job<S> {
 
 impl<S> Job<S> {
     /// Sends the reply to the caller. Only the first reply counts.
-    pub(crate) fn answer(&mut self, result: Result<Reply>) {
-        // This is needed even if the caller has had its answer: dropping the reply then deletes abandoned nodes.
+    pub(crate) fn respond(&mut self, result: Result<Reply>) {
+        // This is needed even if the caller already has its reply: dropping the reply then deletes abandoned nodes.
         let result = unclaimed(result, &self.request, self.abandon.as_ref());
         if let Some(responder) = self.responder.take() {
             let result = if self.may_be_applied {
@@ -80,7 +80,7 @@ impl<S> Job<S> {
             }
             if let Some((meters, called)) = &self.meter {
                 let took = called.elapsed();
-                meters.answered(self.request.op.name(), took, &result);
+                meters.record_result(self.request.op.name(), took, &result);
                 if LevelFilter::current() == LevelFilter::TRACE {
                     log_request(meters, &self.request, took, &result);
                 }
@@ -91,7 +91,7 @@ impl<S> Job<S> {
 
     pub(crate) fn fail(&mut self, kind: ErrorKind, detail: impl Into<String>) {
         let mut detail = detail.into();
-        // A server closes the connection on a request above its limits, and does not say why.
+        // A server closes the connection on a request above its limits, without giving a reason.
         if self.was_cut && self.request.wire_size() > LARGE_REQUEST_BYTES {
             let size = self.request.wire_size();
             detail += &format!(
@@ -99,23 +99,23 @@ impl<S> Job<S> {
             );
         }
         let err = self.request.error(kind).with_detail(detail);
-        self.answer(Err(err));
+        self.respond(Err(err));
     }
 
     /// Rejects the call, because the connection is closed.
     pub(crate) fn refuse(&mut self) {
         let err = self.request.error(ErrorKind::Closed);
-        self.answer(Err(err));
+        self.respond(Err(err));
     }
 
     /// Fails a sent call whose deadline has passed.
-    pub(crate) fn unanswered(&mut self, detail: impl Into<String>) {
+    pub(crate) fn fail_without_reply(&mut self, detail: impl Into<String>) {
         let is_write = self.request.op.is_write();
         let kind = if is_write { ErrorKind::OutcomeUnknown } else { ErrorKind::Timeout };
         self.fail(kind, detail);
     }
 
-    /// Answers a write whose reply was lost. Returns the job instead if the write must be sent again.
+    /// Completes a write whose reply was lost. Returns the job instead if the write must be sent again.
     ///
     /// `earlier` are the unfinished calls before it.
     pub(crate) fn resolved<'a>(
@@ -129,7 +129,7 @@ impl<S> Job<S> {
         self.was_cut = true;
         let broke = "the connection broke";
         match outcome {
-            Ok(WriteOutcome::Applied(reply)) => self.answer(Ok(reply)),
+            Ok(WriteOutcome::Applied(reply)) => self.respond(Ok(reply)),
             Ok(outcome @ (WriteOutcome::NotApplied | WriteOutcome::Absent)) => {
                 self.may_be_applied |= matches!(outcome, WriteOutcome::Absent);
                 return self.keep_if_needed().then_some(self);
@@ -173,7 +173,7 @@ impl<S> Job<S> {
         self.request.check_turn()
     }
 
-    /// Whether no caller waits for the reply: it was dropped, or the call was answered already.
+    /// Whether no caller waits for the reply: it was dropped, or the call has completed already.
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.responder.as_ref().is_none_or(Responder::is_withdrawn)
     }
@@ -184,7 +184,7 @@ impl<S> Job<S> {
         let is_needed = !self.is_withdrawn() || self.abandon.is_some();
         if !is_needed {
             // This stops the writes behind it.
-            self.unanswered("the connection broke");
+            self.fail_without_reply("the connection broke");
         }
         is_needed
     }

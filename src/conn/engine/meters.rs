@@ -47,7 +47,7 @@ impl Meters {
     }
 
     /// Counts a reply that came `took` after the call.
-    pub(crate) fn answered<T>(&self, op: &'static str, took: Duration, result: &Result<T>) {
+    pub(crate) fn record_result<T>(&self, op: &'static str, took: Duration, result: &Result<T>) {
         self.update_op(op, |meters| {
             let outcome = match result {
                 Ok(_) => &meters.ok,

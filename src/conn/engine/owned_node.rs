@@ -226,7 +226,7 @@ impl OwnedNode {
     /// Such a report can be about an earlier node of the same name. A node that stays blocks all other
     /// clients, so it is deleted if the read finds it. Another node of that name is left alone.
     pub(crate) fn confirm_gone(&mut self) {
-        // Without a `czxid`, the read cannot tell the node from a later node of this session.
+        // Without a `czxid`, the read cannot distinguish the node from a later node of this session.
         let Some(node) = self.0.take().filter(|node| node.stat.czxid > 0) else { return };
         let denied = Arc::new(Notify::new());
         let node = Owned { release_write: None, denied: denied.clone(), ..node };
@@ -261,7 +261,7 @@ impl OwnedNode {
 }
 
 /// The deletion of an owned node. If this is dropped before the end, it continues in the background.
-#[must_use = "the result tells who deleted the node"]
+#[must_use = "the result shows who deleted the node"]
 pub(crate) struct Deletion(Option<BoxFuture<'static, Removed>>);
 
 impl Future for Deletion {
@@ -280,7 +280,7 @@ impl Drop for Deletion {
         if let Some(deletion) = self.0.take()
             && let Err(why) = BACKGROUND.spawn(async { _ = deletion.await })
         {
-            warn!(target: "zkcells::recipes", why, "an own node stays until its session ends");
+            warn!(target: "zkcells::recipes", why, "cannot delete this client's node; it remains until the session ends");
         }
     }
 }
@@ -363,7 +363,7 @@ impl Owned {
             match err.kind() {
                 // The release write was rejected, so the node is deleted without it.
                 _ if err.index().is_some_and(|index| index > 0) => {
-                    warn!(target: "zkcells::recipes", reason = %err, "released without its record");
+                    warn!(target: "zkcells::recipes", reason = %err, "released, but the release could not be recorded");
                     self.release_write = None;
                     pending_delete = Some(self.send_delete());
                     continue;
@@ -376,7 +376,7 @@ impl Owned {
                     if !std::mem::replace(&mut was_denied, true) {
                         self.denied.notify_one();
                         warn!(target: "zkcells::recipes", reason = %err,
-                            "an own node may not be deleted; it stays until its session ends");
+                            "no permission to delete this client's node; it remains until the session ends");
                     }
                 }
                 // A delete that has failed in this way may have been applied, but a failed read has changed nothing.

@@ -204,7 +204,7 @@ impl ReplicatedCell {
                 _ => {}
             }
         }
-        Err(self.error(ErrorKind::Contended, "another client changes the members; try again"))
+        Err(self.error(ErrorKind::Contended, "another client is changing the members; try again"))
     }
 
     /// Surveys the ensembles and makes the next change that `enroll` needs. Returns `false` if none is left.

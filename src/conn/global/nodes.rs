@@ -199,7 +199,8 @@ pub(super) enum Integrity {
     /// The undo records lead back to such a state. They hold `bytes` of data.
     Undoable { bytes: usize },
     /// These subtrees may have only a part of a transaction. They have all writes up to the position.
-    InDoubt(Vec<ZkPath>),
+    #[serde(rename = "InDoubt")]
+    MaybeInconsistent(Vec<ZkPath>),
 }
 
 impl Applied {

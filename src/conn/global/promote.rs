@@ -37,7 +37,7 @@ const MAX_ATTEMPTS: usize = 5;
 pub struct Promotion {
     /// The number of the new primary. Default: the replica with the newest writes.
     pub ensemble: Option<usize>,
-    /// Confirms that an unreachable old primary is shut down. Otherwise its clients may go on reading old data.
+    /// Confirms that an unreachable old primary is shut down. Otherwise its clients may keep reading old data.
     pub old_primary_is_off: bool,
     /// Accepts all [risks](super::Risk) that would stop the promotion, including any that an earlier plan did not have.
     pub accept_loss: bool,
@@ -252,7 +252,7 @@ impl ReplicatedCell {
             && state.position.is_some();
         if !will_catch_up {
             risks.extend(self.position_risk(survey, chosen)?);
-            if let Integrity::InDoubt(paths) = state.integrity {
+            if let Integrity::MaybeInconsistent(paths) = state.integrity {
                 risks.push(Risk::partial_multi(chosen.index + 1, paths, ""));
             }
         }
@@ -595,7 +595,7 @@ impl ReplicatedCell {
         if let Some(old) = old.filter(|_| *integrity != Integrity::AtCut)
             && matches!(self.count_differences(old.index, chosen.index).await, Ok(0))
         {
-            // The round had written everything. An undo would take back what the comparison has seen.
+            // The round had written everything. An undo would revert what the comparison has seen.
             copier.replica.applied.integrity = Integrity::AtCut;
             copier.clear_records().await?;
         } else if matches!(integrity, Integrity::Undoable { .. }) {

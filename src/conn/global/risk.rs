@@ -62,7 +62,7 @@ pub struct Risk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RiskKind {
-    /// Too few ensembles have replied. The others may have confirmed writes, or go on without the new primary.
+    /// Too few ensembles have replied. The others may have confirmed writes, or continue without the new primary.
     TooFewEnsembles,
     /// The new primary lacks writes that another ensemble has, or has no first copy yet.
     MissingWrites,
@@ -127,7 +127,7 @@ impl Risk {
     /// Returns the risk that the subtrees `paths` of the ensemble `number` have a part of a `multi`.
     pub(super) fn partial_multi(number: usize, paths: Vec<ZkPath>, advice: &str) -> Risk {
         let text = format!(
-            "ensemble {number} may have only a part of a multi; subtrees in doubt: {}{advice}",
+            "ensemble {number} may have only a part of a multi; possibly inconsistent subtrees: {}{advice}",
             list(&paths)
         );
         Risk::new(RiskKind::PartialMulti, text).at(paths)
@@ -174,7 +174,7 @@ fn ensembles(indexes: &[usize]) -> String {
 /// Orders members by how much of the cell's history they have.
 fn rank(member: &&MemberState) -> impl Ord + use<> {
     let state = member.state();
-    let is_sure = !matches!(state.integrity, Integrity::InDoubt(_));
+    let is_sure = !matches!(state.integrity, Integrity::MaybeInconsistent(_));
     (state.position, state.is_complete(), is_sure, std::cmp::Reverse(member.index))
 }
 
@@ -252,7 +252,7 @@ impl ReplicatedCell {
         }
         let text = format!(
             "to find all confirmed writes, {needed} complete ensembles must be reachable, not {count}; \
-             the others may have more writes, and may go on granting locks"
+             the others may have more writes, and may still be granting locks"
         );
         Ok((count < needed).then(|| Risk::new(RiskKind::TooFewEnsembles, text)))
     }
@@ -368,7 +368,7 @@ impl ReplicatedCell {
         let old_zxid = chosen.applied.position.map_or(i64::MAX, |(_, zxid)| zxid);
         if !chosen.is_primary() && chosen.applied_stat.mzxid >> 32 <= old_zxid >> 32 {
             let text =
-                "fencing tokens may go back for direct clients, which get plain zxids".into();
+                "fencing tokens may decrease for direct clients, which get plain zxids".into();
             risks.push(Risk::new(RiskKind::LowerZxids, text));
         }
         let grace = humantime::format_duration(survey.longest_grace());

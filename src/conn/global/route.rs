@@ -458,8 +458,8 @@ impl ReplicatedCell {
 
     /// Publishes the result of `survey`, and sends or rejects waiting calls.
     ///
-    /// The survey began after `calls` calls, and still waits for `unanswered` ensembles.
-    fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64, unanswered: usize) {
+    /// The survey began after `calls` calls, and still waits for `outstanding` ensembles.
+    fn decide(self: &Arc<Self>, survey: &MemberSurvey, calls: u64, outstanding: usize) {
         let replicas: Vec<_> = (0..self.ensembles.len())
             .map(|index| survey.replica(index).map(|it| it.identity.member.clone()))
             .collect();
@@ -478,7 +478,7 @@ impl ReplicatedCell {
         }
         match route {
             Ok(route) => {
-                self.update_trust(&mut gate, &route, survey, &replicas, unanswered);
+                self.update_trust(&mut gate, &route, survey, &replicas, outstanding);
                 self.release_calls(&mut gate, &route);
             }
             Err(err) => {
@@ -505,7 +505,7 @@ impl ReplicatedCell {
         route: &Route,
         survey: &MemberSurvey,
         replicas: &[Result<String>],
-        unanswered: usize,
+        outstanding: usize,
     ) {
         let needed = Purpose::Session.witnesses(&route.identity);
         let others = || replicas.iter().enumerate().filter(|(index, _)| *index != route.index);
@@ -516,7 +516,7 @@ impl ReplicatedCell {
             Evidence::EnoughReplicas
         } else if survey.members().iter().any(is_sealed) {
             Evidence::LaterSeal
-        } else if unanswered > 0 {
+        } else if outstanding > 0 {
             Evidence::TooFewSoFar
         } else {
             Evidence::TooFew
@@ -525,7 +525,7 @@ impl ReplicatedCell {
         match gate.trust {
             Trust::Checked => gate.problem = None,
             Trust::Checking => {
-                let problems = ["they have not replied again yet".into()];
+                let problems = ["they have not responded to the new check yet".into()];
                 gate.problem = Some(self.unchecked_error(route.index, &problems));
                 self.needs_check.notify_one();
             }
@@ -563,7 +563,7 @@ impl ReplicatedCell {
     ) -> Result<Pending<Reply>> {
         let is_other_primary = call.origin.as_ref().is_some_and(|it| it.index != route.index);
         if is_other_primary && write::is_conditional(&call.request) {
-            let why = "the new primary has other versions; read again";
+            let why = "the new primary has different node versions; read again";
             return Err(self.error(ErrorKind::BadVersion, why));
         }
         Ok(self.send(route, call.request.clone(), call.number, call.retries))
@@ -651,10 +651,10 @@ impl QueuedCall {
 }
 
 impl Gate {
-    /// Passes on the reply that `answer` has for each waiting call, in order. The other calls keep waiting.
-    fn release(&mut self, mut answer: impl FnMut(&QueuedCall) -> Option<Pending<Reply>>) {
+    /// Passes on the reply that `reply_for` has for each waiting call, in order. The other calls keep waiting.
+    fn release(&mut self, mut reply_for: impl FnMut(&QueuedCall) -> Option<Pending<Reply>>) {
         for call in self.waiting.take() {
-            match answer(&call) {
+            match reply_for(&call) {
                 // The caller may have just dropped its future.
                 Some(reply) => drop(call.sent.send(reply)),
                 None => self.waiting.push(call),

@@ -141,7 +141,7 @@ impl ReplicatedCell {
         }
         let name = self.name();
         let why = format!(
-            "the cell replicates {stored}, but this configuration says {own}; \
+            "the cell replicates {stored}, but this configuration has {own}; \
              correct \"root\" and \"exclude\", or, if the cell is to change for all clients, \
              run {remedy}",
             remedy = Remedy::Redefine(name)

@@ -1,4 +1,4 @@
-//! Answers the requests of a `MetaConn` for the virtual node `/zk`, whose children are the cells.
+//! Handles the requests of a `MetaConn` for the virtual node `/zk`, whose children are the cells.
 
 use parking_lot::Mutex;
 
@@ -27,7 +27,7 @@ struct CellListWatches {
 }
 
 impl CellList {
-    pub(super) fn answer(&self, cells: &Cells, request: &Request) -> Result<Reply> {
+    pub(super) fn respond(&self, cells: &Cells, request: &Request) -> Result<Reply> {
         if self.watches.lock().closed {
             return Err(request.error(ErrorKind::Closed));
         }

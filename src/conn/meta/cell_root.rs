@@ -86,7 +86,7 @@ impl CellRoute {
                 Err(err.with_detail(format!(
                     "the chroot in the address of {cell} is not on its servers; \
                      check the address, or create it with the node /zk/{cell}, \
-                     as by {remedy}",
+                     for example with {remedy}",
                     remedy = Remedy::CreateNodeWithParents(&format!("/zk/{cell}"))
                 )))
             }

@@ -286,7 +286,7 @@ impl Cell {
         let forwards = place.forwards;
         Pending::new(async move {
             let reply = reply.await;
-            if says_nothing(&reply) {
+            if is_inconclusive(&reply) {
                 cell.look_back(&mut cell.place.lock());
                 return reply;
             }
@@ -455,7 +455,7 @@ impl Cell {
         .await;
     }
 
-    /// Lets everything that waits go on, in its order.
+    /// Resumes everything that is waiting, in order.
     fn serve(self: &Arc<Self>, place: &mut Place, watch: Option<Watch>) {
         place.watch = watch;
         place.has_seen_state = false;
@@ -594,8 +594,8 @@ impl Cell {
     }
 }
 
-/// Whether `reply` tells nothing about the nodes.
-fn says_nothing(reply: &Result<Reply>) -> bool {
+/// Whether `reply` reveals nothing about the nodes.
+fn is_inconclusive(reply: &Result<Reply>) -> bool {
     let is_silent = |err: &Error| {
         err.is_unavailable() || matches!(err.kind(), ErrorKind::OutcomeUnknown | ErrorKind::Closed)
     };

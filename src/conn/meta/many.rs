@@ -32,10 +32,10 @@ impl MetaConn {
                 Ok(()) => {
                     replies.push(Err(Error::new(read.name(), read.path(), ErrorKind::Unexpected)))
                 }
-                Err(answer) => replies.push(answer),
+                Err(response) => replies.push(response),
             }
         }
-        let answers: Vec<_> = parts
+        let responses: Vec<_> = parts
             .into_iter()
             .filter_map(|part| {
                 let path = part.reads.first()?.path().clone();
@@ -48,13 +48,13 @@ impl MetaConn {
                     is_reorderable,
                     ..request
                 };
-                let answer = part.route.conn.call(request);
-                Some(async move { (part, answer.await) })
+                let response = part.route.conn.call(request);
+                Some(async move { (part, response.await) })
             })
             .collect();
         Pending::new(async move {
-            for (part, answer) in futures::future::join_all(answers).await {
-                let found = match answer {
+            for (part, response) in futures::future::join_all(responses).await {
+                let found = match response {
                     Ok(Reply::Many(found)) => found,
                     Ok(_) => continue,
                     Err(err) => {
@@ -103,7 +103,7 @@ impl MetaConn {
 
     fn read_cell_list(&self, read: &Read) -> Result<ReadReply> {
         let request = Request::new(read.op(), read.path().clone());
-        read.reply(self.0.cell_list.answer(&self.cells(), &request)?)
+        read.reply(self.0.cell_list.respond(&self.cells(), &request)?)
     }
 
     /// Sends a transaction. Rejects it if it spans cells.
@@ -153,9 +153,9 @@ impl MetaConn {
         let mut sent = request.subrequest(Op::Multi(moved), path);
         sent.delete_if_abandoned = request.delete_if_abandoned;
         sent.retryable_prefix = request.retryable_prefix;
-        let answer = route.conn.call(sent.clone());
+        let response = route.conn.call(sent.clone());
         Ok(Pending::new(async move {
-            let answer = match answer.await {
+            let response = match response.await {
                 Err(err) if err.kind() == ErrorKind::NoNode => {
                     match err.index().and_then(|index| creates.get(index)?.as_ref()) {
                         Some(path) if cell_root::may_lack_cell_root(path) => {
@@ -168,10 +168,10 @@ impl MetaConn {
                         _ => Err(err),
                     }
                 }
-                answer => answer,
+                response => response,
             };
             let reply =
-                answer.map_err(|err| match err.index().and_then(|i| caller_paths.get(i)) {
+                response.map_err(|err| match err.index().and_then(|i| caller_paths.get(i)) {
                     Some(path) => err.at(path),
                     None => rebase_error(err, &route.rebase.inverse()),
                 })?;

@@ -154,7 +154,7 @@ impl Conn for MetaConn {
             _ if cell_list::is_cell_list(&request.path) => self
                 .0
                 .cell_list
-                .answer(&self.cells(), &request)
+                .respond(&self.cells(), &request)
                 .map(|reply| Pending::ready(Ok(reply))),
             Op::Create { .. } => self.create(request),
             _ => self.route(&request.path).map(|route| route.call(request)),

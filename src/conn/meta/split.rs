@@ -128,7 +128,10 @@ impl State {
     /// The reason, if `data` is not a state.
     pub fn parse(data: &[u8]) -> Result<State, String> {
         serde_json::from_slice(data).map_err(|_| {
-            format!("its state below {} cannot be read; is this version older?", SplitPaths::PARENT)
+            format!(
+                "its state below {} cannot be read; it may be from a newer version of zkcells",
+                SplitPaths::PARENT
+            )
         })
     }
 
@@ -188,8 +191,8 @@ impl CellConfig {
         let new = new.with_chroot(old.chroot());
         if !self.allows_move_to(&new) {
             return Err(format!(
-                "its forwarding address is {new}, which its may_move_to lacks; if the cell has moved there, change the \
-                 address of {} in the configuration",
+                "its forwarding address is {new}, which is not in its may_move_to; if the cell has moved there, \
+                 change the address of {} in the configuration",
                 self.name
             ));
         }

@@ -98,7 +98,7 @@ impl CallQueue {
     pub(super) fn push(&self, request: Request) -> Pending<Reply> {
         let Some(slot) = QueueSlot::take(&self.waiting, request.wire_size()) else {
             let refusal = Err(queue_is_full(&request));
-            self.meters.answered(request.op.name(), Duration::ZERO, &refusal);
+            self.meters.record_result(request.op.name(), Duration::ZERO, &refusal);
             return Pending::ready(refusal);
         };
         let abandon = request.delete_if_abandoned.then(|| self.weak_call());

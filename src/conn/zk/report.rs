@@ -156,7 +156,7 @@ impl SessionReporter {
 
     pub(super) fn unknown_members(&self) {
         let advice = "set reconfigEnabled=true, and add client ports to the server lines";
-        report!(self, WARN, "the members cannot be followed", advice = advice);
+        report!(self, WARN, "cannot follow membership changes", advice = advice);
     }
 
     pub(super) fn resumed(&mut self, session: &Session) {
@@ -177,7 +177,7 @@ impl SessionReporter {
         }
     }
 
-    /// Reports that closing the connection has ended the session. `confirmed` says whether a server has
+    /// Reports that closing the connection has ended the session. `confirmed` indicates whether a server has
     /// confirmed the end.
     pub(super) fn closed(&mut self, session: &Session, confirmed: bool) {
         self.set_session_gauge(None);

@@ -63,7 +63,7 @@ impl ServerSession {
                 failed(ErrorKind::AuthFailed, explain_rejection(host, sasl.as_ref(), options))
             }
             ConnectError::SessionEnded(why) => failed(ErrorKind::SessionExpired, why),
-            ConnectError::HungUp => failed(ErrorKind::NotSent, "it closes the connection".into()),
+            ConnectError::HungUp => failed(ErrorKind::NotSent, "it closed the connection".into()),
             ConnectError::Other(why) => failed(ErrorKind::NotSent, why),
         })?;
         Ok(ServerSession {

@@ -136,7 +136,7 @@ impl ContenderQueue {
         let position = queue_position(children, own, self.role);
         let verdict = self.names.check(&limit.path, children, own, self.role);
         match (position, verdict) {
-            // A contender that an operator has removed must not come back under another name.
+            // A contender that an operator has removed must not rejoin under another name.
             (QueuePosition::Missing, _) => NextAction::Missing,
             // Being first is worth nothing while others cannot see the node.
             (_, Verdict::QueueAgain) => NextAction::QueueAgain,
@@ -239,7 +239,7 @@ impl ContenderQueue {
                         None => {
                             waiter.delete_node().await;
                             wait_for_numbers(&conn, &session, limit).await?;
-                            obstacle = used_up(dir, "the server gives out negative numbers");
+                            obstacle = used_up(dir, "the server assigns negative sequence numbers");
                         }
                     }
                 }
@@ -446,7 +446,7 @@ impl EarlyLease {
         ahead == 1 && woken == Woken::ByEvent
     }
 
-    /// Ends the renewals, which a contender that must wait again does not need.
+    /// Stops the renewals, which a contender that must wait again does not need.
     fn discard(&mut self) {
         self.0 = None;
     }
@@ -458,7 +458,7 @@ impl EarlyLease {
 
 /// The candidates of an election in the other layout.
 enum Rivals {
-    /// One has known names. The text says how to join it.
+    /// One has known names. The text explains how to join it.
     Known(String),
     /// There are only these, if any.
     Unknown(Vec<UnknownContender>),
@@ -479,7 +479,7 @@ fn rival_names(own: Layout, children: &[String]) -> Option<Layout> {
     found.find(|names| is_vitess(*names) != is_vitess(own))
 }
 
-/// Leaves the queue, and returns a `BadArguments` error that says `why`.
+/// Leaves the queue, and returns a `BadArguments` error with the reason `why`.
 async fn refuse(mut waiter: Waiter, why: String) -> Error {
     waiter.delete_node().await;
     waiter.limit.error(ErrorKind::BadArguments).with_detail(why)

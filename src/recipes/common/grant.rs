@@ -169,6 +169,6 @@ pub(crate) fn loss_error(op: &'static str, path: &ZkPath, loss: Loss) -> Error {
         Loss::Deleted | Loss::Released => Error::new(op, path, ErrorKind::Revoked),
         Loss::SessionEnded => Error::new(op, path, ErrorKind::SessionExpired),
         Loss::Unproven => Error::new(op, path, ErrorKind::SessionExpired)
-            .with_detail("no server confirmed it in time, so it may be over"),
+            .with_detail("no server confirmed the session in time, so it may have expired"),
     }
 }

@@ -66,7 +66,7 @@ impl Owner {
         Json::from_json(data)
     }
 
-    /// Whether the process still runs; `None` on another host, or if the system does not tell.
+    /// Whether the process still runs; `None` on another host, or if the system does not report it.
     ///
     /// A process that reuses the id does not count: it is recognized by its later start time.
     pub fn is_running(&self) -> Option<bool> {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_runs_until_it_has_ended() {
+    fn a_process_runs_until_it_exits() {
         let owner = Owner::here("0123");
         assert_eq!(owner.is_running(), Some(true));
         let elsewhere = Owner { hostname: "elsewhere".into(), ..owner.clone() };

@@ -24,7 +24,7 @@ pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
 pub(crate) fn retry_pause(err: &Error) -> Option<Duration> {
     match err.kind() {
         ErrorKind::TooManyWatches => Some(LONG_PAUSE),
-        _ => err.is_unanswered().then_some(RETRY_PAUSE),
+        _ => err.has_no_reply().then_some(RETRY_PAUSE),
     }
 }
 

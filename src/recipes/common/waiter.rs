@@ -66,7 +66,7 @@ where
             (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, end))) => {
                 return Err(end.clone());
             }
-            (_, ended) if err.is_unanswered() && (ended.is_some() || limit.deadline.is_some()) => {
+            (_, ended) if err.has_no_reply() && (ended.is_some() || limit.deadline.is_some()) => {
                 limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
                 sleep(UNREACHABLE_PAUSE).await;
             }
@@ -253,7 +253,7 @@ impl Waiter {
         let is_replicated = self.session.epoch() > 0;
         if is_replicated && self.limit.may_wait {
             self.limit.set_wait_reason(
-                "too few replicas confirm the primary, or the grace period of a promotion lasts; that period ends \
+                "too few replicas confirm the primary, or a promotion's grace period is still running; it ends \
                  when a client or replicator has run for the cell's max_lease",
             );
         }

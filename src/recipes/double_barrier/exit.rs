@@ -203,7 +203,7 @@ impl Leaver {
         let mut delete_ready = true;
         let mut delete_dir = true;
         let mut write_dir = true;
-        let mut in_doubt = false;
+        let mut may_have_deleted = false;
         loop {
             let torn_down = async {
                 let mut ops = Multi::new().delete(held.path(), Version::Any);
@@ -224,10 +224,10 @@ impl Leaver {
             };
             match (err.kind(), err.index()) {
                 // This party's node (operation 0) is gone. Either an earlier attempt with a lost reply
-                // (`in_doubt`) deleted it, or another client did.
+                // (`may_have_deleted`) deleted it, or another client did.
                 (ErrorKind::NoNode, None | Some(0)) => {
                     let lost = self.disown_node();
-                    return if in_doubt { Ok(()) } else { Err(lost) };
+                    return if may_have_deleted { Ok(()) } else { Err(lost) };
                 }
                 (_, Some(1)) if delete_ready => delete_ready = false,
                 (_, Some(1..)) if delete_dir => delete_dir = false,
@@ -236,7 +236,7 @@ impl Leaver {
                 (ErrorKind::BadVersion, Some(2)) => {}
                 (kind, _) if is_session_over(kind) || held.session().state().is_over() => {
                     let lost = self.disown_node();
-                    if !in_doubt {
+                    if !may_have_deleted {
                         return Err(lost);
                     }
                     // This party's node is deleted in either case, and it was the last.
@@ -246,7 +246,7 @@ impl Leaver {
                     return Ok(());
                 }
                 (kind, _) => {
-                    in_doubt |= kind == ErrorKind::OutcomeUnknown;
+                    may_have_deleted |= kind == ErrorKind::OutcomeUnknown;
                     self.pause_after(err).await?;
                 }
             }
@@ -285,7 +285,7 @@ impl Leaver {
     }
 
     /// Disowns this party's deleted node, because another client may reuse the name. Returns the error that
-    /// says why the node is gone.
+    /// explains why the node is gone.
     fn disown_node(&mut self) -> Error {
         if let Some(mut own_node) = self.own_node.take() {
             own_node.disown();

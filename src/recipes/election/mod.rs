@@ -312,7 +312,7 @@ impl Election {
             match err.kind() {
                 ErrorKind::NoNode if !missing => missing = true,
                 ErrorKind::NodeExists if missing => missing = false,
-                _ if err.is_unanswered() => sleep(RETRY_PAUSE).await,
+                _ if err.has_no_reply() => sleep(RETRY_PAUSE).await,
                 _ => return Err(err),
             }
         }

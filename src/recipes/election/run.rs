@@ -72,13 +72,13 @@ impl Election {
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::Election;
     /// let election = Election::new(MemoryConn::new(), "/app/election");
-    /// let answer = election
+    /// let result = election
     ///     .run(pending(), |leadership| async move {
     ///         assert!(leadership.is_valid());
     ///         ControlFlow::Break(42)
     ///     })
     ///     .await?;
-    /// assert_eq!(answer, Some(42));
+    /// assert_eq!(result, Some(42));
     /// # Ok(()) }
     /// ```
     ///
@@ -117,8 +117,8 @@ impl Election {
             let is_short = started.elapsed() < SHORT_TASK;
             // The task's result is returned even if the release fails.
             let _ = leader.release().await;
-            if let ControlFlow::Break(answer) = ended {
-                return Ok(Some(answer));
+            if let ControlFlow::Break(result) = ended {
+                return Ok(Some(result));
             }
             if interrupted {
                 return Ok(None);

@@ -244,21 +244,21 @@ impl PidGuard {
 
     /// Sets the contents of this node and of later ones. Retries transient errors, and waits while away.
     pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<()> {
-        let mut is_in_doubt = false;
+        let mut may_have_written = false;
         loop {
             let (done, result) = oneshot::channel();
             if self.writes.send(Write { contents: contents.clone(), done }).await.is_err() {
                 let err = limit.error(ErrorKind::Revoked).with_detail("the membership is lost");
-                return Err(err.after_write_if(is_in_doubt));
+                return Err(err.after_write_if(may_have_written));
             }
             match result.await {
                 Ok(Err(err)) if err.is_transient() => {
-                    is_in_doubt |= err.may_have_applied();
+                    may_have_written |= err.may_have_applied();
                     sleep(RETRY_PAUSE).await;
                 }
-                Ok(written) => return written.map_err(|err| err.after_write_if(is_in_doubt)),
+                Ok(written) => return written.map_err(|err| err.after_write_if(may_have_written)),
                 // The node was lost during the write.
-                Err(_) => is_in_doubt = true,
+                Err(_) => may_have_written = true,
             }
         }
     }
@@ -339,7 +339,7 @@ async fn next_state(
         tokio::select! {
             _ = or_pending(held.as_ref().map(|held| held.lost())) => {}
             changed = task_state.changed() => if changed.is_err() {
-                // The background task has ended, and the node with it.
+                // The background task has exited, so the node is gone.
                 return Some(PidState::Lost);
             },
         }
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_create_in_doubt_removes_no_sibling_with_the_same_contents() {
+    async fn an_unconfirmed_create_removes_no_sibling_with_the_same_contents() {
         let ensemble = MemoryEnsemble::new();
         let conn = Arc::new(ensemble.connect());
         let of = |path: &str| PidNode::new(conn.clone(), path).with_contents("host:7");

@@ -45,7 +45,7 @@ pub(super) struct PidTask {
     /// The guard of the last node, which may still exist.
     guard: Option<Guard>,
     /// Whether the outcome of the last create is unknown. If it made a node, the connection deletes that.
-    is_create_in_doubt: bool,
+    is_create_unconfirmed: bool,
     /// Whether another node was waited for.
     waited: bool,
     /// When the node of a dead process must have expired. A node that lasts longer is in use.
@@ -63,7 +63,7 @@ impl PidTask {
             limit,
             own_node_id: None,
             guard: None,
-            is_create_in_doubt: false,
+            is_create_unconfirmed: false,
             waited: false,
             stale_node_deadline: None,
         }
@@ -187,7 +187,7 @@ impl PidTask {
         ));
         if !std::mem::replace(&mut self.waited, true) {
             info!(target: "zkcells::recipes", cell = session.cell(), path = %self.path,
-                "waiting for the end of the session that has this node");
+                "waiting for the session that owns this node to expire");
         }
         let (Some(_), gone) = watched_read::exists(&conn, self.path.clone()).await? else {
             return Ok(());
@@ -206,8 +206,8 @@ impl PidTask {
         let runs = Owner::parse(&node.data).and_then(|owner| owner.is_running());
         let is_same = node.data == self.node.contents;
         node.stat.is_ephemeral()
-            && (!session.owns(&node.stat) || self.is_create_in_doubt)
-            && (runs != Some(true) || self.is_create_in_doubt)
+            && (!session.owns(&node.stat) || self.is_create_unconfirmed)
+            && (runs != Some(true) || self.is_create_unconfirmed)
             && (is_same || self.own_node_id.is_none())
     }
 
@@ -308,7 +308,7 @@ impl PidTask {
             Ok(waiter) => return self.hold(waiter).await,
             Err(err) => err,
         };
-        self.is_create_in_doubt |= err.may_have_applied();
+        self.is_create_unconfirmed |= err.may_have_applied();
         match (err.kind(), path.parent()) {
             (ErrorKind::NoNode, Some(dir)) if other.is_none() => {
                 let data = if self.node.is_member { directory::GROUP_MARKER } else { "" };
@@ -325,7 +325,7 @@ impl PidTask {
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
         self.own_node_id = Some((waiter.session.id(), waiter.stat.czxid));
         self.stale_node_deadline = None;
-        self.is_create_in_doubt = false;
+        self.is_create_unconfirmed = false;
         let lease = waiter.lease().await?;
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
         self.guard = Some(waiter.into_guard(lease, token));

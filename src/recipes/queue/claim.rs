@@ -83,7 +83,7 @@ pub(super) struct ClaimGuard {
 
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        if let (Some(guard), Removal::InDoubt(_)) = (&mut self.guard, &self.removal) {
+        if let (Some(guard), Removal::Unknown(_)) = (&mut self.guard, &self.removal) {
             // The name may be another worker's by now.
             guard.own_node_mut().confirm_gone();
         }
@@ -110,7 +110,7 @@ impl Claim {
     /// Removes the item. Of all claims on an item, at most one removes it.
     ///
     /// If an operator deletes this claim while the request is lost, the call can succeed although another worker
-    /// has removed the item. [`ack_with`](Self::ack_with) tells the two apart if it has writes.
+    /// has removed the item. [`ack_with`](Self::ack_with) distinguishes the two if it has writes.
     ///
     /// # Errors
     ///
@@ -163,7 +163,8 @@ impl Claim {
         self.move_to(path, Mode::PersistentSequential).await.map_err(|err| err.with_op("set_aside"))
     }
 
-    /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items go on meanwhile.
+    /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items are delivered
+    /// meanwhile.
     ///
     /// Then it goes before the undelayed items of its priority. But after such an item, a worker prefers an undelayed
     /// one of any priority, so items that keep failing cannot block the queue.
@@ -171,7 +172,7 @@ impl Claim {
     /// # Errors
     ///
     /// `BadArguments` unless the layout is native, and the errors of [`ack`](Self::ack). The item is then given back
-    /// without a delay, unless the error says that it may have been written.
+    /// without a delay, unless the error reports that it may have been written.
     ///
     /// # Cancel safety
     ///
@@ -231,7 +232,7 @@ impl Claim {
     /// Gives the item back, and waits for that as [`Guard::release`] does.
     #[doc(alias = "nack")]
     pub async fn release(mut self) -> Released {
-        if matches!(self.guard.removal, Removal::InDoubt(_)) {
+        if matches!(self.guard.removal, Removal::Unknown(_)) {
             // A plain delete could hit another worker's claim. Dropping `self` reads the node before it deletes it.
             return Released::Unconfirmed;
         }
@@ -273,7 +274,7 @@ pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
 
 /// Claims all items of `tickets`, or none. Their data is not decoded yet.
 ///
-/// `is_contended` says that other workers are taking items too, so that the transaction may well fail.
+/// `is_contended` means that other workers are taking items too, so that the transaction may well fail.
 ///
 /// # Errors
 ///

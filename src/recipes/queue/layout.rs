@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_and_priorities_are_those_of_curator_5_9() {
+    fn frames_and_priorities_match_curator_5_9() {
         let dirs = curator();
         let hi = b"\0\x01\0\x01\x01\0\0\0\x02hi\x02";
         assert_eq!(dirs.encode(&["hi".into()]), &hi[..]);

@@ -14,23 +14,23 @@ use crate::recipes::common::{loss_error, pause_after, random_id};
 pub(super) enum Removal {
     NotDone,
     /// A transaction was sent, and its outcome is not known.
-    InDoubt(Option<Receipt<'static>>),
+    Unknown(Option<Receipt<'static>>),
     Done,
 }
 
 /// Removes the items of `claims` and applies `extra`, in one transaction.
 pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<()> {
     // A transaction without a known outcome can arrive late, even after its receipt was found missing.
-    let mut was_in_doubt =
-        claims.iter().any(|claim| matches!(claim.guard.removal, Removal::InDoubt(_)));
-    let result = remove_with_retries(claims, extra, &mut was_in_doubt).await;
-    result.map_err(|err| err.after_write_if(was_in_doubt))
+    let mut may_have_removed =
+        claims.iter().any(|claim| matches!(claim.guard.removal, Removal::Unknown(_)));
+    let result = remove_with_retries(claims, extra, &mut may_have_removed).await;
+    result.map_err(|err| err.after_write_if(may_have_removed))
 }
 
 async fn remove_with_retries(
     claims: &mut [Claim],
     extra: Vec<MultiOp>,
-    was_in_doubt: &mut bool,
+    may_have_removed: &mut bool,
 ) -> Result<()> {
     for claim in claims.iter_mut() {
         settle(std::slice::from_mut(claim)).await?;
@@ -53,13 +53,13 @@ async fn remove_with_retries(
         let own = ops.len();
         ops.extend(extra.iter().cloned());
         for claim in claims.iter_mut() {
-            claim.guard.removal = Removal::InDoubt(receipt.take());
+            claim.guard.removal = Removal::Unknown(receipt.take());
         }
         let Err(err) = grant.multi_reorderable(ops).await else {
             claims.iter_mut().for_each(mark_removed);
             return Ok(());
         };
-        *was_in_doubt |= err.may_have_applied();
+        *may_have_removed |= err.may_have_applied();
         match err.kind() {
             ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
             ErrorKind::OutcomeUnknown if settle(claims).await? => return Ok(()),
@@ -132,10 +132,10 @@ fn mark_removed(claim: &mut Claim) {
     }
 }
 
-/// Finds out whether the transaction in doubt for `claims`, if there is one, was applied, and records that.
+/// Finds out whether the unconfirmed transaction for `claims`, if there is one, was applied, and records that.
 async fn settle(claims: &mut [Claim]) -> Result<bool> {
     let Some(first) = claims.first() else { return Ok(false) };
-    let Removal::InDoubt(receipt) = &first.guard.removal else { return Ok(false) };
+    let Removal::Unknown(receipt) = &first.guard.removal else { return Ok(false) };
     let give_up = Moment::after(first.session().timeout() * 2);
     let applied = loop {
         match was_applied(first, receipt.as_ref()).await {

@@ -109,8 +109,8 @@ impl ShardLock {
                             && err.index() == Some(plan.steps.len()) =>
                     {
                         Err(Error::new(OP, &plan.group, ErrorKind::NodeExists).with_detail(
-                            "the number of its next member is taken by a node that no server \
-                             numbered; delete that",
+                            "the next member's sequence number is taken by a node that was not \
+                             created as sequential; delete that node",
                         ))
                     }
                     Err(err) => Err(err),

@@ -105,7 +105,7 @@ impl<'a> GroupMember<'a> {
             (path.parent(), sequence_numbers::member_number(path.name()))
         else {
             let err = waiter.error(ErrorKind::Unexpected);
-            return Err(err.with_detail("it has no number that can be listed"));
+            return Err(err.with_detail("its sequence number cannot be stored in the member list"));
         };
         waiter.watch().await;
         Ok(GroupMember {

@@ -18,7 +18,7 @@ impl ShardLock {
     /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node.js
     /// package `shard-lock` write this loop themselves.
     ///
-    /// The work runs once for each range. Its result says whether this worker is done:
+    /// The work runs once for each range. Its result indicates whether this worker is done:
     ///
     /// - `Break(value)`: it is done, unless another worker left its part unfinished. If a reshard is
     ///   requested, because a worker crashed, released early or joined, the range is acknowledged, and the work
@@ -93,8 +93,8 @@ impl ShardLock {
                 () = &mut stop => break,
                 guard = acquire_with_retries(&self.conn, || self.acquire()) => guard?,
             };
-            if let Some(answer) = self.work_on(guard, &mut work, stop.as_mut()).await? {
-                return Ok(Some(answer));
+            if let Some(result) = self.work_on(guard, &mut work, stop.as_mut()).await? {
+                return Ok(Some(result));
             }
         }
         Ok(None)
@@ -121,12 +121,12 @@ impl ShardLock {
                 asked = guard.requested(), if keeps_range => Some(asked.map(|()| true)),
                 reshard = is_reshard_requested(&guard), if !keeps_range => Some(reshard),
             };
-            let (acks, answer) = match (reshard, ended) {
+            let (acks, result) = match (reshard, ended) {
                 // Without an ack, others take over what this work left if this worker dies before its next
                 // range.
                 (Some(Ok(true)), _) => (!was_asked_to_stop, Ok(None)),
-                (Some(Ok(false)), ControlFlow::Break(answer)) if is_done => {
-                    (true, Ok(Some(answer)))
+                (Some(Ok(false)), ControlFlow::Break(result)) if is_done => {
+                    (true, Ok(Some(result)))
                 }
                 // A reshard is no longer requested, so the work continues on this range.
                 (Some(Ok(false)), _) => continue,
@@ -137,7 +137,7 @@ impl ShardLock {
             };
             // The work's result is returned even if the release fails.
             let _ = if acks { guard.ack().await } else { guard.release().await };
-            return answer;
+            return result;
         }
     }
 }

@@ -95,10 +95,10 @@ async fn an_exit_of_unknown_outcome_ends_with_the_session() {
             move |request| {
                 let lost = lost.take_if(|_| deletes(request, "/step"))?;
                 let unknown = request.error(ErrorKind::OutcomeUnknown);
-                let answer = applied.then(|| inner.call(request.clone()));
+                let pending = applied.then(|| inner.call(request.clone()));
                 Some(Pending::new(async move {
-                    if let Some(answer) = answer {
-                        answer.await.unwrap();
+                    if let Some(pending) = pending {
+                        pending.await.unwrap();
                     }
                     lost.notify_one();
                     Err(unknown)
@@ -162,9 +162,9 @@ async fn a_set_without_a_stat_is_recognized_later() {
             if reads && !can_read.load(Ordering::SeqCst) {
                 return Some(Pending::ready(Err(request.error(ErrorKind::NotSent))));
             }
-            let answer = inner.call(request.clone());
+            let pending = inner.call(request.clone());
             Some(Pending::new(async move {
-                let mut reply = answer.await?;
+                let mut reply = pending.await?;
                 if let Reply::Multi(steps) = &mut reply {
                     for step in steps {
                         if let MultiReply::Created { stat, .. } = step {

@@ -243,7 +243,7 @@ async fn a_wait_of_zero_reads_once() {
     assert_eq!((err.kind(), err.op()), (ErrorKind::Timeout, "wait"));
 }
 
-/// The outcome cannot be resolved, so the error says that it is unknown.
+/// The outcome cannot be resolved, so the error reports that it is unknown.
 #[tokio::test]
 async fn an_unset_may_have_an_unknown_outcome() {
     let conn = connect(&MemoryEnsemble::new(), MINUTE);
@@ -323,7 +323,7 @@ async fn conn_closed(conn: Arc<zkcells::MemoryConn>) {
     assert_eq!(barrier.wait().await.unwrap_err().kind(), ErrorKind::Closed);
 }
 
-/// A connection to a cell that has never answered.
+/// A connection to a cell that has never responded.
 fn unreachable() -> Arc<dyn Conn> {
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     Arc::new(ZkConn::new("127.0.0.1:1", hasty).unwrap())
@@ -339,7 +339,7 @@ async fn a_wait_fails_if_no_server_was_ever_reached() {
                 Some(wait) => barrier.wait().within(wait).await,
             }
         };
-        let err = soon("the answer", waiting).await.unwrap_err();
+        let err = soon("the reply", waiting).await.unwrap_err();
         assert_eq!((err.kind(), err.op()), (ErrorKind::NotSent, "wait"), "{wait:?}: {err}");
         assert!(err.detail().unwrap().contains("connection refused"), "{err}");
     }
@@ -367,7 +367,7 @@ async fn a_wait_survives_an_unreachable_cell() {
     );
     conn.lose_connection();
     crate::support::broken(&session).await;
-    // The state is unknown, so the error does not say that the barrier is set.
+    // The state is unknown, so the error does not claim that the barrier is set.
     let err = barrier.wait().within(Duration::from_millis(250)).await.unwrap_err();
     assert_ne!(err.kind(), ErrorKind::Timeout, "{err}");
     assert!(!waiting.is_finished());

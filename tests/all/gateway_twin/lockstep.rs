@@ -386,17 +386,17 @@ async fn stage(port: Port, cells: &[Cell], requests: usize, rng: &mut Rng, count
 }
 
 #[tokio::test]
-async fn the_read_port_answers_as_a_server() {
+async fn the_read_port_responds_like_a_server() {
     run(Port::Read, &["nyc"], share(20)).await;
 }
 
 #[tokio::test]
-async fn the_read_port_answers_for_two_cells_as_one_server() {
+async fn the_read_port_serves_two_cells_like_one_server() {
     run(Port::Read, &["nyc", "sjc"], share(15)).await;
 }
 
 #[tokio::test]
-async fn a_cell_port_answers_as_a_server() {
+async fn a_cell_port_responds_like_a_server() {
     run(Port::Cell, &["sjc"], share(20)).await;
 }
 

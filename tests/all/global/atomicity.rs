@@ -1,4 +1,5 @@
-//! After a failover, the new primary has a state that the old one had, or the promotion names the paths in doubt.
+//! After a failover, the new primary has a state that the old one had, or the promotion names the paths that may be
+//! inconsistent.
 //!
 //! Each writer has a *ledger*: accounts with a constant sum, and tokens that are each in one of two directories.
 
@@ -184,7 +185,7 @@ async fn fail_over(connect: Connect<'_>, batches: Batches, random: &mut fastrand
             outcome
         }
         Err(err) => {
-            assert!(err.to_string().contains(&format!("in doubt: {top}")), "{err}");
+            assert!(err.to_string().contains(&format!("inconsistent subtrees: {top}")), "{err}");
             println!("{err}");
             Outcome::Refused
         }
@@ -306,16 +307,16 @@ async fn half_a_multi_is_undone_even_if_a_promotion_stops_at_any_write() {
 }
 
 #[tokio::test]
-async fn an_operator_who_may_not_read_a_saved_node_gets_the_paths_in_doubt() {
+async fn an_operator_who_may_not_read_a_saved_node_gets_the_inconsistent_paths() {
     let (client, _) = with_half_a_multi(vec![Acl::digest(Perms::ALL, "ann", "secret")]).await;
     let operator = operator(&client);
-    let paths = "in doubt: /a/0, /a/00, /a/1, /a/2,";
+    let paths = "inconsistent subtrees: /a/0, /a/00, /a/1, /a/2,";
     assert_fails(operator.conn.promote(failover()).await, ErrorKind::WrongEnsemble, paths);
     operator.conn.promote(lossy_failover()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_tree_that_is_too_busy_for_a_cut_confirms_writes_and_is_in_doubt() {
+async fn a_tree_that_is_too_busy_for_a_cut_confirms_writes_but_may_be_inconsistent() {
     let client = Client::new(requiring(2)).await;
     let tool = client.direct(0);
     let mut next = (0..500).cycle();
@@ -335,7 +336,7 @@ async fn a_tree_that_is_too_busy_for_a_cut_confirms_writes_and_is_in_doubt() {
     assert_fails(
         operator.conn.promote(failover()).await,
         ErrorKind::WrongEnsemble,
-        "in doubt: /busy",
+        "inconsistent subtrees: /busy",
     );
 
     client.lines[0].on(|_| None);

@@ -22,7 +22,7 @@ async fn a_client_with_another_root_or_other_exclusions_is_refused() {
     let client = Client::new(excluding("/locks")).await;
     for options in [below("/a"), requiring(2), excluding("/other")] {
         let other = client.another(options);
-        let why = "the cell replicates / without /locks, but this configuration says";
+        let why = "the cell replicates / without /locks, but this configuration has";
         assert_fails(other.set("1").await, ErrorKind::Config, why);
         assert_fails(other.conn.get("/a").await, ErrorKind::Config, why);
         assert_fails(other.conn.promote(Promotion::default()).await, ErrorKind::Config, why);

@@ -1,4 +1,4 @@
-//! A plan says what a promotion would lose, and the promotion agrees with it.
+//! A plan shows what a promotion would lose, and the promotion agrees with it.
 
 use zkcells::conn::plumbing::Op;
 use zkcells::replication::Progress;
@@ -137,7 +137,7 @@ async fn a_replicator_that_is_no_superuser_is_a_warning() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_promotion_says_when_the_cell_needs_init_to_work_again() {
+async fn a_promotion_reports_when_the_cell_needs_init_to_work_again() {
     for (require, needs_init) in [(1, false), (2, true)] {
         let client = Client::new(requiring(require)).await;
         client.line(0).lose_connection();

@@ -115,7 +115,7 @@ async fn a_planned_promotion_grants_as_soon_as_the_holder_has_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_may_finish_its_work_until_its_lease_would_have_ended() {
+async fn a_holder_may_finish_its_work_until_its_lease_would_have_expired() {
     for number in [1, 2] {
         let Held { operator, holder, guard, .. } = Held::new(Arc::new(TheLock)).await;
         let promised = guard.valid_until();

@@ -18,7 +18,7 @@ enum Rule {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Quorum {
+struct Ensemble {
     is_primary: bool,
     is_lost: bool,
     term: u8,
@@ -53,14 +53,14 @@ struct Budget {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
-    quorums: [Quorum; 3],
+    ensembles: [Ensemble; 3],
     batches: [Option<Batch>; 2],
     /// The primary and the position of each write.
     writes: [Option<(usize, (u8, u8))>; 2],
     confirmed: u8,
     /// For the terms 1 and 2: the positions that their promotion has read.
     promotions: [[Option<(u8, u8)>; 3]; 2],
-    backup: Option<Quorum>,
+    backup: Option<Ensemble>,
     /// The writes that an ensemble has lost.
     lost: u8,
     left: Budget,
@@ -69,11 +69,11 @@ struct State {
 impl State {
     /// A confirmed write is on two ensembles unless one has lost it, and on the newest promoted primary.
     fn is_safe(&self) -> bool {
-        let newest = self.quorums.iter().map(|it| it.term).max().unwrap();
+        let newest = self.ensembles.iter().map(|it| it.term).max().unwrap();
         let promoted =
-            self.quorums.iter().find(|it| it.is_primary && it.term == newest && newest > 0);
+            self.ensembles.iter().find(|it| it.is_primary && it.term == newest && newest > 0);
         [1, 2].into_iter().filter(|write| self.confirmed & write != 0).all(|write| {
-            let copies = self.quorums.iter().filter(|it| it.value & write != 0).count();
+            let copies = self.ensembles.iter().filter(|it| it.value & write != 0).count();
             copies + usize::from(self.lost & write != 0) >= 2
                 && promoted.is_none_or(|it| it.value & write != 0)
         })
@@ -88,14 +88,14 @@ impl State {
                 found(next);
             }
         };
-        let alive = || self.quorums.into_iter().enumerate().filter(|(_, it)| !it.is_lost);
-        let accepts = |quorum: Quorum, term| quorum.sealed <= term || !has(Rule::Sealing);
+        let alive = || self.ensembles.into_iter().enumerate().filter(|(_, it)| !it.is_lost);
+        let accepts = |ensemble: Ensemble, term| ensemble.sealed <= term || !has(Rule::Sealing);
         for (p, primary) in alive().filter(|(_, it)| it.is_primary) {
             if let Some(write) = self.writes.iter().position(Option::is_none) {
                 step(accepts(primary, primary.term), &|next| {
-                    next.quorums[p].value |= 1 << write;
-                    next.quorums[p].position.1 += 1;
-                    next.writes[write] = Some((p, next.quorums[p].position));
+                    next.ensembles[p].value |= 1 << write;
+                    next.ensembles[p].position.1 += 1;
+                    next.writes[write] = Some((p, next.ensembles[p].position));
                 });
             }
             for (r, replica) in alive().filter(|(r, _)| *r != p) {
@@ -104,7 +104,7 @@ impl State {
                     && (!replica.is_primary || replica.sealed > replica.term);
                 // The replica joins a newer term.
                 step(may_follow && replica.term < primary.term, &|next| {
-                    next.quorums[r] = Quorum {
+                    next.ensembles[r] = Ensemble {
                         term: primary.term,
                         is_primary: false,
                         beat: 0,
@@ -119,10 +119,10 @@ impl State {
                     (self.batches.iter().position(Option::is_none), self.left.rounds)
                 {
                     step(may_follow && replica.term == primary.term && is_known, &|next| {
-                        let Quorum { value, position, .. } = primary;
+                        let Ensemble { value, position, .. } = primary;
                         next.left.rounds -= 1;
-                        next.quorums[r].claimed_by = Some(beat);
-                        next.quorums[p].heartbeats[r] = ([replica.beat, beat], position.1);
+                        next.ensembles[r].claimed_by = Some(beat);
+                        next.ensembles[p].heartbeats[r] = ([replica.beat, beat], position.1);
                         next.batches[slot] = Some(Batch { replica: r, beat, value, position });
                     });
                 }
@@ -141,51 +141,61 @@ impl State {
         }
         for (slot, batch) in self.batches.into_iter().enumerate() {
             let Some(Batch { replica, beat, value, position }) = batch else { continue };
-            let old = self.quorums[replica];
+            let old = self.ensembles[replica];
             let is_claimed = old.claimed_by == Some(beat) || !has(Rule::ConditionOnApplied);
             step(true, &|next| {
                 next.batches[slot] = None;
                 if is_claimed && !old.is_lost && old.term == position.0 && accepts(old, position.0)
                 {
-                    next.quorums[replica] =
-                        Quorum { beat, value, position, claimed_by: None, ..old };
+                    next.ensembles[replica] =
+                        Ensemble { beat, value, position, claimed_by: None, ..old };
                 }
             });
         }
-        for (q, quorum) in alive() {
+        for (q, ensemble) in alive() {
             for term in 1..=self.left.promotions {
                 let promotion = usize::from(term - 1);
                 let seen = self.promotions[promotion];
                 let is_open = seen != FINISHED;
-                step(is_open && quorum.sealed.max(quorum.term) < term, &|next| {
-                    next.quorums[q].sealed = term;
-                    next.promotions[promotion][q] = Some(quorum.position);
+                step(is_open && ensemble.sealed.max(ensemble.term) < term, &|next| {
+                    next.ensembles[q].sealed = term;
+                    next.promotions[promotion][q] = Some(ensemble.position);
                 });
                 let is_enough = seen.iter().flatten().count() >= 2 || !has(Rule::EnoughMembers);
                 let is_best = seen.iter().all(|other| *other <= seen[q]);
                 step(
-                    is_open && is_enough && is_best && quorum.sealed == term && quorum.term < term,
+                    is_open
+                        && is_enough
+                        && is_best
+                        && ensemble.sealed == term
+                        && ensemble.term < term,
                     &|next| {
-                        let value = quorum.value;
+                        let value = ensemble.value;
                         let position = (term, 0);
-                        next.quorums[q] =
-                            Quorum { is_primary: true, term, value, position, ..Quorum::default() };
+                        next.ensembles[q] = Ensemble {
+                            is_primary: true,
+                            term,
+                            value,
+                            position,
+                            ..Ensemble::default()
+                        };
                         next.promotions[promotion] = FINISHED;
                     },
                 );
             }
             step(self.left.losses > 0, &|next| {
                 next.left.losses -= 1;
-                next.lost |= quorum.value;
-                next.quorums[q] = Quorum { is_lost: true, term: quorum.term, ..Quorum::default() };
+                next.lost |= ensemble.value;
+                next.ensembles[q] =
+                    Ensemble { is_lost: true, term: ensemble.term, ..Ensemble::default() };
             });
         }
         step(self.left.restores > 0, &|next| match next.backup.take() {
-            None => next.backup = Some(self.quorums[0]),
+            None => next.backup = Some(self.ensembles[0]),
             Some(old) => {
                 next.left.restores -= 1;
-                next.lost |= self.quorums[0].value & !old.value;
-                next.quorums[0] = old;
+                next.lost |= self.ensembles[0].value & !old.value;
+                next.ensembles[0] = old;
             }
         });
     }
@@ -196,7 +206,7 @@ const FINISHED: [Option<(u8, u8)>; 3] = [Some((u8::MAX, 0)); 3];
 /// Returns the number of states, or one in which a confirmed write is lost.
 fn check(left: Budget, without: Option<Rule>) -> Result<usize, Box<State>> {
     let mut first = State { left, ..State::default() };
-    first.quorums[0].is_primary = true;
+    first.ensembles[0].is_primary = true;
     let mut seen = FxHashSet::from_iter([first]);
     let mut open = vec![first];
     while let Some(state) = open.pop() {

@@ -164,12 +164,12 @@ async fn a_silent_replicator_is_replaced_and_its_late_batch_is_refused() {
 async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
     let foreign = Client::new(requiring(1)).await;
     foreign.conn.close().await.unwrap();
-    for (quorum, advice) in
+    for (ensemble, advice) in
         [(MemoryConn::new(), "`GlobalConn::init`"), (foreign.direct(1), "another replicated cell")]
     {
         let client = Client::new(requiring(2)).await;
-        let before = quorum.exists("/a").await.unwrap();
-        client.replace(1, quorum);
+        let before = ensemble.exists("/a").await.unwrap();
+        client.replace(1, ensemble);
         assert_fails(
             client.brief().set("/a", "1", Version::Any).await,
             ErrorKind::NotReplicated,
@@ -188,9 +188,9 @@ async fn an_empty_or_foreign_replica_rejects_writes_until_it_is_added() {
 #[tokio::test]
 async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
     let foreign = Client::new(requiring(1)).await;
-    for quorum in [MemoryConn::new(), foreign.direct(0)] {
+    for ensemble in [MemoryConn::new(), foreign.direct(0)] {
         let client = Client::new(requiring(1)).await;
-        client.replace(0, quorum);
+        client.replace(0, ensemble);
         for conn in [client.conn.clone(), client.another(requiring(1)).conn] {
             assert_fails(
                 conn.create("/b", "", Mode::Persistent).await,

@@ -181,7 +181,7 @@ async fn keeps_confirmed_writes(
     for (kind, path) in &confirmed {
         assert!(is_written(&direct, kind, path).await, "{kind} {path}");
     }
-    println!("{} confirmed writes are on quorum {}", confirmed.len(), primary + 1);
+    println!("{} confirmed writes are on ensemble {}", confirmed.len(), primary + 1);
     primary
 }
 
@@ -218,7 +218,7 @@ mod real_time {
         let conn = sites.client(Replicate::IfNeeded);
         for round in 0..rounds(2, 30) {
             let fault = async || {
-                // Every other operator cannot reach the primary, and wrongly says that it is off.
+                // Every other operator cannot reach the primary, and wrongly claims that it is off.
                 let mut replicas: Vec<_> = sites.proxies.iter().map(FaultProxy::addr).collect();
                 if round % 2 == 1 {
                     replicas[primary] = "127.0.0.1:1".into();

@@ -51,13 +51,13 @@ fn recipes() -> impl Iterator<Item = Arc<dyn Recipe>> {
 async fn each_recipe_has_one_holder_across_the_last_number() {
     for recipe in recipes() {
         for left in 0..4 {
-            let quorum = aged_ensemble();
-            let conns = [(); 5].map(|()| Arc::new(quorum.connect()) as Arc<dyn Conn>);
+            let ensemble = aged_ensemble();
+            let conns = [(); 5].map(|()| Arc::new(ensemble.connect()) as Arc<dyn Conn>);
             let dir = recipe.dir("/app/r");
             recipe.prepare(conns[0].clone(), "/app/r").await;
             tree::ensure_path(&conns[0], &dir).await.unwrap();
-            quorum.set_sequence(&dir, i32::MAX - left).unwrap();
-            quorum.set_data_version(&dir, i32::MAX - left).unwrap();
+            ensemble.set_sequence(&dir, i32::MAX - left).unwrap();
+            ensemble.set_data_version(&dir, i32::MAX - left).unwrap();
             contest(&*recipe, &conns, "/app/r").await;
         }
     }

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 /// A recipe, a client that meets faults, and one that does not.
 struct Rig {
     recipe: Arc<dyn Recipe>,
-    quorum: MemoryEnsemble,
+    ensemble: MemoryEnsemble,
     faulty: Arc<MemoryConn>,
     healthy: Arc<MemoryConn>,
     path: String,
@@ -31,18 +31,18 @@ impl Rig {
     async fn new(recipe: Arc<dyn Recipe>) -> Rig {
         println!("{}", recipe.name());
         let age = next_age();
-        let quorum = MemoryEnsemble::new().with_age(age);
+        let ensemble = MemoryEnsemble::new().with_age(age);
         let options = SessionOptions::default().with_session_timeout(TIMEOUT);
-        let [faulty, healthy] = [(); 2].map(|()| Arc::new(quorum.connect_with(options.clone())));
+        let [faulty, healthy] = [(); 2].map(|()| Arc::new(ensemble.connect_with(options.clone())));
         let path = format!("/app/{}", recipe.name());
-        let rig = Rig { dir: recipe.dir(&path), recipe, quorum, faulty, healthy, path };
+        let rig = Rig { dir: recipe.dir(&path), recipe, ensemble, faulty, healthy, path };
         rig.recipe.prepare(rig.healthy.clone(), &rig.path).await;
         // Later requests come from contenders, and create no directories.
         tree::ensure_path(&rig.healthy, &rig.dir).await.unwrap();
         // The first contender meets the limits. `old_ensembles` has contenders that meet them together.
         if age % 2 == 1 && rig.recipe.outlives_its_numbers() {
-            rig.quorum.set_sequence(&rig.dir, i32::MAX).unwrap();
-            rig.quorum.set_data_version(&rig.dir, i32::MAX).unwrap();
+            rig.ensemble.set_sequence(&rig.dir, i32::MAX).unwrap();
+            rig.ensemble.set_data_version(&rig.dir, i32::MAX).unwrap();
         }
         assert_eq!(rig.acquire(&rig.healthy).await.release().await, Released::Released);
         rig
@@ -113,7 +113,7 @@ async fn a_holder_survives_a_short_outage() {
         let guard = rig.acquire(&rig.faulty).await;
         let next = rig.contend(&rig.healthy).await;
         rig.faulty.lose_connection();
-        rig.quorum.advance(TIMEOUT / 4);
+        rig.ensemble.advance(TIMEOUT / 4);
         rig.faulty.accept();
         rig.hand_over(guard, next).await;
     }
@@ -126,10 +126,10 @@ async fn a_partitioned_holder_is_lost_before_the_next_contender_acquires() {
         let guard = rig.acquire(&rig.faulty).await;
         let next = rig.contend(&rig.healthy).await;
         rig.faulty.lose_connection();
-        rig.quorum.advance(TIMEOUT / 2);
+        rig.ensemble.advance(TIMEOUT / 2);
         assert_eq!(soon("the loss", guard.lost()).await, Loss::Unproven);
         assert!(!next.is_finished(), "the session has not expired yet");
-        rig.quorum.advance(TIMEOUT);
+        rig.ensemble.advance(TIMEOUT);
         let next = acquired(next).await;
         assert!(next.token() > guard.token());
         assert_eq!(guard.release().await, Released::WasLost);

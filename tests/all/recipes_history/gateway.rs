@@ -19,40 +19,40 @@ fn some() -> impl Iterator<Item = Arc<dyn Recipe>> {
 }
 
 /// `zk gateway` as a process that is killed and started again. `ZKCELLS_GATEWAY` names another binary.
-struct Program {
+struct Process {
     child: Child,
     arguments: Vec<String>,
 }
 
-impl Program {
-    fn start(arguments: Vec<String>) -> Program {
+impl Process {
+    fn start(arguments: Vec<String>) -> Process {
         let binary = std::env::var("ZKCELLS_GATEWAY");
         let mut command = Command::new(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_zk")));
         let child = command.args(&arguments).stdout(Stdio::piped()).spawn().unwrap();
-        let mut program = Program { child, arguments };
+        let mut process = Process { child, arguments };
         let mut line = String::new();
-        BufReader::new(program.child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(process.child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert!(line.starts_with("listening on "), "{line}");
-        program
+        process
     }
 
     /// Starts a gateway to `servers` at a free port, for short sessions.
-    fn to(servers: &str) -> (Program, String) {
-        Program::with_options(servers, &["--tick", "100ms"])
+    fn to(servers: &str) -> (Process, String) {
+        Process::with_options(servers, &["--tick", "100ms"])
     }
 
     /// Starts a gateway to `servers` at a free port.
-    fn with_options(servers: &str, options: &[&str]) -> (Program, String) {
+    fn with_options(servers: &str, options: &[&str]) -> (Process, String) {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let arguments = ["--server", servers, "gateway", "--port", &port.to_string()];
-        let program =
-            Program::start(arguments.iter().chain(options).map(ToString::to_string).collect());
-        (program, format!("127.0.0.1:{port}"))
+        let process =
+            Process::start(arguments.iter().chain(options).map(ToString::to_string).collect());
+        (process, format!("127.0.0.1:{port}"))
     }
 
     fn restart(&mut self) {
         self.kill();
-        *self = Program::start(self.arguments.clone());
+        *self = Process::start(self.arguments.clone());
     }
 
     fn kill(&mut self) {
@@ -61,7 +61,7 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
@@ -94,7 +94,7 @@ mod real_time {
     async fn no_two_guards_are_valid_while_the_gateway_is_killed() {
         let ensemble = ensemble().await;
         let mut rng = random("killed gateway");
-        let (mut program, address) = Program::to(&ensemble.addrs());
+        let (mut process, address) = Process::to(&ensemble.addrs());
         for _ in 0..rounds(1, 20) {
             let mut arenas = Vec::new();
             for recipe in some() {
@@ -106,13 +106,13 @@ mod real_time {
             let killing = tokio::task::spawn_blocking(move || {
                 while Instant::now() < end {
                     std::thread::sleep(Duration::from_millis(moments.u64(1000..4000)));
-                    program.restart();
+                    process.restart();
                 }
-                program
+                process
             });
             // After each kill, the next holder has to wait until the nodes of the last one are gone.
             contend(&ensemble, &arenas, 1, &mut rng).await;
-            program = killing.await.unwrap();
+            process = killing.await.unwrap();
         }
     }
 
@@ -120,8 +120,8 @@ mod real_time {
     async fn no_acknowledged_write_is_lost_while_the_gateway_and_servers_are_killed() {
         let ensemble = ensemble().await;
         let mut rng = random("writes through a killed gateway");
-        let (program, address) = Program::to(&ensemble.addrs());
-        let mut program = Some(program);
+        let (process, address) = Process::to(&ensemble.addrs());
+        let mut process = Some(process);
         let servers = [&*address, ensemble.addr(1), &address];
         for round in 0..rounds(1, 20) {
             let connect = async |number: usize| {
@@ -135,12 +135,12 @@ mod real_time {
                 for fault in 0..6 {
                     tokio::time::sleep(Duration::from_millis(rng.u64(200..1500))).await;
                     if fault % 2 == 0 {
-                        let mut killed = program.take().unwrap();
+                        let mut killed = process.take().unwrap();
                         let restart = tokio::task::spawn_blocking(move || {
                             killed.restart();
                             killed
                         });
-                        program = Some(restart.await.unwrap());
+                        process = Some(restart.await.unwrap());
                     } else {
                         fault_of_server(&ensemble, fault / 2, &mut rng).await;
                     }

@@ -184,19 +184,19 @@ enum Flaw {
     Overwrites,
 }
 
-/// What a client was told about a write.
+/// The outcome of a write, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Told {
+enum Reported {
     Done,
     Unknown,
     NotDone,
 }
 
-fn told<T>(result: &Result<T, Error>) -> Told {
+fn reported<T>(result: &Result<T, Error>) -> Reported {
     match result.as_ref().inspect_err(|err| assert_expected(err)) {
-        Ok(_) => Told::Done,
-        Err(err) if err.kind() == ErrorKind::OutcomeUnknown => Told::Unknown,
-        Err(_) => Told::NotDone,
+        Ok(_) => Reported::Done,
+        Err(err) if err.kind() == ErrorKind::OutcomeUnknown => Reported::Unknown,
+        Err(_) => Reported::NotDone,
     }
 }
 
@@ -204,9 +204,9 @@ fn told<T>(result: &Result<T, Error>) -> Told {
 struct Run<'a> {
     site: &'a Site,
     flaw: Flaw,
-    puts: RefCell<Vec<Told>>,
+    puts: RefCell<Vec<Reported>>,
     stored: Cell<usize>,
-    acks: RefCell<Vec<(usize, Told)>>,
+    acks: RefCell<Vec<(usize, Reported)>>,
     ended_sessions: Cell<usize>,
     /// The number of workers that have claims, or wait for the outcome of an acknowledgment.
     busy: Cell<usize>,
@@ -227,7 +227,7 @@ impl Run<'_> {
         while self.stored.get() < count {
             let first = self.puts.borrow().len();
             let items = first..first + 1 + self.site.below(self.site.batch);
-            self.puts.borrow_mut().resize(items.end, Told::Unknown);
+            self.puts.borrow_mut().resize(items.end, Reported::Unknown);
             tree::ensure_path(&self.site.healthy, self.markers_of(items.end)).await.unwrap();
             let priority = self.site.below(3) as u16;
             let item = |n: usize| NewItem::new(n.to_string()).with_priority(priority);
@@ -237,7 +237,7 @@ impl Run<'_> {
             if self.flaw == Flaw::Repeats && fault == Fault::ReplyLost {
                 result = put().await;
             }
-            self.puts.borrow_mut()[items.clone()].fill(told(&result));
+            self.puts.borrow_mut()[items.clone()].fill(reported(&result));
             self.stored.set(self.stored.get() + result.map_or(0, |()| items.len()));
         }
     }
@@ -282,7 +282,7 @@ impl Run<'_> {
         let marker = Multi::new().create(marker, "", Mode::PersistentSequential);
         if self.flaw == Flaw::AcksFirst {
             let result = claim.ack().await;
-            self.acks.borrow_mut().push((item, told(&result)));
+            self.acks.borrow_mut().push((item, reported(&result)));
             if result.is_ok() && !is_killed {
                 self.site.healthy.multi(marker).await.unwrap();
             }
@@ -298,7 +298,7 @@ impl Run<'_> {
             return Some(claim);
         }
         let result = claim.ack_with(rest).await;
-        self.acks.borrow_mut().push((item, told(&result)));
+        self.acks.borrow_mut().push((item, reported(&result)));
         None
     }
 
@@ -323,7 +323,7 @@ impl Run<'_> {
         }
     }
 
-    /// Compares the markers with what clients were told. Returns the violations.
+    /// Compares the markers with the outcomes that clients saw. Returns the violations.
     async fn check(&self) -> Vec<String> {
         let puts = self.puts.take();
         let mut markers = HashMap::<usize, usize>::new();
@@ -333,16 +333,16 @@ impl Run<'_> {
             }
         }
         let mut acks = vec![[0; 3]; puts.len()];
-        for (item, told) in self.acks.take() {
-            acks[item][told as usize] += 1;
+        for (item, reported) in self.acks.take() {
+            acks[item][reported as usize] += 1;
         }
         let violations = puts.iter().zip(acks).enumerate().filter_map(|(item, (put, acks))| {
             let [done, unknown, _] = acks;
             let what = match (put, markers.get(&item).copied().unwrap_or(0)) {
                 (_, 2..) => "twice",
                 _ if done > 1 => "twice",
-                (Told::Done, 0) => "lost",
-                (Told::NotDone, 1) => "stored after an error",
+                (Reported::Done, 0) => "lost",
+                (Reported::NotDone, 1) => "stored after an error",
                 (_, 1) if done + unknown == 0 => "acknowledged after an error",
                 _ => return None,
             };
@@ -367,7 +367,7 @@ async fn pass_items(site: Site, count: usize, flaw: Flaw) -> Vec<String> {
         _ = async { tokio::join!(produce, run.drained(&has_produced)) } => {}
         _ = join_all(workers.iter().map(|client| run.work(client))) => {}
     }
-    let unknown = run.puts.borrow().iter().filter(|put| **put == Told::Unknown).count();
+    let unknown = run.puts.borrow().iter().filter(|put| **put == Reported::Unknown).count();
     let violations = run.check().await;
     let stored = run.stored.get();
     let ended = run.ended_sessions.get();
@@ -409,7 +409,7 @@ async fn count(site: Site, times: usize, flaw: Flaw) -> Option<String> {
     };
     let results: Vec<_> = join_all(site.clients.iter().map(adder)).await.concat();
     let value = Counter::new(site.healthy.clone(), &path).get().await.unwrap() as usize;
-    let unknown = results.iter().filter(|result| told(result) == Told::Unknown).count();
+    let unknown = results.iter().filter(|result| reported(result) == Reported::Unknown).count();
     let mut values: Vec<i64> = results.into_iter().flatten().collect();
     let confirmed = values.len();
     values.sort_unstable();

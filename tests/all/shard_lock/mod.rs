@@ -120,10 +120,10 @@ async fn the_example_works_with_slow_connections() {
         let conn = Intercept::new(far.clone()).on(move |request| {
             let gone = request.error(ErrorKind::ConnectionLoss);
             let (give, pending) = Pending::channel(|| gone);
-            let answer = far.call(request.clone());
+            let reply = far.call(request.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(80)).await;
-                give.send(answer.await);
+                give.send(reply.await);
             });
             Some(pending)
         });

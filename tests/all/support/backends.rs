@@ -16,7 +16,7 @@ pub struct Backend {
 
 enum Place {
     Memory(MemoryEnsemble),
-    Quorum(String),
+    Ensemble(String),
     Meta(String),
     /// A node of an in-memory ensemble, mounted as `/`.
     Mounted(MemoryEnsemble),
@@ -35,7 +35,7 @@ impl Backend {
 
     pub fn ensemble() -> Backend {
         let addrs = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        Backend { place: Place::Quorum(addrs + AGED_ROOT), root: format!("/{}", fresh_root()) }
+        Backend { place: Place::Ensemble(addrs + AGED_ROOT), root: format!("/{}", fresh_root()) }
     }
 
     pub fn meta() -> Backend {
@@ -56,7 +56,7 @@ impl Backend {
             Place::Mounted(ensemble) => {
                 Arc::new(MountedConn::new(ensemble.connect_with(options), "/zk/nyc"))
             }
-            Place::Quorum(addrs) => Arc::new(ZkConn::connect(addrs, options).await.unwrap()),
+            Place::Ensemble(addrs) => Arc::new(ZkConn::connect(addrs, options).await.unwrap()),
             Place::Meta(config) => {
                 let cells = Cells::builder().config_json(config.clone()).local_cell("nyc");
                 let conn = MetaConn::new(cells.build().unwrap());

@@ -1,5 +1,5 @@
 //! One tree over three cells, one of which fails.
-#![allow(dead_code, reason = "each program uses a part of it")]
+#![allow(dead_code, reason = "each binary uses a part of it")]
 #![allow(unreachable_pub, clippy::unwrap_used, reason = "tests")]
 
 use std::fmt;

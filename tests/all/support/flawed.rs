@@ -59,7 +59,7 @@ impl Drop for Own {
 enum Proof {
     Committed(Lease),
     /// The deadline by the last reply, and the task that reads.
-    Answered(Arc<Mutex<Moment>>, JoinHandle<()>),
+    Replied(Arc<Mutex<Moment>>, JoinHandle<()>),
 }
 
 struct FlawedGuard {
@@ -74,13 +74,13 @@ impl AnyGuard for FlawedGuard {
     fn is_valid(&self) -> bool {
         match &self.proof {
             Proof::Committed(lease) => lease.is_valid(),
-            Proof::Answered(until, _) => !until.lock().unwrap().is_past(),
+            Proof::Replied(until, _) => !until.lock().unwrap().is_past(),
         }
     }
     fn valid_until(&self) -> Moment {
         match &self.proof {
             Proof::Committed(lease) => lease.valid_until(),
-            Proof::Answered(until, _) => *until.lock().unwrap(),
+            Proof::Replied(until, _) => *until.lock().unwrap(),
         }
     }
     fn token(&self) -> &Token {
@@ -133,7 +133,7 @@ impl AnyGuard for FlawedGuard {
 
 impl Drop for FlawedGuard {
     fn drop(&mut self) {
-        if let Proof::Answered(_, reads) = &self.proof {
+        if let Proof::Replied(_, reads) = &self.proof {
             reads.abort();
         }
     }
@@ -215,7 +215,7 @@ impl FlawedLock {
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        Ok(Proof::Answered(until, reads))
+        Ok(Proof::Replied(until, reads))
     }
 }
 

@@ -49,7 +49,7 @@ pub fn package() -> String {
     install("kazoo-directory")
 }
 
-/// A client of another library. Its process ends on drop.
+/// A client of another library. Its process is killed on drop.
 pub struct Side {
     _child: Child,
     to: ChildStdin,
@@ -74,7 +74,7 @@ impl Side {
     /// Waits for its next message.
     pub async fn receive(&mut self) -> Value {
         let line = timeout(PATIENCE, self.from.next_line()).await.expect("no message in time");
-        let line = line.unwrap().expect("the client has ended");
+        let line = line.unwrap().expect("the client has exited");
         let message: Value = serde_json::from_str(&line).unwrap();
         assert!(message.get("error").is_none(), "{line}");
         message

@@ -95,7 +95,7 @@ fn is_stale(token: &Token, seen: &Token) -> bool {
 }
 
 /// Whether `grant` is the downgraded guard of `before`.
-fn goes_on(before: &Grant, grant: &Grant) -> bool {
+fn continues(before: &Grant, grant: &Grant) -> bool {
     let same = (before.client, before.token.zxid()) == (grant.client, grant.token.zxid());
     same && !shares(&before.token) && shares(&grant.token)
 }
@@ -152,9 +152,9 @@ impl Grants {
                 verdict.overlaps.push(format!("{longest:?} and {grant:?}"));
             }
             if let Some(newest) = before.newest {
-                let went_on = goes_on(newest, grant);
-                verdict.stepped_down += usize::from(went_on);
-                if !went_on && grant.token.partial_cmp(&newest.token) != Some(Ordering::Greater) {
+                let continued = continues(newest, grant);
+                verdict.stepped_down += usize::from(continued);
+                if !continued && grant.token.partial_cmp(&newest.token) != Some(Ordering::Greater) {
                     verdict.inversions.push(format!("{newest:?}, then {grant:?}"));
                 }
             }

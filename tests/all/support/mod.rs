@@ -85,9 +85,9 @@ pub async fn disconnect(proxy: &FaultProxy, conn: &ZkConn) {
 }
 
 /// Whether the log of a proxy has a reply to each of its reads.
-pub fn all_answered(log: &[LogEntry]) -> bool {
+pub fn all_replied(log: &[LogEntry]) -> bool {
     let replies = log.iter().filter(|entry| entry.direction == Direction::ToClient);
-    let answered: HashSet<_> = replies.map(|entry| (entry.connection, entry.xid)).collect();
+    let replied: HashSet<_> = replies.map(|entry| (entry.connection, entry.xid)).collect();
     let mut requests = log.iter().filter(|entry| entry.is_request(OpKind::Read));
-    requests.all(|request| answered.contains(&(request.connection, request.xid)))
+    requests.all(|request| replied.contains(&(request.connection, request.xid)))
 }

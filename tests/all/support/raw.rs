@@ -1,4 +1,4 @@
-//! A client that sends frames as it is told, and never retries or reconnects by itself.
+//! A client that sends exactly the given frames, and never retries or reconnects by itself.
 
 use std::time::Duration;
 
@@ -137,7 +137,7 @@ impl RawClient {
         }
         self.dialogue.client(payload).unwrap();
         self.stream.write_all(&frame::framed(&bytes)).await.unwrap();
-        self.reply().await.expect("the connection ended")
+        self.reply().await.expect("the connection closed")
     }
 
     async fn write(&mut self, frames: impl IntoIterator<Item = ClientFrame>) {

@@ -12,7 +12,7 @@ use zkcells_testkit::proxy::OpKind;
 
 use super::clients::{Clients, GRACE, TIMEOUT};
 use super::recipes::{AnyGuard, Recipe};
-use super::{all_answered, soon, until, within};
+use super::{all_replied, soon, until, within};
 
 /// The longest delay between the deadline of a guard and the report that it is lost.
 const LATE: Duration = Duration::from_secs(4);
@@ -86,7 +86,7 @@ impl Rig {
         let has_watches = || async {
             let log = self.proxy.log();
             let reads: Vec<_> = log.iter().filter(|entry| entry.is_request(OpKind::Read)).collect();
-            self.recipe.count_reads(&reads) >= self.recipe.reads_to_wait() && all_answered(&log)
+            self.recipe.count_reads(&reads) >= self.recipe.reads_to_wait() && all_replied(&log)
         };
         until("the watches of the contender", has_watches).await;
         contender

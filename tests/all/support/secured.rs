@@ -77,7 +77,7 @@ impl Secured {
 
     /// Starts a server with the files `identity.pem` and `identity.key` that trusts the certificates in `trusted`.
     ///
-    /// It demands a client certificate, unless `settings` say otherwise.
+    /// It requires a client certificate, unless `settings` say otherwise.
     pub async fn start_as(identity: &Path, trusted: &Path, settings: &str) -> Secured {
         let authority = Authority::new();
         authority.issue("client", &["client"], 2100);
@@ -117,12 +117,12 @@ impl Secured {
         let ensemble = Ensemble::start_with(1, &properties, &settings).await.unwrap();
         let server = Secured { ensemble, address, authority };
         // The first handshake loads Java's cryptography, which takes seconds on a busy machine.
-        let answers = || async {
+        let responds = || async {
             let options = SessionOptions::default().with_tls(server.tls());
             let failure = ZkConn::connect(&address.to_string(), options).await.err();
             failure.is_none_or(|err| err.kind() == ErrorKind::AuthFailed)
         };
-        super::until("a handshake", answers).await;
+        super::until("a handshake", responds).await;
         server
     }
 

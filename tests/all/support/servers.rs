@@ -28,9 +28,9 @@ pub fn unused_address() -> SocketAddr {
 pub async fn ask(server: &str, command: &str) -> String {
     let mut stream = TcpStream::connect(server).await.unwrap();
     stream.write_all(command.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 /// Whether one of `servers` (`host:port,host:port`) has a connection of session `id`.

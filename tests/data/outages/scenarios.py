@@ -394,7 +394,7 @@ def wildcard_lists_healthy_cells(site):
         )
         return set(re.findall(rf"^/zk/(c\d+)/{name}:\nchild$", result.stdout, re.MULTILINE))
 
-    # This reads another node, so that no cache can answer for a frozen cell.
+    # This reads another node, so that no cache can reply for a frozen cell.
     prepare("all cells are listed", lambda: listed_cells("warm-up") == set(cells))
     for link in links.values():
         link.stall()

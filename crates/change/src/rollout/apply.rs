@@ -119,7 +119,7 @@ impl Earlier {
     }
 }
 
-/// Finds out which edits in doubt were applied. Fails unless the nodes of all others are as planned.
+/// Finds out which edits of unknown outcome were applied. Fails unless the nodes of all others are as planned.
 pub(super) async fn compare(
     conn: &dyn Conn,
     plan: &CellPlan,
@@ -151,15 +151,15 @@ async fn compare_page(
     if let Some(edit) = lost_without_evidence(plan, page, progress) {
         return Err(unknown(edit));
     }
-    let is_in_doubt = |index| progress.state(index) == EditState::InDoubt;
+    let is_unknown = |index| progress.state(index) == EditState::Unknown;
     let mut open = open_edits(page, progress);
-    open.retain(|(index, edit)| is_in_doubt(*index) || !earlier.is_below_new_node(edit));
+    open.retain(|(index, edit)| is_unknown(*index) || !earlier.is_below_new_node(edit));
     let edits: Vec<_> = open.iter().map(|(_, edit)| *edit).collect();
     let mut nodes = read(conn, &progress.pin, &edits).await?;
     // Another client's open node must not pass for a protected one whose create was lost.
     let protected = open.iter().zip(&mut nodes).filter_map(|((index, edit), node)| {
         let node = node.as_mut().ok()?.as_mut()?;
-        (is_in_doubt(*index) && creates_without(edit, Perms::ALL)).then_some(node)
+        (is_unknown(*index) && creates_without(edit, Perms::ALL)).then_some(node)
     });
     let protected = protected.collect();
     add_acls(conn, protected).await;
@@ -167,11 +167,11 @@ async fn compare_page(
     let mut receipts = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
-        let is_in_doubt = progress.state(index) == EditState::InDoubt;
+        let is_unknown = progress.state(index) == EditState::Unknown;
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
         let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
         // This create makes its node unreadable, so `NoAuth` is all the evidence that there can be.
-        if is_in_doubt && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
+        if is_unknown && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
             applied.push(index);
             receipts.push(Receipt::of_data(edit.path(), 0, 0));
             continue;
@@ -184,14 +184,14 @@ async fn compare_page(
         let node = node.as_ref();
         // An ephemeral node that has expired counts as deleted, except in a transaction, which would fail as a whole.
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
-        if has_expired || (is_in_doubt && is_result_of(edit, node)) {
+        if has_expired || (is_unknown && is_result_of(edit, node)) {
             applied.push(index);
             if let Some(receipt) = node.and_then(|node| Receipt::of_result(edit, &node.stat)) {
                 // Later edits of this page may need it.
                 progress.accept(&receipt);
                 receipts.push(receipt);
             }
-        } else if is_in_doubt
+        } else if is_unknown
             && matches!((edit, node), (Edit::Create(new), Some(node)) if is_half_created(new, node))
         {
             // Sending it again makes the second write.
@@ -241,12 +241,12 @@ fn lost_without_evidence<'a>(
     if plan.is_atomic && page.edits.iter().any(Edit::is_conditional) {
         return None;
     }
-    in_doubt(page, progress)
+    unknown_edits(page, progress)
         .find(|edit| matches!(edit, Edit::Blind(op) if !matches!(op, MultiOp::Check { .. })))
 }
 
-fn in_doubt<'a>(page: &'a Page, progress: &CellProgress) -> impl Iterator<Item = &'a Edit> {
-    let edits = page.numbered().filter(|(index, _)| progress.state(*index) == EditState::InDoubt);
+fn unknown_edits<'a>(page: &'a Page, progress: &CellProgress) -> impl Iterator<Item = &'a Edit> {
+    let edits = page.numbered().filter(|(index, _)| progress.state(*index) == EditState::Unknown);
     edits.map(|(_, edit)| edit)
 }
 
@@ -273,7 +273,7 @@ pub(super) async fn verify(
         let applied: Vec<_> = page.numbered().filter(is_applied).map(|(_, edit)| edit).collect();
         let nodes = read(conn, &progress.pin, &applied).await?;
         for (edit, node) in applied.into_iter().zip(nodes) {
-            // The change may have taken away the permission to read.
+            // The change may have revoked the READ permission.
             let Ok(node) = node else { continue };
             let was_temporary = matches!(edit, Edit::SetAcl { .. })
                 && node.as_ref().is_some_and(|node| progress.has_acl_receipt(node));
@@ -290,18 +290,18 @@ pub(super) async fn verify(
 
 /// Returns the edits of `page` that are still to be written, with their positions.
 fn open_edits<'a>(page: &'a Page, progress: &CellProgress) -> Vec<(usize, &'a Edit)> {
-    let is_open = |index| matches!(progress.state(index), EditState::Pending | EditState::InDoubt);
+    let is_open = |index| matches!(progress.state(index), EditState::Pending | EditState::Unknown);
     page.numbered().filter(|(index, _)| is_open(*index)).collect()
 }
 
 fn changed_since_plan(edit: &Edit, node: Option<&Entry>) -> Error {
-    let (kind, verb) = match (edit, node) {
+    let (kind, action) = match (edit, node) {
         (Edit::Create(_), _) => (ErrorKind::NodeExists, "created"),
         (_, None) => (ErrorKind::NoNode, "deleted"),
         _ => (ErrorKind::BadVersion, "changed"),
     };
     Error::new(OPERATION, edit.path(), kind)
-        .with_detail(format!("another client has {verb} it since the plan was made"))
+        .with_detail(format!("another client has {action} it since the plan was made"))
 }
 
 /// Which edits are written.
@@ -362,7 +362,7 @@ struct CellWriter<'a> {
 }
 
 impl CellWriter<'_> {
-    /// Writes the open edits of `page`, run by run. After a failure that may settle, compares the nodes and goes on.
+    /// Writes the open edits of `page`, run by run. After a failure that may settle, compares the nodes and continues.
     async fn write_page(&mut self, page: &Page, part: Part) -> Result<()> {
         let CellWriter { conn, plan, supervisor, .. } = *self;
         let open = open_edits(page, self.progress);
@@ -371,8 +371,9 @@ impl CellWriter<'_> {
             && !plan.edits.is_paged()
             && !self.progress.is_move
             && self.next_run(&open, 1) == [open.len()];
-        // A paged plan is compared here only for edits in doubt. `skip_changed` reads the nodes that each run replaces.
-        let mut needs_comparison = in_doubt(page, self.progress).next().is_some()
+        // A paged plan is compared here only for unknown outcomes. `skip_changed` reads the nodes that each run
+        // replaces.
+        let mut needs_comparison = unknown_edits(page, self.progress).next().is_some()
             || !(is_just_read || plan.edits.is_paged());
         let mut fruitless_rounds = 0;
         loop {
@@ -400,10 +401,10 @@ impl CellWriter<'_> {
             };
             let is_final = matches!(err.kind(), ErrorKind::Io | ErrorKind::WrongEnsemble);
             let is_refused = !is_final && !err.may_have_applied() && !err.is_unavailable();
-            let lost: Vec<_> = in_doubt(page, self.progress).collect();
-            // A refused edit that is in doubt may have been applied by its first copy.
+            let lost: Vec<_> = unknown_edits(page, self.progress).collect();
+            // A refused edit of unknown outcome may have been applied by its first copy.
             let may_be_applied = lost.iter().any(|edit| edit.is_conditional());
-            // An undo or a rollback goes on without a refused edit. Halving the run finds out which edit that is.
+            // An undo or a rollback continues without a refused edit. Halving the run finds out which edit that is.
             if self.progress.left.is_some() && is_refused && !may_be_applied {
                 if run.len() == 1 {
                     self.progress.skip(first_index, first, err)?;
@@ -456,7 +457,7 @@ impl CellWriter<'_> {
         let (indices, edits): (Vec<_>, Vec<_>) = run.iter().copied().filter(replaces).unzip();
         let nodes = read(self.conn, &progress.pin, &edits).await?;
         for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
-            // An earlier edit may have taken away the permission to read.
+            // An earlier edit may have revoked the READ permission.
             let Ok(node) = node else { continue };
             if node.is_none() && is_ephemeral_delete(edit) {
                 progress.advance(vec![index], EditState::Applied, self.supervisor)?;
@@ -512,7 +513,7 @@ impl CellWriter<'_> {
         let is_new = |index: &usize| progress.state(*index) == EditState::Pending;
         let new: Vec<usize> = indices.iter().copied().filter(is_new).collect();
         // The journal must have the edits before they are sent, or a crash could leave writes that no undo finds.
-        if let Err(err) = progress.advance(indices.clone(), EditState::InDoubt, supervisor) {
+        if let Err(err) = progress.advance(indices.clone(), EditState::Unknown, supervisor) {
             progress.set_states(&new, EditState::Pending);
             return Err(err);
         }
@@ -535,11 +536,11 @@ impl CellWriter<'_> {
                     receipts.extend(receipt);
                 }
                 Err(err) => {
-                    // An edit that was already in doubt stays so, because its first copy may have been applied.
+                    // An outcome that was already unknown stays unknown, because its first copy may have been applied.
                     if new.binary_search(&index).is_ok() && !err.may_have_applied() {
                         refused.push(index);
                     }
-                    // Only in a whole transaction is the position of an operation that of its edit.
+                    // An operation has the same index as its edit only in a whole transaction.
                     let position = err.index().filter(|_| plan.is_atomic && !progress.is_move);
                     failure.get_or_insert_with(|| err.at_index(position));
                 }

@@ -155,5 +155,5 @@ impl Left {
 /// Returns the error for a node that stays because of another client.
 pub(super) fn stays(edit: &Edit, why: &str) -> Error {
     Error::new(OPERATION, edit.path(), ErrorKind::BadVersion)
-        .with_detail(format!("{why}, so it stays as it is"))
+        .with_detail(format!("{why}, so it is left unchanged"))
 }

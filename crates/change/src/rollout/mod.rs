@@ -111,7 +111,7 @@ impl RolloutOptions {
     }
 }
 
-/// Keeps the journal of a rollout, and decides whether it goes on.
+/// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
     /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
     ///
@@ -256,7 +256,7 @@ impl Rollout {
                 let outcome = match (state, report.outcome) {
                     (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
                     (EditState::RolledBack, _) => CellOutcome::RolledBack,
-                    (EditState::InDoubt, CellOutcome::Changed) if !is_left => {
+                    (EditState::Unknown, CellOutcome::Changed) if !is_left => {
                         CellOutcome::RolledBack
                     }
                     (_, outcome) => outcome,
@@ -266,7 +266,7 @@ impl Rollout {
         })
     }
 
-    /// Whether it has begun to roll back, so that it cannot go on.
+    /// Whether it has begun to roll back, so that it cannot be resumed.
     pub fn is_rolling_back(&self) -> bool {
         self.is_rolling_back
     }
@@ -341,7 +341,7 @@ impl Rollout {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the cells stay as they are. Another call goes on, and
+    /// If the future is dropped, the cells stay as they are. Another call resumes the rollout, and
     /// [`roll_back`](Self::roll_back) goes back. Both find out what became of the writes in flight.
     pub async fn run(
         &mut self,
@@ -354,9 +354,10 @@ impl Rollout {
             progress.left = Some(Left::new(copies));
         }
         let failure = self.apply(conn, options, supervisor).await.err();
-        // A write in doubt may still arrive. A rollback would then leave a part of a transaction, or lose a moved node.
+        // An unconfirmed write may still arrive. A rollback would then leave a part of a transaction, or lose a moved
+        // node.
         let must_wait = (self.plan.is_atomic() || self.plan.is_move)
-            && self.progress.iter().any(|it| it.states.contains(&EditState::InDoubt));
+            && self.progress.iter().any(|it| it.states.contains(&EditState::Unknown));
         let cells = if failure.is_none() || options.is_undo || must_wait {
             self.plan.cells().iter().zip(&self.progress).map(present_state).collect()
         } else {
@@ -373,7 +374,7 @@ impl Rollout {
     ) -> Result<()> {
         if self.is_rolling_back {
             let err = Error::new(OPERATION, "", ErrorKind::BadArguments);
-            return Err(err.with_detail("it was being rolled back, so it cannot go on"));
+            return Err(err.with_detail("it was being rolled back, so it cannot be resumed"));
         }
         let total = self.progress.len();
         let sizes = if self.plan.is_move { &[1] } else { &options.waves[..] };
@@ -404,7 +405,8 @@ impl Rollout {
         Ok(())
     }
 
-    /// Writes the copies of a move in `wave`. After those of the cell `last`, checks that all copies and originals are as planned.
+    /// Writes the copies of a move in `wave`. After the copies in the cell `last`, checks that all copies and originals
+    /// are as planned.
     async fn copy(
         &mut self,
         conn: &dyn Conn,
@@ -538,7 +540,7 @@ fn last_wave(plan: &Plan, cells: usize) -> usize {
 
 /// Returns the report for a cell that is not rolled back.
 fn present_state((plan, progress): (&CellPlan, &CellProgress)) -> CellReport {
-    let outcome = if progress.states.contains(&EditState::InDoubt) {
+    let outcome = if progress.states.contains(&EditState::Unknown) {
         CellOutcome::Unknown
     } else if progress.states.contains(&EditState::Applied) {
         CellOutcome::Changed

@@ -157,7 +157,7 @@ impl Edit {
             Edit::Blind(MultiOp::Create { options, .. }) if options.mode.is_sequential() => None,
             Edit::Blind(_) | Edit::DeleteAll { .. } => {
                 let err = Error::new(OPERATION, self.path(), ErrorKind::Unsupported);
-                Some(err.with_detail("what it replaces is not known, so that cannot be restored"))
+                Some(err.with_detail("its previous state is unknown, so it cannot be restored"))
             }
             _ => None,
         }
@@ -194,8 +194,7 @@ pub(super) fn counter_too_high(node: &Entry) -> Option<Error> {
     } else {
         return None;
     };
-    let why =
-        format!("{what}, which is too high to restore; in a new node, numbers are used again");
+    let why = format!("{what}, which is too high to restore; a new node would reuse numbers");
     Some(Error::new(OPERATION, &node.path, ErrorKind::TooLarge).with_detail(why))
 }
 

@@ -21,12 +21,13 @@ pub enum EditState {
     /// It was not sent, or the server has refused it.
     Pending,
     /// It may have been sent, and there is no reply.
-    InDoubt,
+    #[serde(rename = "in_doubt")]
+    Unknown,
     /// It was applied.
     Applied,
     /// It was applied and rolled back. Later attempts leave its node alone.
     RolledBack,
-    /// It belongs to an undo or a rollback, which goes on without it. This state is not recorded.
+    /// It belongs to an undo or a rollback, which continues without it. This state is not recorded.
     Skipped,
 }
 
@@ -35,7 +36,7 @@ pub enum EditState {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RolloutEvent {
-    /// Some edits have a new state. `InDoubt` is recorded before they are sent.
+    /// Some edits have a new state. `Unknown` is recorded before they are sent.
     Edits {
         /// The position of the cell in the plan.
         cell: usize,
@@ -181,7 +182,7 @@ impl CellProgress {
 
     /// Whether an edit may be in effect.
     pub(super) fn has_sent(&self) -> bool {
-        self.states.iter().any(|state| matches!(state, EditState::InDoubt | EditState::Applied))
+        self.states.iter().any(|state| matches!(state, EditState::Unknown | EditState::Applied))
     }
 
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.

@@ -42,7 +42,7 @@ pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) left: Left,
     /// Whether an edit may have been applied although the node does not show it.
-    has_doubt: bool,
+    has_unknown_edit: bool,
     /// Whether some writes of `plan` were skipped.
     has_skipped: bool,
     /// The counters to raise, after the children have been created.
@@ -115,7 +115,7 @@ fn acls_before_sets(edits: &Edits) -> Result<HashMap<u64, Vec<Acl>>> {
 
 /// Returns the positions of the `edits` that need no further attempt, because their nodes are not `left`.
 ///
-/// An edit in doubt that was not found may still arrive, so a later attempt looks again.
+/// An edit of unknown outcome that was not found may still arrive, so a later attempt looks again.
 pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> Result<Vec<usize>> {
     let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
     if left.is_empty() {
@@ -199,7 +199,7 @@ impl CellReversal {
     ) -> Result<()> {
         let checks_originals = self.left.copies == Copies::Redundant;
         let is_needed = |(edit, state): &(&Edit, EditState)| match state {
-            EditState::InDoubt | EditState::Applied => true,
+            EditState::Unknown | EditState::Applied => true,
             _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
         let needed = page.numbered().rev().map(|(index, edit)| (edit, progress.state(index)));
@@ -216,7 +216,7 @@ impl CellReversal {
             let is_there = match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
                 (Edit::Delete(original), node)
-                    if !matches!(state, EditState::InDoubt | EditState::Applied) =>
+                    if !matches!(state, EditState::Unknown | EditState::Applied) =>
                 {
                     node.ok().flatten().is_some_and(|node| {
                         node.stat.czxid == original.stat.czxid
@@ -282,7 +282,7 @@ impl CellReversal {
             Err(err) => return self.left.add(edit, err),
         };
         let is_unconfirmed_result =
-            state == EditState::InDoubt && is_result_of(edit, node.as_ref());
+            state == EditState::Unknown && is_result_of(edit, node.as_ref());
         let Some(node) = node else {
             return match edit {
                 Edit::Delete(before) => self.restore(edit, before),
@@ -297,7 +297,7 @@ impl CellReversal {
         match edit {
             Edit::Create(new) => {
                 let is_own = is_unconfirmed_result
-                    || (state == EditState::InDoubt && is_half_created(new, &node))
+                    || (state == EditState::Unknown && is_half_created(new, &node))
                     || (has_own_version && has_data(&node, &new.data));
                 // Without a planned ACL, the node has got the default ACL of its connection.
                 let has_own_acl = (node.stat.aversion == 0 && (!by_content || new.acl.is_empty()))
@@ -412,12 +412,14 @@ impl CellReversal {
             }
             Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
                 let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
-                Some(err.with_detail("the number of the new node is not known, so it stays"))
+                Some(err.with_detail(
+                    "the sequence number of the new node is unknown, so it is not deleted",
+                ))
             }
             edit => edit.irreversibility(),
         };
         if let Some(why) = why {
-            self.has_doubt |= state == EditState::InDoubt;
+            self.has_unknown_edit |= state == EditState::Unknown;
             self.left.add(edit, why);
         }
     }
@@ -495,7 +497,7 @@ impl CellReversal {
     }
 
     fn leave(&mut self, edit: &Edit, state: EditState, why: &str) {
-        self.has_doubt |= state == EditState::InDoubt;
+        self.has_unknown_edit |= state == EditState::Unknown;
         self.left.add(edit, stays(edit, why));
     }
 
@@ -576,14 +578,14 @@ pub(super) async fn roll_back(
         }
     };
     let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
-    let CellReversal { plan, left, has_doubt, .. } = match reversal {
+    let CellReversal { plan, left, has_unknown_edit, .. } = match reversal {
         Ok(reversal) => reversal,
         Err(err) => return (report(CellOutcome::Unknown, vec![err]), copies.after_failure()),
     };
     // A journal that fails must not keep a failed change in place.
     let _ = finished(&cell.edits, progress, &left)
         .and_then(|finished| progress.advance(finished, EditState::RolledBack, supervisor));
-    let outcome = if has_doubt {
+    let outcome = if has_unknown_edit {
         CellOutcome::Unknown
     } else if !left.is_empty() {
         CellOutcome::Changed

@@ -183,10 +183,10 @@ async fn lost_requests_and_replies_change_no_result() {
 }
 
 #[tokio::test]
-async fn a_rollout_that_is_killed_at_any_write_can_go_on_or_back() {
+async fn a_rollout_that_is_killed_at_any_write_can_resume_or_roll_back() {
     let (before, after) = expected().await;
     let mut kills = 0;
-    for (failing, goes_on) in [(None, true), (None, false), (Some("c"), false)] {
+    for (failing, resumes) in [(None, true), (None, false), (Some("c"), false)] {
         for fault in [Fault::KilledBefore, Fault::KilledAfter] {
             for number in 0..WRITES {
                 let conn = fleet().await;
@@ -200,13 +200,13 @@ async fn a_rollout_that_is_killed_at_any_write_can_go_on_or_back() {
                     () = killed.notified() => kills += 1,
                 }
                 let mut rollout = journal.load(&plan);
-                if goes_on {
+                if resumes {
                     assert!(rollout.run(&conn, &options, &journal).await.failure.is_none());
                 } else {
                     let cells = rollout.roll_back(&conn, &journal).await;
                     assert!(cells.iter().all(|cell| cell.problems.is_empty()), "{cells:?}");
                 }
-                let wanted = if goes_on { &after } else { &before };
+                let wanted = if resumes { &after } else { &before };
                 assert_eq!(states(&conn).await, *wanted, "{fault:?} {number}");
             }
         }
@@ -673,14 +673,14 @@ async fn data_is_restored_by_content_only_under_the_acl_under_which_it_was_repla
 }
 
 #[tokio::test]
-async fn an_acl_edit_in_doubt_does_not_stand_for_the_acl_of_another_tree() {
+async fn an_unconfirmed_acl_edit_does_not_stand_for_the_acl_of_another_tree() {
     let conn = fleet().await;
     let node = path("a", "config");
     let before = apply::read_acl(&conn, node.clone()).await.unwrap();
     let temporary = Edit::SetAcl { before, acl: numbered_acl(1) };
     let last = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
     let mut rollout = run(&conn, vec![temporary, set(&conn, &node, "public").await, last]).await;
-    rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![2], state: EditState::InDoubt });
+    rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![2], state: EditState::Unknown });
     rollout.set_evidence("a", Evidence::Content);
     conn.delete(&node, Version::Any).await.unwrap();
     conn.create(&node, "public", CreateOptions::default().with_acl(numbered_acl(3))).await.unwrap();

@@ -82,7 +82,7 @@ impl PlannedSync {
     }
 }
 
-/// Gets each pair of nodes before it is planned. An error ends the planning.
+/// Gets each pair of nodes before it is planned. An error aborts the planning.
 pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 
 /// Returns the edits that make `target` equal to `source`.
@@ -252,7 +252,7 @@ impl Pass<'_> {
                 return Err(Error::new("", entry.path, ErrorKind::BadArguments).with_detail(why));
             }
             self.result.ephemerals += 1;
-            // One of several roots: nothing says what its target should contain.
+            // One of several roots: nothing specifies what its target should contain.
             if self.open.is_empty() {
                 self.skipped = Some(path);
                 return Ok(());
@@ -280,8 +280,9 @@ impl Pass<'_> {
         let ancestors = self.phases.deletes.keep(path);
         self.result.kept += ancestors.len() + usize::from(!stat.is_ephemeral());
         for ancestor in ancestors.into_iter().filter(|_| stat.is_ephemeral()) {
-            let why =
-                format!("it stays for the ephemeral node {path}; stop the owner of that node");
+            let why = format!(
+                "it is kept because it contains the ephemeral node {path}; stop that node's owner"
+            );
             let err = Error::new("", ancestor.path, ErrorKind::NotEmpty).with_detail(why);
             note(&mut self.result.inexact, err);
         }

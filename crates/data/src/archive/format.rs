@@ -356,7 +356,7 @@ impl<'a> BackupReader<'a> {
         let why = match self.header.roots.get(self.roots) {
             Some(root) => format!("the node {root} is missing"),
             None if end != self.nodes => {
-                format!("it counts {end} nodes, but the file has {}", self.nodes)
+                format!("the last line counts {end} nodes, but the file has {}", self.nodes)
             }
             // Reading to the end also verifies the checksum.
             None if !self.text.fill_buf()?.is_empty() => "more text follows the end".into(),

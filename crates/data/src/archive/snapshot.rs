@@ -273,7 +273,7 @@ impl<'a> TreeWriter<'a> {
     }
 
     fn write(&mut self, path: ZkPath, data: &[u8], acl: &[Acl], stat: Stat) -> Result<(), Error> {
-        // That tells the servers' own node from an ordinary node below a chroot.
+        // That distinguishes the servers' own node from an ordinary node below a chroot.
         let stat = if path == "/zookeeper" { Stat { czxid: 0, ..stat } } else { stat };
         self.parts
             .add_node(path.as_str(), data, acl, &stat)
@@ -315,7 +315,7 @@ fn checked_acl(entry: &Entry) -> Result<&[Acl], Error> {
 
 fn out_of_order(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::BadData)
-        .with_detail("it does not follow a persistent parent in the source")
+        .with_detail("its parent in the source is missing, ephemeral or out of order")
 }
 
 fn file_error(dir: &Path, err: &io::Error) -> Error {

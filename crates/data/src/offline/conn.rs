@@ -24,7 +24,7 @@ impl OfflineConn {
         Ok(id)
     }
 
-    fn answer(&self, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
+    fn respond(&self, op: &Op, path: &ZkPath) -> Result<Reply, Error> {
         self.execute(op, path).map_err(|err| err.with_op(op.name()).at(path))
     }
 
@@ -59,8 +59,8 @@ impl OfflineConn {
                 Reply::Acl(tree.store.acl(id).cloned().unwrap_or_default(), tree.stat(id))
             }
             Op::ReadMany(reads) => {
-                let answer = |read: &Read| read.reply(self.answer(&read.op(), read.path())?);
-                Reply::Many(reads.iter().map(answer).collect())
+                let read_one = |read: &Read| read.reply(self.respond(&read.op(), read.path())?);
+                Reply::Many(reads.iter().map(read_one).collect())
             }
             Op::Sync => Reply::Done,
             _ => return refuse(ErrorKind::Unsupported, "it needs a session with a server"),
@@ -126,7 +126,7 @@ impl OfflineConn {
 
 impl Conn for OfflineConn {
     fn call(&self, request: Request) -> Pending<Reply> {
-        Pending::ready(self.answer(&request.op, &request.path))
+        Pending::ready(self.respond(&request.op, &request.path))
     }
 
     fn close(&self) -> Pending<()> {

@@ -198,7 +198,7 @@ impl LiveTree {
             let Some(next) = self.tail.next()? else {
                 if *deadline.get_or_insert(Instant::now() + wait) < Instant::now() {
                     let why = format!(
-                        "its log stays at {:#x}; is that server behind, or down?",
+                        "its log is stuck at {:#x}; is that server behind, or down?",
                         self.zxid
                     );
                     return Err(file_error(&self.directory, why));

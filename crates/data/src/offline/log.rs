@@ -194,7 +194,11 @@ enum Record {
 fn read_record(input: &mut Input) -> io::Result<Record> {
     if input.peek(RECORD_HEADER_BYTES)?.iter().all(|byte| *byte == 0) {
         let is_end = input.has_only_zeros()?;
-        return if is_end { Ok(Record::End) } else { Err(invalid("zeros replace a record")) };
+        return if is_end {
+            Ok(Record::End)
+        } else {
+            Err(invalid("a record is overwritten with zeros"))
+        };
     }
     let checksum = input.long()?;
     let length = input.count()?;

@@ -135,8 +135,7 @@ impl Directory<'_> {
                     // The name proves that this transaction happened.
                     let zxid = file.map(|file| file.zxid).filter(|zxid| !is_epoch_start(*zxid));
                     needed = needed.max(zxid.unwrap_or(0));
-                    let advice =
-                        "no older snapshot and logs replace it; read another server's files";
+                    let advice = "it cannot be rebuilt from an older snapshot and logs; read another server's files";
                     first_error.get_or_insert_with(|| advise(err.clone(), advice));
                     damaged.push(err);
                 }

@@ -282,7 +282,7 @@ fn digest(conn: Result<OfflineConn, Error>) -> i64 {
 }
 
 #[test]
-fn digests_equal_those_of_a_server() {
+fn digests_match_a_real_server() {
     let directory = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
     let history = History::open(directory, &OfflineOptions::default()).unwrap().flatten();
     let logged: Vec<_> = history.filter_map(|it| Some((it.zxid, it.digest?))).collect();
@@ -318,7 +318,7 @@ fn a_digest_shows_a_missing_log_at_the_end_of_an_epoch() {
 fn a_snapshot_name_shows_a_missing_log_at_the_end_of_an_epoch() {
     let dir = Dir::new().snapshot(0, &[]).log(1, &[create("/a", 1)]).file("snapshot.2", b"ZK");
     let dir = dir.log(EPOCH + 1, &[create("/c", 3)]);
-    assert_fails(dir.open(), "snapshot.2", "no older snapshot and logs replace it");
+    assert_fails(dir.open(), "snapshot.2", "it cannot be rebuilt from an older snapshot and logs");
     let mut history = History::open(dir.0.path(), &OfflineOptions::default()).unwrap();
     assert!(history.find_map(Result::err).unwrap().to_string().contains("are missing"));
 }

@@ -76,7 +76,7 @@ pub async fn check_files(
         Err(why) => {
             report.summary = "the tree cannot be read".into();
             let finding = Finding::new(Check::DamagedFile, why).with_severity(Severity::Failure);
-            let advice = "if the server has a dataLogDir, give its zoo.cfg to --offline; otherwise check the disk, and \
+            let advice = "if the server has a dataLogDir, pass its zoo.cfg to --offline; otherwise check the disk, and \
                           let the server copy the tree from a healthy leader";
             let is_complete =
                 files.log_dir.is_some() || files.config.is_some() || !files.name.is_dir();
@@ -131,8 +131,8 @@ fn check_space(directory: &Path, log_dir: &Path) -> Result<Option<Finding>, Stri
     // The newest one may have been cut short by the full disk.
     let snapshot = sizes.map(|it| it.len()).max().unwrap_or_default();
     for (directory, needed) in [(directory, snapshot), (log_dir, LOG_STEP)] {
-        let free =
-            zkcells_os::files::free_bytes(directory).ok_or("this system does not show it")?;
+        let free = zkcells_os::files::free_bytes(directory)
+            .ok_or("this system does not report free disk space")?;
         let reserve = 2 * needed.max(LOG_STEP);
         if free < reserve {
             let evidence = format!(

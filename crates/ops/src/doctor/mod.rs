@@ -67,7 +67,7 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, its sessions end or expire.
+/// If the future is dropped, its sessions close or expire.
 pub async fn doctor(
     targets: &[Target],
     options: &CheckOptions,
@@ -131,7 +131,7 @@ async fn check_group(
     reports
 }
 
-/// Returns a finding if the low half of `zxid` is near its end. A standalone server, in epoch 0, just goes on.
+/// Returns a finding if the low half of `zxid` is near its end. A standalone server, in epoch 0, just continues.
 fn zxid_finding(zxid: i64, options: &CheckOptions) -> Option<Finding> {
     let used = zxid.cast_unsigned() & u64::from(u32::MAX);
     let evidence =
@@ -201,7 +201,7 @@ impl<'a> Exam<'a> {
             return;
         }
         let survey = &self.surveyed.survey;
-        // Any member shows the epoch and its counter. A standalone server just goes on after its end.
+        // Any member shows the epoch and its counter. A standalone server just continues after it overflows.
         let server =
             survey.reference().and_then(|index| survey.servers.get(index)).map(|it| it.latest());
         self.report.checks.require(&[Check::ZxidNearEnd], self.options);
@@ -254,7 +254,7 @@ impl<'a> Exam<'a> {
                     "max_request is {}, but {status} has jute.maxbuffer={limit}",
                     grouped(target.max_request())
                 );
-                let advice = "raise jute.maxbuffer on that member, because it drops out at a larger transaction; if \
+                let advice = "raise jute.maxbuffer on that member, because a larger transaction drops it from the quorum; if \
                               all members have this limit, set the cell's max_request to it";
                 let finding = Finding::new(Check::Configuration, evidence);
                 findings.push(finding.with_severity(Severity::Warning).with_advice(advice));
@@ -276,7 +276,7 @@ impl<'a> Exam<'a> {
         }
     }
 
-    /// Checks the root, the nodes and the quotas of `target`. The error says why it could not.
+    /// Checks the root, the nodes and the quotas of `target`. The error explains why it could not.
     async fn check_nodes(&mut self, target: &Target, pace: &mut Pace<'_>) -> Result<(), String> {
         let connected = if self.has_servers() {
             let roster = Roster::of(&self.surveyed.survey);
@@ -393,7 +393,7 @@ async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Prober>) ->
         let open = leader?.sessions().await.filter(|open| !open.is_empty())?;
         unknown.retain(|session| !open.contains(session));
     }
-    // A session that has ended since the scan has lost its nodes by now.
+    // A session that has expired since the scan has lost its nodes by now.
     checks.conn.sync("/").await.ok()?;
     for session in unknown {
         let stat = checks.conn.exists(&checks.sessions.get(&session)?.first).await.ok()?;

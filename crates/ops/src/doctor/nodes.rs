@@ -183,8 +183,8 @@ impl<'a> NodeChecks<'a> {
         {
             self.add(Finding::new(Check::MixedLockNames, warning), &path);
         } else if has_rival {
-            let evidence = "it has contenders, and so has its child candidates; two libraries use this election, and \
-                            each can have a leader";
+            let evidence = "both this node and its child candidates have contenders; two libraries use this election, so \
+                            each can elect its own leader";
             self.add(Finding::new(Check::MixedLockNames, evidence), &path);
         } else if path.name() == "candidates"
             && let Some(election) = self.ancestors.last_mut()
@@ -254,11 +254,11 @@ impl<'a> NodeChecks<'a> {
         }
     }
 
-    /// Reports the nodes of a session that has ended.
+    /// Reports the nodes of a session that no longer exists.
     pub(super) fn add_abandoned(&mut self, session: i64) {
         let Some(Owned { first, count, .. }) = self.sessions.remove(&session) else { return };
         let evidence = format!(
-            "its session {session:#x} has ended, and still owns {}",
+            "its session {session:#x} no longer exists, but still owns {}",
             counted(count, "node")
         );
         self.add(Finding::new(Check::EphemeralWithoutSession, evidence), &first);

@@ -113,14 +113,14 @@ async fn check_one(
             node,
         ),
         Enforcement::Unknown => {
-            let reason = "only the admin server shows enforceQuota; give --admin-port";
+            let reason = "only the admin server shows enforceQuota; pass --admin-port";
             checks.report.checks.leave(&[Check::QuotaNotEnforced], reason);
         }
         Enforcement::On | Enforcement::NotApplicable => {}
     }
 }
 
-/// Returns whether the leader of the ensemble at `conn`, which has no chroot, enforces quotas; `None` if it cannot tell.
+/// Returns whether the leader of the ensemble at `conn`, which has no chroot, enforces quotas; `None` if unknown.
 ///
 /// Servers show that setting only through the admin server. So this puts a quota of no nodes on an unused path, and
 /// tries to exceed it, in a transaction that is never applied.
@@ -134,7 +134,7 @@ async fn check_one(
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, the servers delete that quota after the session has ended.
+/// If the future is dropped, the servers delete that quota after the session has expired.
 pub async fn enforces_quotas(conn: &dyn Conn) -> Option<bool> {
     let name = format!("zkcells-probe-{:016x}", fastrand::u64(..));
     let directory = ZkPath::new(QUOTAS).ok()?.child(&name);

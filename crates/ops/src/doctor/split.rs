@@ -9,8 +9,7 @@ use crate::model::{Check, Finding, Severity, Target};
 pub(super) fn check_address(target: &Target) -> Option<Finding> {
     let old = target.moved_from.as_ref()?;
     let evidence = format!("the cell has moved from {old} to {}", target.config.address);
-    let advice =
-        "set the new address in every configuration; until then, each start needs the old servers";
+    let advice = "set the new address in every configuration; until then, clients need the old servers at every start";
     Some(Finding::new(Check::Split, evidence).with_severity(Severity::Warning).with_advice(advice))
 }
 

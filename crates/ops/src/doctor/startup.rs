@@ -40,7 +40,7 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// Its `dataLogDir`.
     pub log_dir: Option<PathBuf>,
-    /// The ids in its server lines, and in those of its `dynamicConfigFile`.
+    /// The ids in its server lines, including its `dynamicConfigFile`.
     ids: Vec<u64>,
     /// Whether it runs as a member of an ensemble, and so needs `myid` and the files with epochs.
     is_member: bool,
@@ -196,7 +196,7 @@ impl Obstacles {
         match (config, id) {
             (None, _) if !file.exists() => {
                 self.gap = Some(
-                    "there is no myid, which a member needs; give zoo.cfg to --offline".into(),
+                    "there is no myid, which a member needs; pass zoo.cfg to --offline".into(),
                 );
             }
             (Some(_), _) if !file.exists() => {
@@ -234,13 +234,13 @@ impl Obstacles {
             self.add(
                 evidence,
                 format!(
-                    "{rejoin}; otherwise back the directory up, and write {needed} into that file"
+                    "{rejoin}; otherwise back up the directory, and write {needed} into that file"
                 ),
             );
         };
         let accepted = accepted.unwrap_or(logged);
         if current < logged {
-            too_old(&current_file, current, "the last transaction is of epoch", logged);
+            too_old(&current_file, current, "the last transaction is in epoch", logged);
         } else if accepted < current {
             too_old(&accepted_file, accepted, "the current epoch is", current);
         }
@@ -293,7 +293,7 @@ mod tests {
             (
                 "version-2/currentEpoch",
                 Some("0"),
-                "currentEpoch is 0, but the last transaction is of epoch 5",
+                "currentEpoch is 0, but the last transaction is in epoch 5",
             ),
             ("version-2/currentEpoch", Some(""), "currentEpoch holds no number"),
             (

@@ -2,7 +2,7 @@
 //!
 //! Servers check little: they accept a duplicate address, an unknown id, and new voters that do not run. A change that
 //! the new voters cannot acknowledge leaves the ensemble without a leader. So each step changes one member, and is
-//! sent only when a majority of the voters before it, and of those after it, has just been proved healthy.
+//! sent only when a majority of both the old and the new voters has just been verified as healthy.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -240,7 +240,7 @@ impl<'a> ChangePlan<'a> {
                 "may lead, so there may"
             };
             self.notes.push(format!(
-                "member {id} {leads} be an election, and all clients reconnect; if you replace several members, take the leader last"
+                "member {id} {leads} be an election, and all clients reconnect; if you replace several members, replace the leader last"
             ));
         }
         Ok(())
@@ -267,7 +267,7 @@ impl<'a> ChangePlan<'a> {
             return Err(changed_meanwhile());
         }
         if proof.has_different_voters(self.options) {
-            let why = "the members list different voters, which zk doctor explains, and --skip configs-differ ignores";
+            let why = "the members list different voters; see zk doctor, or ignore that with --skip configs-differ";
             return Err(MemberError::Unsafe(why.into()));
         }
         proof.check_others(self.leaving())?;
@@ -301,7 +301,7 @@ impl<'a> ChangePlan<'a> {
             .map_or(Ok(()), |why| Err(MemberError::Unsafe(why)))
     }
 
-    /// Proves the members again, applies the next step, and returns it; `None` after the last.
+    /// Checks the members again, applies the next step, and returns it; `None` after the last.
     ///
     /// # Errors
     ///
@@ -368,7 +368,7 @@ impl<'a> ChangePlan<'a> {
         }
     }
 
-    /// Reads the configuration through a new session, and ends the reservations of a step that was applied.
+    /// Reads the configuration through a new session, and clears the reservations of a step that was applied.
     async fn outcome(&self, step: &Change, check: &ZkPath) -> Result<Membership, MemberError> {
         let (conn, _) = self.target.connect_patiently(OUTCOME_TIMEOUT)?;
         let read = read_outcome(&*conn, step, check).await;
@@ -377,7 +377,7 @@ impl<'a> ChangePlan<'a> {
         match read {
             Ok(membership) if step.is_in(&membership) => Ok(membership),
             Ok(_) => Err(MemberError::Invalid(format!(
-                "\"{step}\" got no reply, and the configuration does not have it so far; check \"zk status\" before you try again"
+                "\"{step}\" got no reply, and is not in the configuration yet; check \"zk status\" before you try again"
             ))),
             Err(err) => Err(MemberError::Invalid(format!(
                 "the outcome of \"{step}\" is unknown ({err}); keep all old and new members running, and check \"zk status\""
@@ -445,7 +445,7 @@ fn check_step(
         let healthy = membership.voters().count() - problems.len();
         if healthy < membership.majority() {
             return Err(MemberError::Unsafe(format!(
-                "{when} \"{step}\", a quorum needs {} voters, and only {healthy} are healthy for certain; {}",
+                "{when} \"{step}\", a quorum needs {} voters, and only {healthy} are known to be healthy; {}",
                 membership.majority(),
                 problems.join("; ")
             )));
@@ -528,7 +528,7 @@ async fn check_collisions(
     }
     if new.tls_port.is_none() && membership.members.iter().all(|it| it.tls_port.is_some()) {
         return Err(MemberError::Invalid(
-            "the other server lines end with a TLS port, and a server closes its own if its line has none; add ;TLS_PORT".into(),
+            "the other server lines end with a TLS port, and a server closes its TLS port if its line has none; add ;TLS_PORT".into(),
         ));
     }
     let members: Vec<_> =
@@ -605,7 +605,7 @@ fn refusal(err: Error) -> MemberError {
             MemberError::Unsafe(err.detail().unwrap_or_default().into())
         }
         ErrorKind::BadArguments => MemberError::Invalid(
-            "the servers have refused the new configuration; one with a single voter needs standaloneEnabled=false".into(),
+            "the servers rejected the new configuration; a single voter needs standaloneEnabled=false".into(),
         ),
         _ => err.with_op("reconfig").into(),
     }

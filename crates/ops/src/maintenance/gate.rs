@@ -61,7 +61,7 @@ impl Permit {
 /// Reserves `member`, which is an id, an address or a host, if the ensemble can spare it. Tries for `wait`.
 ///
 /// All other voters must be caught up and voting. The reservation makes the gate refuse everybody else, until
-/// [`wait_for`] or [`release`] ends it. Without `mntr`, that takes as long as `syncLimit`. Without
+/// [`wait_for`] or [`release`] clears it. Without `mntr`, that takes as long as `syncLimit`. Without
 /// digests, it compares the trees of all members.
 ///
 /// ```no_run
@@ -164,7 +164,7 @@ pub(super) fn in_the_way(other: &Reservation) -> MemberError {
         return MemberError::Unsafe(other.to_string());
     }
     MemberError::Unsafe(format!(
-        "{other}. After its restart, run \"zk member wait {member}\". If nobody will stop it, run \"zk member release {member}\""
+        "{other}. After its restart, run \"zk member wait {member}\". If it will not be stopped, run \"zk member release {member}\""
     ))
 }
 
@@ -227,7 +227,9 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
     match (before.elections, now.elections) {
         (Some(earlier), Some(later)) if later <= earlier => Restart::Yes,
         (None, Some(1)) => Restart::Yes,
-        _ => Restart::Unclear("it has rejoined, but its counters fit the old process, too"),
+        _ => Restart::Unclear(
+            "it has rejoined, but its counters could also belong to the old process",
+        ),
     }
 }
 
@@ -242,7 +244,7 @@ pub(super) fn check_spare(
     let mut memberships = proof.memberships();
     memberships.retain(|it| *it != proof.membership && options.checks.wants(Check::ConfigsDiffer));
     let remark = if proof.has_different_voters(options) {
-        "; the members list different voters, which zk doctor explains, and --skip configs-differ ignores"
+        "; the members list different voters; see zk doctor, or ignore that with --skip configs-differ"
     } else {
         ""
     };
@@ -261,7 +263,7 @@ pub(super) fn check_spare(
         if healthy < needed {
             let problems = problems.join("; ");
             return Err(MemberError::Unsafe(format!(
-                "a quorum needs {needed} voters, and only {healthy} would remain for certain; {problems}{remark}"
+                "a quorum needs {needed} voters, and only {healthy} would be certain to remain; {problems}{remark}"
             )));
         }
     }
@@ -280,7 +282,7 @@ pub(super) fn check_spare(
     Ok(())
 }
 
-/// Waits up to `wait` until `member` is caught up and voting, and then ends its reservation.
+/// Waits up to `wait` until `member` is caught up and voting, and then clears its reservation.
 ///
 /// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next approval.
 /// If the ensemble has no quorum, [`on_message`](GateOptions::on_message) gets the remedy at once.
@@ -401,16 +403,16 @@ fn check_restart(
         let problem = match has_restarted(before, run_of(proof, id), has_rejoined) {
             Restart::Yes => continue,
             Restart::Rejoined => {
-                let why = "the member has rejoined, but so does the old process after an election or a pause; only \
-                           mntr can tell, unless srst has reset it";
+                let why = "the member has rejoined, but the old process would also rejoin after an election or a pause; only \
+                           mntr can show a restart, unless srst has reset its counters";
                 gap = Some(why.into());
                 continue;
             }
             Restart::No => format!(
-                "member {id} has not restarted since it was reserved; if nobody will stop it"
+                "member {id} has not restarted since it was reserved; if it will not be stopped"
             ),
             Restart::Unclear(why) => format!(
-                "cannot tell whether member {id} has restarted: {why}; if it has, or if nobody will stop it"
+                "cannot determine whether member {id} has restarted: {why}; if it has, or if it will not be stopped"
             ),
         };
         return Err(MemberError::Unsafe(format!("{problem}, run \"zk member release {id}\"")));
@@ -428,7 +430,7 @@ pub(super) async fn granted_for(
     Ok(all)
 }
 
-/// Ends the reservation of `member` without any check. Returns its id, and whether it was reserved.
+/// Clears the reservation of `member` without any check. Returns its id, and whether it was reserved.
 ///
 /// Call it only if nobody is about to stop that member.
 ///

@@ -60,13 +60,13 @@ const MAX_SYNC_LIMIT: Duration = Duration::from_secs(600);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// It is not safe now, and nothing was changed. The text says why. A later attempt may succeed.
+    /// It is not safe now, and nothing was changed. The text explains why. A later attempt may succeed.
     #[error("{0}")]
     Unsafe(String),
     /// The member has not rejoined in time. The text has the last reason.
     #[error("{0}")]
     NotReady(String),
-    /// The request cannot succeed as it is, or its outcome is unknown. The text says what to do.
+    /// The request cannot succeed as it is, or its outcome is unknown. The text explains what to do.
     #[error("{0}")]
     Invalid(String),
     /// A request to a server has failed.
@@ -209,7 +209,7 @@ impl Proof {
             return invalid(NO_MEMBERSHIP);
         };
         if membership.has_groups {
-            return invalid("the votes have groups or weights, for which quorums are not computed");
+            return invalid("hierarchical quorums (groups or weights) are not supported");
         }
         if roster.is_outnumbered() {
             return Err(MemberError::Unsafe(OUTNUMBERED.into()));
@@ -248,10 +248,10 @@ impl Proof {
         if self.indexes.len() < 2 || self.has(evidence) {
             return Ok(self);
         }
-        let say = options.on_message;
+        let on_message = options.on_message;
         let nodes = self.report.members.iter().filter_map(|it| it.nodes).max().unwrap_or_default();
         if nodes as usize >= NODES_PER_MESSAGE / 10 {
-            say(&format!(
+            on_message(&format!(
                 "comparing {} nodes, because not all members show a digest",
                 grouped(nodes)
             ));
@@ -260,7 +260,7 @@ impl Proof {
         let count = |nodes| {
             let before = total.fetch_add(nodes, Ordering::Relaxed);
             if (before + nodes) / NODES_PER_MESSAGE > before / NODES_PER_MESSAGE {
-                say(&format!("{} nodes compared", grouped((before + nodes) as u64)));
+                on_message(&format!("{} nodes compared", grouped((before + nodes) as u64)));
             }
         };
         let mut pace = Pace::new(&options.checks, &count);
@@ -338,7 +338,7 @@ impl Proof {
     /// Returns why the server `id` is not healthy; `None` if it is.
     pub(super) fn problem(&self, id: u64) -> Option<String> {
         let Some(status) = self.report.member(id) else {
-            return Some(format!("server {id} could not be asked"));
+            return Some(format!("server {id} could not be queried"));
         };
         let is_direct = self.observed(id).is_some_and(|it| !it.is_behind_balancer());
         let is_reference = self.indexes.get(&id) == Some(&self.reference);
@@ -480,13 +480,13 @@ impl Proof {
             unchecked.iter().map(|it| format!("{} ({})", it.check, it.reason)).collect();
         let names: Vec<_> = unchecked.iter().map(|it| it.check.name()).collect();
         Err(MemberError::Invalid(format!(
-            "--strict refuses what is unchecked: {}; to accept that, add --skip {}",
+            "--strict refuses to continue with incomplete checks: {}; to accept that, add --skip {}",
             reasons.join(", "),
             names.join(",")
         )))
     }
 
-    /// Returns what the server `id` has said, if it commits.
+    /// Returns what the server `id` has reported, if it commits.
     pub(super) fn observed(&self, id: u64) -> Option<&Observed> {
         self.surveyed.survey.servers.get(*self.indexes.get(&id)?)
     }
@@ -551,7 +551,7 @@ impl Proof {
         self.surveyed.open(index, &options).await
     }
 
-    /// Records what cannot be checked about those of the servers `ids` that may be healthy.
+    /// Records what cannot be checked about the servers in `ids` that may be healthy.
     pub(super) fn rely_on(&mut self, ids: &[u64], options: &GateOptions) {
         let may_be_healthy = |id: &u64| self.problem(*id).is_none() || self.is_unchecked_voter(*id);
         let ids: Vec<_> = ids.iter().copied().filter(may_be_healthy).collect();
@@ -563,7 +563,7 @@ impl Proof {
         }
     }
 
-    /// Completes the proof for those of the servers `ids` that seem healthy, and checks that the leader has stayed.
+    /// Completes the proof for the servers in `ids` that seem healthy, and checks that the leader has stayed.
     pub(super) async fn hold(
         &mut self,
         ids: &[u64],
@@ -631,7 +631,7 @@ impl Proof {
             let session = self.open_at(*index, target).await.map_err(|err| err.to_string())?;
             let held = async {
                 if !has_opened(id, session.id()) {
-                    return Err("its address leads to another server, too".into());
+                    return Err("its address also leads to another server".into());
                 }
                 session
                     .sync("/")

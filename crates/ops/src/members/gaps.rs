@@ -1,4 +1,4 @@
-//! Says why a check cannot be made for one server. Reports and gates ask the same question, for different servers.
+//! Explains why a check cannot be run for one server. Reports and gates share this logic, for different servers.
 
 use super::observed::{Observed, PortState, Survey};
 use super::roster::Row;
@@ -6,7 +6,7 @@ use super::words::FLUSHES;
 use crate::model::{Check, MemberState};
 
 /// The reason for all checks that a refused word prevents. They share it, so that they share one line.
-pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or give --admin-port";
+pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or pass --admin-port";
 
 pub(crate) const BEHIND_BALANCER: &str =
     "a load balancer sends four-letter words to any member; list the address of each";
@@ -45,7 +45,9 @@ impl Survey {
         let is_alone = server.first().mode == Some("standalone");
         let word = |is_known: bool| (!is_known).then(|| WORD_REFUSED.to_string());
         let metric = |is_known: bool| match server.metrics {
-            Some(_) if !is_known => Some("the reply to mntr lacks a metric that this needs".into()),
+            Some(_) if !is_known => {
+                Some("the reply to mntr lacks a metric that this check needs".into())
+            }
             _ => word(is_known),
         };
         match check {
@@ -80,7 +82,7 @@ impl Survey {
             Check::BusyClient => word(server.connections.is_some())
                 .or(metric(server.metric("watch_count").is_some())),
             Check::UnsafeSetting if server.properties.is_none() => {
-                Some("only the admin server shows all settings; give --admin-port".into())
+                Some("only the admin server shows all settings; pass --admin-port".into())
             }
             _ => None,
         }
@@ -136,14 +138,14 @@ impl Survey {
             ));
         }
         let why = match ports.map(|ports| &ports.election) {
-            None => return Some("only zk doctor and the gates try these ports".into()),
+            None => return Some("only zk doctor and zk member probe these ports".into()),
             Some(PortState::Open) => return None,
             Some(PortState::Refused) if self.has_open_election_port() => return None,
-            Some(PortState::Refused) => "all election ports refuse this machine",
+            Some(PortState::Refused) => "all election ports refuse connections from this machine",
             Some(PortState::Silent) => "it does not reply to this machine",
             Some(PortState::Unreachable(why)) => why,
         };
-        Some(format!("the election port of {} cannot be tried: {why}", row.status))
+        Some(format!("the election port of {} cannot be probed: {why}", row.status))
     }
 
     /// Whether the quorum port of a follower refuses connections, as it should.

@@ -55,12 +55,12 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect string are not members of the ensemble that replies, \
     which may be a server that has lost its data; find out which servers have the data, and leave only those in the connect string";
 
-pub(crate) const NO_MEMBERSHIP: &str = "no server lists the members; allow conf in 4lw.commands.whitelist, or give --auth \
-    that may read /zookeeper/config, which needs ZooKeeper 3.5 or later";
+pub(crate) const NO_MEMBERSHIP: &str = "no server lists the members; allow conf in 4lw.commands.whitelist, or pass --auth \
+    credentials that may read /zookeeper/config, which needs ZooKeeper 3.5 or later";
 
 /// The advice that destroys a tree. It needs a majority of the voters with another one.
-const REPLACE_TREE: &str = "a majority has the other tree; back up this member's, stop it, move version-2 out of \
-    its dataDir and its dataLogDir, and start it while one of that majority leads";
+const REPLACE_TREE: &str = "a majority has the other tree; back up this member's tree, stop it, move version-2 out of \
+    its dataDir and its dataLogDir, and start it while a member of that majority is the leader";
 
 /// From this age, a reservation has probably been forgotten.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
@@ -159,7 +159,7 @@ impl Judge<'_> {
         }
         if roster.rows.iter().any(|row| row.status.role == Some(Role::Gateway)) {
             return Some(
-                "the address is a gateway's; check the cell with the addresses of its servers"
+                "the address belongs to a gateway; check the cell with the addresses of its servers"
                     .into(),
             );
         }
@@ -194,7 +194,8 @@ impl Judge<'_> {
         }
         let is_leader_known =
             roster.leader().is_some() || roster.rows.iter().any(Row::is_behind_balancer);
-        (!is_leader_known).then(|| "no server that was asked says that it leads".into())
+        (!is_leader_known)
+            .then(|| "none of the queried servers reports that it is the leader".into())
     }
 
     fn states(&mut self) {
@@ -253,7 +254,7 @@ impl Judge<'_> {
                 if still_leads && self.roster.leader().is_some_and(|it| it.status != *status) =>
             {
                 let evidence = format!(
-                    "{status} says that it leads, but another member commits the transactions"
+                    "{status} claims to be the leader, but another member commits the transactions"
                 );
                 return Some(Finding::new(Check::TwoLeaders, evidence).of(status.id));
             }
@@ -300,7 +301,7 @@ impl Judge<'_> {
             self.roster.committing().filter(|(it, _)| it.role == Some(Role::NonMember))
         {
             let evidence =
-                format!("{status} serves clients, but the leader's configuration does not have it");
+                format!("{status} serves clients, but it is not in the leader's configuration");
             findings.push(Finding::new(Check::NoVote, evidence).of(status.id));
         }
         let view =
@@ -376,9 +377,9 @@ impl Judge<'_> {
         for (status, server) in self.roster.committing() {
             let ports = status.id.and_then(|id| self.survey.peer_ports.get(&id));
             let problem = match ports.map(|it| (&it.election, it.quorum.as_ref())) {
-                Some((PortState::Refused, _)) if self.survey.has_open_election_port() => {
-                    Some("its election port refuses connections, unlike that of another voter")
-                }
+                Some((PortState::Refused, _)) if self.survey.has_open_election_port() => Some(
+                    "its election port refuses connections, although another voter's port accepts them",
+                ),
                 Some((_, Some(PortState::Silent | PortState::Unreachable(_)))) => {
                     Some("its quorum port is filtered, unlike its election port")
                 }
@@ -398,7 +399,7 @@ impl Judge<'_> {
                 && since < RECENT_ELECTION
             {
                 let evidence = format!(
-                    "{status} has looked for a leader {count} times since its start, last {} ago",
+                    "{status} has entered leader election {count} times since it started, most recently {} ago",
                     rough(since)
                 );
                 findings.push(Finding::new(Check::FrequentElections, evidence).of(status.id));
@@ -721,7 +722,7 @@ impl Judge<'_> {
             Check::NoQuorum => "no server commits a transaction",
             Check::NotOneEnsemble => "the servers are not one ensemble",
             Check::TreesDiffer => "the members have different trees",
-            Check::TwoLeaders => "two servers say that they lead",
+            Check::TwoLeaders => "two servers claim to be the leader",
             Check::NoVote => "a server serves clients, but is not a member",
             Check::ConfigsDiffer => "the members have different configurations",
             Check::MemberDown if worst.member.is_none() && report.spare_voters.is_none() => {
@@ -733,7 +734,7 @@ impl Judge<'_> {
     }
 }
 
-/// Says how the addresses for the member `id` differ among the members for which `counts` is true, if they do.
+/// Describes how the addresses for the member `id` differ among the members for which `counts` is true, if they do.
 pub(crate) fn address_conflict(
     roster: &Roster<'_>,
     id: u64,

@@ -20,7 +20,7 @@ pub(crate) struct Roster<'a> {
 /// One server.
 pub(crate) struct Row<'a> {
     pub(crate) status: MemberStatus,
-    /// Its index in the survey, and what it has said; `None` for a member that no address leads to.
+    /// Its index in the survey, and what it has reported; `None` for a member that no address leads to.
     pub(crate) seen: Option<(usize, &'a Observed)>,
     /// Whether the connect string has one of its addresses.
     pub(crate) is_listed: bool,
@@ -98,13 +98,13 @@ impl<'a> Roster<'a> {
             it.resumption == Some(Resumption::Known) && it.membership() == self.membership
         };
         // An outdated list may name an address at which a server of another ensemble runs by now.
-        let is_doubtful = survey.authority().is_some_and(Observed::may_list_old_members)
+        let may_be_outdated = survey.authority().is_some_and(Observed::may_list_old_members)
             && !survey.servers.iter().any(confirms);
         let is_foreign = server.resumption == Some(Resumption::Unknown);
         let is_own = server.session().is_some() && !is_foreign;
         let is_discovered = matches!(server.source, Source::Membership | Source::Guess);
         // An address that the user gave, or whose server commits in this ensemble, does not depend on any list.
-        is_discovered && !is_own && (!is_named || (is_doubtful && is_foreign))
+        is_discovered && !is_own && (!is_named || (may_be_outdated && is_foreign))
     }
 
     /// Adds a row for `server`. If another address has led to the same server, keeps the better of the two.
@@ -188,7 +188,7 @@ impl<'a> Roster<'a> {
             row.status.id.is_none() && !row.commits() && row.status.state != MemberState::Foreign
         };
         let mut nameless: Vec<_> = self.rows.iter_mut().filter(is_nameless).collect();
-        // Without client ports in the configuration, a server that is down cannot say which member it is.
+        // Without client ports in the configuration, a server that is down cannot report which member it is.
         if let ([id], [row]) = (&missing[..], &mut nameless[..]) {
             row.status.id = Some(*id);
             return;
@@ -445,8 +445,10 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             (MemberState::Unchecked, format!("no connection within {wait}"))
         }
         (WordReply::Silent, _) => (MemberState::Frozen, format!("no reply within {wait}")),
-        (WordReply::TooLong, _) => (MemberState::Unchecked, "its reply is not ZooKeeper's".into()),
-        // The survey skips the write test if `srvr` says that the server is not serving.
+        (WordReply::TooLong, _) => {
+            (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
+        }
+        // The survey skips the write test if `srvr` reports that the server is not serving.
         (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
         _ if server.resumption == Some(Resumption::Unknown) => {
             (MemberState::Foreign, "the other servers do not know its sessions".into())
@@ -455,7 +457,7 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             // A leader that has started from the data of a standalone server lists none either.
             let members = survey.membership().unwrap_or_default().members;
             let has_id = |session| members.iter().any(|it| has_opened(it.id, session));
-            // The sessions of every standalone server look like those of member 1, so that id proves nothing either way.
+            // The sessions of every standalone server look like member 1's, so that id proves nothing either way.
             let may_be_member = server.session().is_some_and(has_id);
             let state = if may_be_member { MemberState::Unchecked } else { MemberState::Foreign };
             (
@@ -487,7 +489,7 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
                 .into(),
         ),
         (_, Some(WriteTest::Failed(_) | WriteTest::TimedOut)) if server.first().mode.is_none() => {
-            (MemberState::Unchecked, "its reply is not ZooKeeper's".into())
+            (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
         }
         (_, Some(WriteTest::Failed(why))) => {
             (MemberState::NotServing, format!("a new session fails: {why}"))

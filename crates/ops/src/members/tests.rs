@@ -1,4 +1,4 @@
-//! Replays what real servers have said while they had faults. `tests/long members` makes the faults, and records
+//! Replays what real servers reported while they had faults. `tests/long members` makes the faults, and records
 //! them with `BLESS=1`.
 
 use std::fs;
@@ -22,7 +22,7 @@ pub(crate) fn recorded(name: &str) -> Survey {
 }
 
 #[test]
-fn each_recorded_sickness_is_named_and_nothing_else() {
+fn each_recorded_fault_is_named_and_nothing_else() {
     for version in ["3.8.0", "3.9.5"] {
         let files: Vec<_> = fs::read_dir(recordings().join(version)).unwrap().collect();
         assert!(files.len() > 20);
@@ -49,7 +49,7 @@ fn a_stalled_leader_without_mntr_is_unchecked_and_not_ok() {
 }
 
 #[test]
-fn a_member_that_could_not_be_asked_is_never_spare() {
+fn a_member_that_could_not_be_queried_is_never_spare() {
     let report = recorded("one-address-without-client-ports").judge(&CheckOptions::default());
     assert_eq!((report.verdict, report.spare_voters), (Verdict::Unknown, None));
     assert_eq!(report.members.iter().filter(|it| it.state == MemberState::Unchecked).count(), 3);

@@ -99,7 +99,7 @@ impl TrafficMeter {
             match prober.zip(row.status.address.clone()) {
                 _ if row.status.role == Some(Role::Gateway) => {
                     return Err(
-                        "the address is a gateway's; name its --http address with --gateway-url"
+                        "the address belongs to a gateway; name its --http address with --gateway-url"
                             .into(),
                     );
                 }
@@ -129,9 +129,10 @@ impl TrafficMeter {
         for (server, sample) in self.servers.iter_mut().zip(samples) {
             match (&server.last, &sample) {
                 (Some(before), Ok(now)) => add(&mut traffic, &server.address, before, now),
-                (None, Ok(_)) => {
-                    traffic.unchecked.push(format!("{}: it has no earlier sample", server.address))
-                }
+                (None, Ok(_)) => traffic.unchecked.push(format!(
+                    "{}: there is no earlier sample to compare with",
+                    server.address
+                )),
                 (_, Err(why)) => traffic.unchecked.push(format!("{}: {why}", server.address)),
             }
             server.last = sample.ok();
@@ -156,7 +157,7 @@ async fn read(prober: &Prober) -> Result<Sample, &'static str> {
     let (srvr, connections) = futures::try_join!(srvr, prober.connections().map(Ok::<_, &str>))?;
     let srvr = parse(&srvr);
     let connections = connections.ok_or(
-        "it does not list its connections; give --admin-port, or add cons to 4lw.commands.whitelist and restart the server",
+        "it does not list its connections; pass --admin-port, or add cons to 4lw.commands.whitelist and restart the server",
     )?;
     Ok(Sample {
         time: Instant::now(),

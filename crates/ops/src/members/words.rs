@@ -66,7 +66,7 @@ pub(crate) const PROPERTIES: [&str; 4] =
 
 pub(crate) type Numbers = BTreeMap<String, u64>;
 
-/// What became of a four-letter word.
+/// The outcome of a four-letter word.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WordReply {
@@ -146,7 +146,7 @@ impl Prober {
         admin_command(self.admin.as_ref()?, name, limit, self.timeout_for(limit)).await.ok()
     }
 
-    /// Finds the admin server among `ports`, with HTTP or with `https`. The error says why there is none.
+    /// Finds the admin server among `ports`, with HTTP or with `https`. The error explains why there is none.
     pub(crate) async fn find_admin(
         &mut self,
         ports: &[u16],
@@ -237,7 +237,7 @@ impl Prober {
         Some(reply["digests"].as_array()?.iter().filter_map(digest).collect())
     }
 
-    /// Returns the connections that have a session. `cons` lists only those of the port that it is sent to.
+    /// Returns the connections that have a session. `cons` lists only the connections of the port that it is sent to.
     pub(crate) async fn connections(&self) -> Option<Vec<Connection>> {
         let Some(reply) = self.command("connections", CONNECTIONS_BYTES).await else {
             let text = self.word("cons", CONNECTIONS_BYTES).await?;
@@ -320,7 +320,7 @@ async fn exchange(
     patience: Duration,
 ) -> io::Result<WordReply> {
     let mut reply = Vec::new();
-    // If the server has closed the connection, the read says why.
+    // If the server has closed the connection, the read reports why.
     let _ = stream.write_all(request.as_bytes()).await;
     let _ = stream.flush().await;
     let mut stream = stream.take(limit as u64 + 1);
@@ -359,7 +359,7 @@ async fn admin_command(
     let body = reply.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
     let reply = serde_json::from_str::<Value>(body).ok();
     let reply = reply.filter(|it| it["command"] == name && it["error"].is_null());
-    Ok(reply.ok_or("the reply is not an admin server's")?)
+    Ok(reply.ok_or("the reply is not from an admin server")?)
 }
 
 fn parse_metrics(text: &str) -> Numbers {
@@ -471,7 +471,7 @@ mod tests {
         assert_eq!(parse_connection(" /10.0.0.1:2[0](queued=0,recved=1,sent=0)"), None);
     }
 
-    /// The lines are those of ZooKeeper 3.8.3.
+    /// The lines come from ZooKeeper 3.8.3.
     #[test]
     fn both_metrics_providers_give_the_same_numbers() {
         let default = "zk_watch_count\t16000000\nzk_looking_count\t1\nzk_sum_dbinittime\t9\n\

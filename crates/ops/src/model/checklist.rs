@@ -1,4 +1,4 @@
-//! `Checklist`: whether each check was made. A check is unchecked until some code says that it is complete.
+//! `Checklist`: whether each check was made. A check is unchecked until some code marks it as complete.
 //!
 //! Nothing removes a check from the list, or the reason why it could not be made.
 
@@ -12,15 +12,15 @@ use super::target::CheckOptions;
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
-    /// It was made in full, and has found nothing.
+    /// It ran in full, and found nothing.
     Passed,
     /// It has a finding.
     Failed,
-    /// It has found nothing, but could not be made in full, for this reason.
+    /// It found nothing, but could not run in full, for this reason.
     Unchecked(String),
 }
 
-/// A check that could not be made, wholly or in part.
+/// A check that could not be run, wholly or in part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Unchecked {
@@ -42,7 +42,7 @@ enum Progress {
 pub(crate) struct Checklist(BTreeMap<Check, Progress>);
 
 impl Checklist {
-    /// Adds those of `checks` that `options` do not skip.
+    /// Adds the `checks` that `options` do not skip.
     pub(crate) fn require(&mut self, checks: &[Check], options: &CheckOptions) {
         for check in checks.iter().filter(|check| options.wants(**check)) {
             self.0.entry(*check).or_insert(Progress::Due);
@@ -79,7 +79,7 @@ impl Checklist {
     pub(crate) fn result(&self, check: Check) -> Option<CheckResult> {
         Some(match self.0.get(&check)? {
             Progress::Complete => CheckResult::Passed,
-            Progress::Due => CheckResult::Unchecked("it was not made".into()),
+            Progress::Due => CheckResult::Unchecked("it was not run".into()),
             Progress::Prevented(reason) => CheckResult::Unchecked(reason.clone()),
         })
     }
@@ -116,7 +116,7 @@ mod tests {
         let unchecked: Vec<_> =
             list.unchecked().into_iter().map(|it| (it.check, it.reason)).collect();
         let expected =
-            [(forgotten, "it was not made"), (left_before, "first"), (left_after, "second")];
+            [(forgotten, "it was not run"), (left_before, "first"), (left_after, "second")];
         assert_eq!(unchecked, expected.map(|(check, reason)| (check, reason.to_string())));
     }
 }

@@ -14,7 +14,7 @@ pub enum Severity {
     Notice,
     /// Clients are served correctly, but that is at risk.
     Warning,
-    /// Clients are not served, or a promise of ZooKeeper does not hold.
+    /// Clients are not served, or a ZooKeeper guarantee is violated.
     Failure,
 }
 
@@ -69,19 +69,19 @@ checks! {
     NotOneEnsemble, "not-one-ensemble", Failure, "The servers belong to different ensembles.",
         "clients see different trees, and a lock can have two holders; list the servers of one ensemble only, and check the server lines of each zoo.cfg";
     TwoLeaders, "two-leaders", Failure, "A former leader still claims its role.",
-        "its clients read old data; check its network, and restart it if this outlasts syncLimit";
+        "its clients read stale data; check its network, and restart it if this outlasts syncLimit";
     TreesDiffer, "trees-differ", Failure, "Members have different nodes after the same transactions.",
-        "no majority shows which tree is right; back up each member with zk --server, and compare the backups before you change any";
+        "no majority shows which tree is right; back up each member with zk --server, and compare the backups before you change anything";
     DiskStalled, "disk-stalled", Failure, "A member no longer writes its transaction log.",
-        "it does not count for the quorum, so stop no other member; check its disk, then restart it";
+        "it does not count towards the quorum, so do not stop another member; check its disk, then restart it";
     MemberDown, "member-down", Warning, "A member refuses connections, or the leader has lost it.",
-        "start it, or check the network; stop no other member meanwhile";
+        "start it, or check the network; do not stop another member meanwhile";
     MemberFrozen, "member-frozen", Warning, "A member does not reply.",
-        "check its machine, its garbage collector and the network; stop no other member meanwhile";
+        "check its machine, its garbage collector and the network; do not stop another member meanwhile";
     MemberNotServing, "member-not-serving", Warning, "A member runs, but serves no sessions or writes.",
-        "read its log; stop no other member meanwhile";
+        "read its log; do not stop another member meanwhile";
     MemberLagging, "member-lagging", Warning, "A member does not catch up with its leader in time.",
-        "its clients read old data; check its load and its link to the leader";
+        "its clients read stale data; check its load and its link to the leader";
     NoVote, "no-vote", Warning, "A server serves clients, but is not a member.",
         "do not count on it for the quorum; stop it, or add it with \"zk member add\"";
     ConfigsDiffer, "configs-differ", Warning, "Members disagree about who the members are.",
@@ -98,36 +98,36 @@ checks! {
         "this shows only at the next election, as an outage; check its firewall and its log, and restart it before the leader stops";
     NextElection, "next-election", Warning, "The voters could not elect a leader. No client can check this.",
         "check the firewalls between the voters, their quorum certificates, and initLimit";
-    FrequentElections, "frequent-elections", Warning, "A member has looked for a leader several times, and has just done so again.",
-        "if this repeats, look for pauses of the garbage collector, slow disks and lost packets, and check syncLimit; stop no member meanwhile";
+    FrequentElections, "frequent-elections", Warning, "A member has entered leader election several times, including just now.",
+        "if this repeats, look for garbage collection pauses, slow disks and lost packets, and check syncLimit; do not stop any member meanwhile";
     SettingsDiffer, "settings-differ", Warning, "Members have different timeouts or limits.",
         "clients are treated differently after each reconnect; give all members the same settings, and apply them with \"zk member restart\"";
     CertificateExpires, "certificate-expires", Warning, "The certificate of a member, or of this client, expires within 14 days.",
         "renew it; open connections outlive the expiry, and then all fail together at the next reconnect";
     NotRestarted, "not-restarted", Warning, "A reserved member is still the old process. Only `zk member wait` checks this.",
-        "restart the member, or end its reservation with \"zk member release\"";
+        "restart the member, or clear its reservation with \"zk member release\"";
     Reservation, "reservation", Notice, "A member is reserved for a stop.",
-        "no other member may stop meanwhile; \"zk member wait\" or \"zk member release\" ends this";
+        "no other member may stop meanwhile; \"zk member wait\" or \"zk member release\" clears the reservation";
     ZxidNearEnd, "zxid-near-end", Warning, "The transaction counter of the epoch is nearly used up.",
-        "at its end the leader resigns, and all clients are disconnected; restart the leader at a quiet time";
+        "when it overflows, the leader resigns and all clients are disconnected; restart the leader at a quiet time";
     SequenceNearEnd, "sequence-near-end", Warning, "The sequence counter of a node is nearly used up.",
-        "at its end all children get the same number, and locks get several holders; delete the node and create it again while it is not in use";
+        "when it overflows, all children get the same number, so locks get several holders; delete the node and create it again while it is not in use";
     VersionNearEnd, "version-near-end", Warning, "The version of a node is about to turn negative, or to reach -1.",
         "some clients reject negative versions, and -1 turns off compare-and-set; delete the node and create it again";
     ListingNearLimit, "listing-near-limit", Warning, "The list of a node's children is near `jute.maxbuffer`.",
-        "above it, Java clients lose their connection at each listing; delete children, or spread them over several nodes";
+        "above that limit, Java clients are disconnected whenever they list the children; delete children, or spread them over several nodes";
     EphemeralsNearLimit, "ephemerals-near-limit", Warning, "The ephemeral paths of one session are near `jute.maxbuffer`.",
-        "above it, the transaction that ends the session can stop the ensemble; make that client delete nodes before it exits";
+        "above that limit, the transaction that closes the session can stop the ensemble; make that client delete nodes before it exits";
     NodeNearLimit, "node-near-limit", Warning, "The data of a node is near `jute.maxbuffer`.",
-        "above it, writes lose their connection; store less in this node";
+        "above that limit, a write disconnects its client; store less in this node";
     QuotaNearLimit, "quota-near-limit", Warning, "A quota is nearly used.",
         "delete nodes, or raise the quota with \"zk quota set\"";
     LogsOnlyGrow, "logs-only-grow", Warning, "Snapshots and transaction logs are not purged.",
         "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3, or run zkCleanup.sh regularly";
     DamagedFile, "damaged-file", Warning, "A snapshot or a transaction log is damaged.",
-        "check the disk; if the server does not start, let it copy the tree from a sound leader";
+        "check the disk; if the server does not start, let it copy the tree from a healthy leader";
     WillNotStart, "will-not-start", Failure, "The server would refuse to start from its data directory.",
-        "back the directory up, and correct that file";
+        "back up the directory, and correct that file";
     DiskFull, "disk-full", Warning, "The disk of a data directory has little room for the next snapshot or log.",
         "free some space; a member with a full disk exits at its next snapshot or election";
     BusyClient, "busy-client", Warning, "One client has most of the watches or connections.",
@@ -135,7 +135,7 @@ checks! {
     ConnectionsNearLimit, "connections-near-limit", Warning, "A client address is near `maxClientCnxns`.",
         "further connections are closed at once; open fewer, or raise maxClientCnxns";
     EphemeralWithoutSession, "ephemeral-without-session", Failure, "An ephemeral node has outlived its session.",
-        "it never goes away by itself, and may block a lock or an election; check with --compare that all members have it, then delete it";
+        "the servers will never delete it, and it may block a lock or an election; check with --compare that all members have it, then delete it";
     MixedLockNames, "mixed-lock-names", Failure, "The contenders of a lock cannot all see each other.",
         "\"zk who\" lists the contenders";
     LockWithoutSession, "lock-without-session", Warning, "A contender of a lock is not ephemeral.",
@@ -150,7 +150,7 @@ checks! {
         "remove this setting, unless the server is for tests";
     Split, "split", Failure, "`zk split` has paused, closed or moved the cell.",
         "\"zk split CELL --status\" shows where the cell is";
-    Configuration, "configuration", Failure, "The configuration of a cell does not fit its servers.",
+    Configuration, "configuration", Failure, "The configuration of a cell does not match its servers.",
         "correct the cell in zk_client.json, or the options";
     Gateway, "gateway", Failure, "A gateway on this machine could not serve the cell safely.",
         "correct this before clients use the gateway";

@@ -254,7 +254,7 @@ pub fn at_servers(config: &CellConfig, to: &str) -> Result<CellConfig, SplitErro
     };
     if !hosts.chroot().is_root() && hosts.chroot() != chroot {
         return Err(SplitError::Invalid(format!(
-            "{to} has another chroot; the cell keeps its paths, so leave it out"
+            "{to} has another chroot; the cell keeps its paths, so omit the chroot"
         )));
     }
     let mut moved = config.clone();
@@ -571,11 +571,11 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Split {
-    /// Returns the connection for a split of the cell `config`. Closing it ends the split's claim and pause.
+    /// Returns the connection for a split of the cell `config`. Closing it releases the split's claim and pause.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to` or credentials.
+    /// `Invalid` if the cell is not a subtree of one ensemble, or has no `may_move_to` or credentials.
     pub fn connect(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
         paths_of(config)?;
         protocol::own_credentials(config)?;
@@ -593,7 +593,7 @@ impl Split {
     ///
     /// `Invalid` for a cell that cannot be split, or whose `may_move_to` lacks the new servers. `Refused` if the old
     /// ensemble has local sessions, or the new servers are not empty. `Failed` if the files are damaged or not a
-    /// member's. Sessions that bypass the gateways are no error here: see [`check`](Self::check).
+    /// member's. Sessions that bypass the gateways are not an error here: see [`check`](Self::check).
     pub async fn plan(
         conn: Arc<dyn Conn>,
         (cells, config): (&Cells, CellConfig),
@@ -624,7 +624,9 @@ impl Split {
         for path in
             above.filter(|path| tree.has_node(&format!("/zookeeper/quota{path}/zookeeper_limits")))
         {
-            notes.push(format!("the quota of {path} also covers other nodes, and stays behind"));
+            notes.push(format!(
+                "the quota of {path} also covers other nodes, so it stays on the old servers"
+            ));
         }
         let mut copier = Copier {
             tree: Arc::new(Mutex::new(tree)),
@@ -787,7 +789,7 @@ impl Split {
     ///
     /// # Errors
     ///
-    /// The message says where the cell is: back on the old servers, unless those were unreachable at the commit.
+    /// The message states where the cell is: back on the old servers, unless those were unreachable at the commit.
     pub async fn switch(mut self) -> Result<Moved, SplitError> {
         let claim = self.claim.clone();
         self.reserve().await?;
@@ -812,14 +814,14 @@ impl Split {
                 let rest = if self.empty().await.is_ok() {
                     ""
                 } else {
-                    ", and the next run empties the new ones"
+                    "; the next run empties the new servers"
                 };
                 Err(SplitError::Refused(format!(
                     "{why}{awaited}; the cell stays on its old servers{rest}"
                 )))
             }
             PauseEnd::Unknown(err) => Err(SplitError::Refused(format!(
-                "it is unknown whether the cell has moved ({err}); leave the new servers running, and ask with --status"
+                "it is unknown whether the cell has moved ({err}); leave the new servers running, and check with --status"
             ))),
         }
     }

@@ -209,7 +209,7 @@ impl NewServer {
 
     /// Returns the line of a script that fails unless `store` is this run's.
     fn require_mark(&self, store: &str) -> String {
-        let why = format!("another zk split has taken {store} over");
+        let why = format!("another zk split has taken over {store}");
         format!("[ -d {} ] || {{ echo {why} >&2; exit 1; }}", self.mark_in(store))
     }
 
@@ -234,13 +234,13 @@ impl NewServer {
             let names = self.list(&store).await?;
             if let Some(owner) = names.iter().find_map(|name| self.run.sibling(name)) {
                 if owner.token > self.run.token {
-                    let why = format!("another zk split has taken {store} over");
+                    let why = format!("another zk split has taken over {store}");
                     return Err(refused(&self.address, why));
                 }
                 marked.push(Leftover { store, owner });
             } else if let Some(name) = names.first() {
                 foreign = Some(format!(
-                    "{store} is not empty: it has {}; check that this is the directory of a new server, and not of one in use; after a reverted move, move version-2 away",
+                    "{store} is not empty: it has {}; check that this is the directory of a new server, and not of one in use; after a reverted move, move version-2 elsewhere",
                     printable(name)
                 ));
             }
@@ -257,7 +257,7 @@ impl NewServer {
         refused(&self.address, why)
     }
 
-    /// Fails if the server serves anything but a copy that is not committed, whatever its directories say.
+    /// Fails if the server serves anything but a copy that is not committed, whatever its directories contain.
     async fn check_unused(
         &self,
         config: &CellConfig,
@@ -336,8 +336,8 @@ impl NewServer {
             if deadline.is_past() || stopped.is_err() {
                 let why = stopped
                     .err()
-                    .unwrap_or_else(|| "it still runs after the command that stops it".into());
-                return Err(refused(&self.address, format!("{why}; the server still runs")));
+                    .unwrap_or_else(|| "it is still running after the stop command".into());
+                return Err(refused(&self.address, format!("{why}; the server is still running")));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -374,7 +374,7 @@ impl NewServer {
         self.run_script(&self.commands.start, &script).await.map_err(SplitError::Refused)
     }
 
-    /// Fails unless the server, which has committed a transaction, writes its log where the operator has said.
+    /// Fails unless the server, which has committed a transaction, writes its log where the operator has specified.
     ///
     /// A log elsewhere would outlive the rehearsal, and be replayed over the real copy.
     async fn check_log(&self) -> Result<(), SplitError> {
@@ -388,7 +388,7 @@ impl NewServer {
                 let real = real.map(|it| format!(", {},", it.escape_debug())).unwrap_or_default();
                 let why = format!(
                     "it writes no transaction log to {store}; name its dataLogDir{real} with --to-log-dir, and move \
-                     the version-2 there away, because this rehearsal's log would expire the cell's sessions"
+                     the version-2 there elsewhere, because this rehearsal's log would expire the cell's sessions"
                 );
                 return Err(refused(&self.address, why));
             }
@@ -405,7 +405,7 @@ impl NewServer {
                 why = match prober.srvr().await {
                     WordReply::Text(text) if !SrvrReply::parse(&text).is_not_serving => return SrvrReply::parse(&text).nodes,
                     WordReply::Text(_) => {
-                        Some("it runs, but does not serve yet; its log says whether it is still starting, or has no quorum".into())
+                        Some("it is running, but not serving yet; its log shows whether it is still starting or has no quorum".into())
                     }
                     WordReply::Refused(reason) | WordReply::Unreachable(reason) => Some(format!("{reason}; check its log")),
                     _ => why,
@@ -448,7 +448,7 @@ impl NewServer {
                 _ => sleep(POLL_INTERVAL).await,
             }
         }
-        Err(refused(&self.address, "it opens no session"))
+        Err(refused(&self.address, "it does not open a session"))
     }
 }
 
@@ -463,7 +463,7 @@ fn setting<'a>(conf: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns a way to ask each address of the server `address`.
 pub(super) async fn probers_of(address: &str, config: &CellConfig) -> Result<Vec<Prober>, String> {
-    let hosts: Hosts = address.parse().map_err(|_| "it is no address".to_string())?;
+    let hosts: Hosts = address.parse().map_err(|_| "it is not a valid address".to_string())?;
     let found = Servers::new(&hosts, config.tls.clone()).list(DEFAULT_TIMEOUT).await?;
     let prober = |server| Prober {
         server,
@@ -593,7 +593,7 @@ impl NewServers {
         try_join_all(all).await
     }
 
-    /// Fails unless each server writes its transaction log where the operator has said.
+    /// Fails unless each server writes its transaction log where the operator has specified.
     pub(super) async fn check_logs(&self) -> Result<(), SplitError> {
         try_join_all(self.servers.iter().map(NewServer::check_log)).await.map(drop)
     }
@@ -665,7 +665,7 @@ impl NewServers {
                 .and_then(|node| State::parse(&node.data).ok());
             if state != Some(State::Arriving { copy: copy.into() }) {
                 let why = format!(
-                    "it serves another tree; is {} its dataDir? If not, it has left files in its real one, which you must delete",
+                    "it serves another tree; is {} its dataDir? If not, it has left files in its real dataDir, which you must delete",
                     server.commands.data_dir
                 );
                 return Err(refused(&server.address, why));

@@ -69,7 +69,7 @@ enum Subtree {
 ///
 /// # Errors
 ///
-/// `Invalid` if the cell is no subtree of one ensemble, or has no `may_move_to`.
+/// `Invalid` if the cell is not a subtree of one ensemble, or has no `may_move_to`.
 pub fn connect_for_status(config: &CellConfig) -> Result<Arc<dyn Conn>, SplitError> {
     paths_of(config)?;
     Ok(config.connect_without_chroot(Some(Duration::ZERO))?.0)
@@ -387,13 +387,13 @@ impl CommittedMove {
                 }
                 _ => {
                     return Err(SplitError::Refused(format!(
-                        "{shown} still serves the cell, and {to} has another copy; keep the present address"
+                        "{shown} still serves the cell, and {to} has another copy; keep the current address"
                     )));
                 }
             }
         }
         Err(SplitError::Refused(format!(
-            "the cell has moved more than {} times, or in a circle",
+            "the cell has moved more than {} times, or its forwarding addresses form a loop",
             SplitPaths::MAX_FORWARDS
         )))
     }
@@ -463,12 +463,12 @@ impl CommittedMove {
         Ok(conn.multi(steps).await.map(drop)?)
     }
 
-    /// Returns the node which says that the forwarding address may no longer name the servers of this move.
+    /// Returns the node that records that the forwarding address may no longer name the servers of this move.
     pub(super) fn forwarding_record(&self) -> ZkPath {
         self.claim.paths().state.child("forwarded")
     }
 
-    /// Returns the node which says that a part of the old copy may be deleted.
+    /// Returns the node that records that a part of the old copy may be deleted.
     pub(super) fn deletion_record(&self) -> ZkPath {
         self.claim.paths().state.child("deleted")
     }

@@ -86,7 +86,7 @@ pub struct GatewayReport {
 pub struct Gateways {
     /// Their processes.
     pub names: BTreeSet<String>,
-    /// The gateways whose last report says that they would not follow.
+    /// The gateways whose last report states that they would not follow.
     pub refusing: BTreeSet<String>,
     /// The sessions of their clients, and their own.
     pub sessions: BTreeSet<i64>,
@@ -125,7 +125,7 @@ pub struct SplitClaim {
     run_info: RunInfo,
     /// The `czxid` of the node `plan`.
     plan: i64,
-    /// A zxid and the `ctime` of the node `gateways`. No copy has that node, so they tell this ensemble from any other.
+    /// A zxid and the `ctime` of the node `gateways`. No copy has that node, so they identify this ensemble.
     origin: (i64, i64),
     /// The ACL entry that gives the identity of `zk split` all permissions.
     owner: Acl,
@@ -160,7 +160,7 @@ pub enum PauseEnd {
     Moved,
     /// The old servers serve the cell again, for this reason. Only now may the new servers be emptied.
     Reopened(SplitError),
-    /// The old servers did not tell whether the commit has happened.
+    /// The old servers did not report whether the commit has happened.
     Unknown(Error),
 }
 
@@ -180,7 +180,7 @@ pub(super) async fn create_if_missing(
 }
 
 /// Returns the credentials whose identity owns the nodes of a split: the last ones, because `--auth` comes after the
-/// configuration. Any others may be those of the cell's clients.
+/// configuration. Any others may belong to the cell's clients.
 pub(super) fn own_credentials(config: &CellConfig) -> Result<&Auth, SplitError> {
     let why = "it needs an identity, which will own the cell's forwarding address; write USER:PASSWORD to a file, \
                keep that file, and add --auth digest:FILE";
@@ -209,7 +209,7 @@ async fn recorded_owner(conn: &dyn Conn, paths: &SplitPaths) -> Result<Option<Ac
 
 fn pause_has_ended() -> SplitError {
     let why =
-        "the pause has ended before the commit, at its limit or because a client has deleted it";
+        "the pause ended before the commit, because it timed out or a client deleted its node";
     SplitError::Refused(why.into())
 }
 
@@ -326,7 +326,7 @@ impl SplitClaim {
     ///
     /// # Errors
     ///
-    /// The errors of writes; `SessionExpired` if the claim has ended.
+    /// The errors of writes; `SessionExpired` if the claim is lost.
     pub async fn mark(&self) -> Result<Marker, Error> {
         let marker = self.bound.set(&self.paths.gateways, "", Version::Any);
         let (stat, plan) = futures::try_join!(marker, self.bound.exists(&self.paths.plan))?;

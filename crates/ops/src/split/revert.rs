@@ -118,7 +118,7 @@ fn first_change<'a>(
 fn check_readable(copies: [&Stats; 2]) -> Result<(), SplitError> {
     let Some(path) = copies.iter().find_map(|it| it.unreadable.as_ref()) else { return Ok(()) };
     Err(SplitError::Refused(format!(
-        "{} may not be read, so it cannot be proved unchanged; add the clients' credentials before the last --auth",
+        "{} may not be read, so it cannot be checked for changes; add the clients' credentials before the last --auth",
         printable(path)
     )))
 }
@@ -177,7 +177,7 @@ impl CommittedMove {
             }
             Err(SplitError::Failed(err)) if err.is_unavailable() => {
                 Err(SplitError::Refused(format!(
-                    "the new servers cannot prove that the cell is unchanged ({err}); start them, or turn them off for \
+                    "the new servers cannot confirm that the cell is unchanged ({err}); start them, or turn them off for \
                  good and add --new-servers-are-off, which loses any writes there"
                 )))
             }
@@ -261,7 +261,7 @@ impl CommittedMove {
         let config = self.destination()?;
         let Some(host) = running_server(&config).await else { return Ok(()) };
         Err(SplitError::Refused(format!(
-            "{host} is not off; stop it, or leave --new-servers-are-off out"
+            "{host} is not off; stop it, or omit --new-servers-are-off"
         )))
     }
 

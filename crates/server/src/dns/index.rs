@@ -50,7 +50,7 @@ impl Index {
             // The reasons quote the node's data.
             let entries = bad.len();
             report(path, move |path| {
-                warn!(path, entries, "bad entries of a name; zk dns get shows them")
+                warn!(path, entries, "a name has invalid entries; zk dns get shows them")
             });
         }
         self.remove(cell, root, path);
@@ -67,7 +67,10 @@ impl Index {
             if member.is_none() && depth > 0 && sources.iter().any(is_rival) {
                 let name = name.to_owned();
                 report(path, move |path| {
-                    warn!(path, name, "two nodes have one DNS name; the longer path is used");
+                    warn!(
+                        path,
+                        name, "two nodes map to the same DNS name; the longer path is used"
+                    );
                 });
             }
             let path = path.clone();

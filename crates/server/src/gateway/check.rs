@@ -25,7 +25,7 @@ const MAX_CONCURRENT_READS: usize = 1000;
 /// How many nodes are reported for one cell.
 const MAX_REPORTED: usize = 100;
 
-/// How long the servers may take to answer a probe.
+/// How long the servers may take to respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Whose ACLs a check reads.
@@ -201,7 +201,7 @@ pub(super) fn check_ports(cells: &Cells) -> Result<(), Error> {
     let mut owners = HashMap::new();
     for (cell, number) in cells.gateway_ports() {
         if let Some(other) = owners.insert(number, cell.clone()) {
-            let why = format!("{other} has the gateway_port {number}, too; give each cell its own");
+            let why = format!("{other} also has the gateway_port {number}; give each cell its own");
             return Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(why));
         }
     }

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bad_headers_are_told_apart() {
+    async fn bad_headers_are_distinguished() {
         assert_eq!(read(b"").await, Err(HeaderError::Empty));
         assert_eq!(read(&V1[..20]).await, Err(HeaderError::Truncated));
         assert_eq!(read(b"POST /v1/get HTTP/1.1\r\n").await, Err(HeaderError::Invalid));

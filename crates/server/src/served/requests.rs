@@ -1,6 +1,6 @@
 //! Executes the wire requests of network clients on a `MemoryEnsemble`, with ZooKeeper's replies and errors.
 //!
-//! `Served::answer` is the entry point. Requests of a `MemoryConn` do not pass through here.
+//! `Served::respond` is the entry point. Requests of a `MemoryConn` do not pass through here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,19 +31,19 @@ struct Caller {
 
 impl Served {
     /// Executes the request in `payload`. The reply is in `out` when this returns.
-    pub(crate) fn answer(&self, from: Attached, payload: Bytes, out: &Outbox) {
+    pub(crate) fn respond(&self, from: Attached, payload: Bytes, out: &Outbox) {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
             return out.end(ConnectionEnd::Now);
         };
         let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
         let request = known.map(|op| Request::decode_start(op, payload));
-        self.locked(|state| state.answer(from, (xid, known), request, out));
+        self.locked(|state| state.respond(from, (xid, known), request, out));
     }
 }
 
 impl State<'_> {
     /// `known` is the opcode, and `request` its parsed request, unless a server does not implement that opcode.
-    fn answer(
+    fn respond(
         &mut self,
         from: Attached,
         (xid, known): (i32, Option<OpCode>),

@@ -40,7 +40,7 @@ pub(super) async fn require_writer(
     if request.extensions().get::<HttpUser>().is_some_and(|user| user.may_write(&site)) {
         return next.run(request).await;
     }
-    let error = "this login is read-only; the gateway's --writers names those that may write";
+    let error = "this login is read-only; the gateway's --writers lists the logins that may write";
     (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response()
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn check(
     let log = |reason| site.resources.log.refused(client, format!("HTTP: {reason}"));
     if !request.method().is_safe() && is_cross_site(request.headers(), &site.options.allowed_hosts)
     {
-        let reason = "a page of another site sent it";
+        let reason = "it is a cross-site request";
         log(reason);
         let error = format!("{reason}; if that site is this gateway, add --allow-host NAME");
         return (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response();

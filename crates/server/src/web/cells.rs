@@ -24,10 +24,10 @@ fn state_of(cell: &MonitoredCell) -> (CellState, Option<String>) {
         return (CellState::Down, Some(ErrorKind::NoCellRoot.to_string()));
     }
     // The root is read from the primary, so its reply says nothing about the replicas.
-    let has_answered = |index| index == cell.primary && cell.root == RootProbe::Answered;
+    let has_responded = |index| index == cell.primary && cell.root == RootProbe::Responded;
     let ensembles = cell.ensembles.iter().enumerate();
     let states: Vec<_> =
-        ensembles.map(|(index, (_, it))| it.health.lock().state(has_answered(index))).collect();
+        ensembles.map(|(index, (_, it))| it.health.lock().state(has_responded(index))).collect();
     let is_failing = |state: CellState| matches!(state, CellState::Degraded | CellState::Down);
     let failing = states.iter().enumerate().find_map(|(index, (state, why))| {
         let problem = cell.replication.ensembles.get(index).and_then(|it| it.problem.as_ref());

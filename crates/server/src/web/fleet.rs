@@ -25,7 +25,7 @@ pub(super) enum RootProbe {
     #[default]
     Unchecked,
     /// The cell has replied.
-    Answered,
+    Responded,
     /// The ensemble has other nodes, but not the root.
     Missing,
     Unreachable,
@@ -201,7 +201,7 @@ impl WatchedCell {
                 Err(err) if err.is_unavailable() && err.kind() != ErrorKind::AuthFailed => {
                     RootProbe::Unreachable
                 }
-                _ => RootProbe::Answered,
+                _ => RootProbe::Responded,
             };
             let moved = source.uncached.moved_to(&name);
             let mut findings = findings.lock();
@@ -209,7 +209,7 @@ impl WatchedCell {
             if has_moved {
                 findings.moved = moved;
             }
-            if root != RootProbe::Answered {
+            if root != RootProbe::Responded {
                 findings.next_read = Some(Moment::after(RETRY_INTERVAL));
             }
             if std::mem::replace(&mut findings.root, root) != root || has_moved {

@@ -260,7 +260,7 @@ async fn busiest(
 ) -> Reply<Json<TopReport>> {
     let why = "expected by=requests, bytes, watches or latency, and a number as limit";
     let query = query.map_err(|_| failure(StatusCode::BAD_REQUEST, why))?.0;
-    let off = "there are no statistics of clients here; only zk gateway keeps them, unless it has --no-top";
+    let off = "no client statistics are available; only zk gateway keeps them, unless it runs with --no-top";
     let report = app.site.host.top(query.by, query.limit.unwrap_or(10));
     report.map(Json).ok_or_else(|| failure(StatusCode::NOT_FOUND, off))
 }

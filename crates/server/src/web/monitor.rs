@@ -31,7 +31,7 @@ use crate::members;
 use crate::served::Served;
 
 /// The time between two polls while somebody is looking. With `LATE` and `SILENT`, a frozen cell shows within 2 s.
-/// With the pings of the page's session, an ensemble gets about one request a second.
+/// With the pings of the web UI's session, an ensemble gets about one request a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(1300);
 /// After this time without a reply, the other servers are asked. A distant server gets longer.
 const LATE: Duration = Duration::from_millis(150);
@@ -50,7 +50,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const UNKNOWN_ROLE: &str = "unknown";
 const NO_QUORUM: &str = "no quorum";
 
-/// What a server says about itself.
+/// What a server reports about itself.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct ServerReport {
     role: String,
@@ -131,11 +131,11 @@ pub(super) enum CellState {
 }
 
 impl EnsembleHealth {
-    /// Returns the state, and what is wrong. `has_answered` says whether the ensemble has answered a read.
-    pub(super) fn state(&self, has_answered: bool) -> (CellState, Option<String>) {
+    /// Returns the state, and what is wrong. `has_responded` is whether the ensemble has replied to a read.
+    pub(super) fn state(&self, has_responded: bool) -> (CellState, Option<String>) {
         let serves = |server: &&ServerHealth| match server.role() {
             None | Some(NO_QUORUM | "read-only") => false,
-            Some(role) => role != UNKNOWN_ROLE || has_answered,
+            Some(role) => role != UNKNOWN_ROLE || has_responded,
         };
         let all = self.servers.len();
         let serving = self.servers.iter().filter(serves).count();
@@ -254,9 +254,9 @@ impl PollTarget {
             PollTarget::Missing(why) => Err(why.clone()),
             #[cfg(test)]
             PollTarget::Fake(ensemble) => ensemble.srvr().await,
-            PollTarget::Memory(quorum) => {
+            PollTarget::Memory(ensemble) => {
                 let config = ServerConfig::new(([127, 0, 0, 1], 0).into());
-                Ok(four_letter_words::answer_as_member("srvr", quorum, 0, &config)
+                Ok(four_letter_words::respond_as_member("srvr", ensemble, 0, &config)
                     .unwrap_or_default())
             }
             PollTarget::Server(server) => {
@@ -279,7 +279,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
             Err(why) => missing(why),
         },
         (Address::Memory(_), _) => match config.memory_ensemble() {
-            Ok(quorum) => vec![("memory".into(), PollTarget::Memory(Served::of(&quorum)))],
+            Ok(ensemble) => vec![("memory".into(), PollTarget::Memory(Served::of(&ensemble)))],
             Err(err) => missing(err.to_string()),
         },
         _ => missing("not the address of one ensemble".into()),

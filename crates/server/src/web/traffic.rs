@@ -28,11 +28,12 @@ pub(super) async fn busiest(
     if site.options.hides_traffic {
         return Err(failure(
             StatusCode::NOT_FOUND,
-            "this gateway shows no clients, because it has --no-top",
+            "this gateway shows no clients, because it runs with --no-top",
         ));
     }
     if matches!(by, TopOrder::Bytes | TopOrder::Watches) {
-        let why = "servers count no bytes or watches for a connection; sort by requests or latency";
+        let why =
+            "servers do not count bytes or watches per connection; sort by requests or latency";
         return Err(failure(StatusCode::BAD_REQUEST, why));
     }
     let cell = site.monitored_cells().into_iter().find(|it| it.config.name.as_str() == name);

@@ -94,8 +94,8 @@ impl Bench {
 
     /// Returns the value. An error fails the clause.
     #[track_caller]
-    pub fn ok<T>(&self, answer: Result<T, Error>) -> T {
-        match answer {
+    pub fn ok<T>(&self, result: Result<T, Error>) -> T {
+        match result {
             Ok(value) => value,
             Err(err) => panic!("{self}: {err}"),
         }
@@ -103,8 +103,8 @@ impl Bench {
 
     /// Returns the error, which must be of kind `kind`.
     #[track_caller]
-    pub fn refused<T>(&self, answer: Result<T, Error>, kind: ErrorKind) -> Error {
-        match answer {
+    pub fn refused<T>(&self, result: Result<T, Error>, kind: ErrorKind) -> Error {
+        match result {
             Ok(_) => panic!("{self}: succeeded, but must fail with: {kind}"),
             Err(err) => {
                 assert_eq!(err.kind(), kind, "{self}: {err}");

@@ -89,10 +89,10 @@ fn abandonable(path: ZkPath, is_multi: bool) -> Request {
 
 pub async fn an_abandoned_ephemeral_node_is_deleted(b: Bench) {
     for is_multi in [false, true] {
-        let answer = b.conn.call(abandonable(b.path("/e"), is_multi));
+        let pending = b.conn.call(abandonable(b.path("/e"), is_multi));
         b.ok(b.conn.sync(b.at("")).await);
         // By now the reply waits for the caller, which drops it.
-        drop(answer);
+        drop(pending);
         let (stat, deleted) = b.ok(b.conn.exists_watch(b.at("/e")).await);
         if stat.is_some() {
             assert_eq!(b.fires(deleted).await, EventKind::Deleted, "{b}");

@@ -109,9 +109,9 @@ pub async fn long_names_and_deep_paths_work(b: Bench) {
 
 /// The client rejects these paths itself, so the error is immediate.
 pub async fn bad_paths_are_refused_before_sending(b: Bench) {
-    let refused = |answer: Option<zkcells::Result<()>>, path: &str| {
-        let answer = answer.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));
-        b.refused(answer, ErrorKind::BadPath);
+    let refused = |result: Option<zkcells::Result<()>>, path: &str| {
+        let result = result.unwrap_or_else(|| panic!("{b}: asked a server about {path:?}"));
+        b.refused(result, ErrorKind::BadPath);
     };
     let below = [
         "//a",
@@ -159,8 +159,8 @@ pub async fn a_bare_prefix_is_for_sequential_creates_only(b: Bench) {
         create,
     ] {
         let name = op.name();
-        let answer = b.conn.call(Request::new(op, prefix.clone())).await;
-        let err = b.refused(answer, ErrorKind::BadPath);
+        let result = b.conn.call(Request::new(op, prefix.clone())).await;
+        let err = b.refused(result, ErrorKind::BadPath);
         assert_eq!(err.op(), name, "{b}: {err}");
     }
     assert!(b.is_there("/a").await, "{b}");

@@ -179,7 +179,7 @@ pub async fn a_second_close_succeeds(b: Bench) {
 }
 
 /// Given an open session: closing never waits for a dial.
-pub async fn calls_made_before_close_are_answered(b: Bench) {
+pub async fn calls_made_before_close_get_replies(b: Bench) {
     let other = b.another().await;
     // Only with a session, because closing never waits for a dial.
     b.ok(other.session(b.at("")).await);

@@ -195,7 +195,7 @@ macro_rules! contract_suite {
             sessions::close_ends_the_session,
             sessions::a_closed_connection_refuses_every_operation,
             sessions::a_second_close_succeeds,
-            sessions::calls_made_before_close_are_answered,
+            sessions::calls_made_before_close_get_replies,
             sessions::close_does_not_affect_other_connections,
             stats::a_new_node_starts_all_its_counters,
             stats::set_changes_only_the_data_fields,

@@ -29,11 +29,11 @@ impl Conn for HistoryConn {
         let Some(requested) = requested_by(&request.op) else { return self.inner.call(request) };
         let place = self.history.begin(self.number, request.path.clone(), requested);
         let history = self.history.clone();
-        let answer = self.inner.call(request);
+        let result = self.inner.call(request);
         Pending::new(async move {
-            let answer = answer.await;
-            history.finish(place, outcome_of(&answer));
-            answer
+            let result = result.await;
+            history.finish(place, outcome_of(&result));
+            result
         })
     }
 
@@ -60,8 +60,8 @@ fn requested_by(op: &Op) -> Option<Requested> {
     })
 }
 
-fn outcome_of(answer: &Result<Reply, Error>) -> CallOutcome {
-    match answer {
+fn outcome_of(result: &Result<Reply, Error>) -> CallOutcome {
+    match result {
         Ok(Reply::Node(node, _)) => CallOutcome::Seen(Some((Some(node.data.clone()), node.stat))),
         Ok(Reply::Exists(stat, _)) => CallOutcome::Seen(stat.map(|stat| (None, stat))),
         Ok(Reply::Created(_, stat) | Reply::Stat(stat)) => CallOutcome::Done(Some(*stat)),

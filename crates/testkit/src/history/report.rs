@@ -71,7 +71,7 @@ pub enum Fault {
     #[error("not decided")]
     Undecided,
     /// A read showed an older state than its connection had seen before.
-    #[error("a read went back")]
+    #[error("a read returned older data")]
     WentBack,
     /// A read showed data that was never written, or whose write failed.
     #[error("a read shows what was not written")]

@@ -161,7 +161,7 @@ impl NodesInUse {
     }
 
     /// Counts a write of unknown outcome at `place`.
-    fn doubt(&self, place: usize) {
+    fn count_unknown(&self, place: usize) {
         self.places.lock()[place].unknown += 1;
     }
 
@@ -195,7 +195,7 @@ impl WorkloadClient {
             };
             let Err(kind) = result else { continue };
             if leaves_open(kind) {
-                nodes.doubt(place);
+                nodes.count_unknown(place);
             }
             if !is_news(kind) {
                 // Calls that fail at once must not fill the history.
@@ -240,7 +240,7 @@ impl WorkloadClient {
         let [first, second] =
             [self.data(), self.data()].map(|data| self.conn.set(&key, data, Version::Any));
         if first.await.is_err_and(|err| leaves_open(err.kind())) {
-            nodes.doubt(place);
+            nodes.count_unknown(place);
         }
         second.await.map(drop).map_err(|err| err.kind())
     }
@@ -270,7 +270,7 @@ impl WorkloadClient {
     }
 }
 
-/// Whether an error says something about the node, and not only about the connection.
+/// Whether an error reveals something about the node, and not only about the connection.
 fn is_news(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::BadVersion)
 }

@@ -151,8 +151,8 @@ async fn read_client(
                         put(&server, QueueItem::Frame(frame::framed(&payload), Some(fault))).await;
                     }
                     FrameAction::Break(fault) => put(&server, QueueItem::Break(fault)).await,
-                    FrameAction::Answer(answer, fault) => {
-                        put(&client, QueueItem::Frame(frame::framed(&answer), Some(fault))).await;
+                    FrameAction::Respond(response, fault) => {
+                        put(&client, QueueItem::Frame(frame::framed(&response), Some(fault))).await;
                         put(&client, QueueItem::Eof).await;
                     }
                     // Only servers send events.
@@ -184,7 +184,7 @@ async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, clien
                         )
                         .await;
                     }
-                    FrameAction::Pass | FrameAction::Answer(..) | FrameAction::Replace(..) => {
+                    FrameAction::Pass | FrameAction::Respond(..) | FrameAction::Replace(..) => {
                         put(&client, QueueItem::frame(&payload)).await;
                     }
                     FrameAction::Withhold => {}

@@ -58,9 +58,9 @@ async fn end_session(server: SocketAddr, id: i64, passwd: Hidden) -> io::Result<
     };
     stream.write_all(&frame::framed(&connect.encode())).await?;
     let mut bytes = BytesMut::new();
-    let answer = receive(&mut stream, &mut bytes).await?;
-    let answer = ConnectResponse::decode(answer).map_err(io::Error::other)?;
-    if answer.session_id != id {
+    let response = receive(&mut stream, &mut bytes).await?;
+    let response = ConnectResponse::decode(response).map_err(io::Error::other)?;
+    if response.session_id != id {
         return Ok(false);
     }
     let close = ClientFrame::Request { xid: 1, request: Request::CloseSession {} };

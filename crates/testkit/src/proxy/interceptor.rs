@@ -31,8 +31,8 @@ pub(super) enum FrameAction {
     Withhold,
     /// Break the connection instead.
     Break(CountedFault),
-    /// Answer it without the server.
-    Answer(Bytes, CountedFault),
+    /// Reply to it without the server.
+    Respond(Bytes, CountedFault),
     /// Send another frame to the server instead.
     Replace(Bytes, CountedFault),
     Late(Duration),
@@ -112,8 +112,8 @@ impl Interceptor {
                 let most = self.change(|faults| faults.max_session_timeout);
                 let most = most.and_then(|most| i32::try_from(most.as_millis()).ok());
                 if expire {
-                    let answer = ConnectResponse::expired(&connect).encode();
-                    FrameAction::Answer(answer, CountedFault::FalseExpiration)
+                    let response = ConnectResponse::expired(&connect).encode();
+                    FrameAction::Respond(response, CountedFault::FalseExpiration)
                 } else if another {
                     let new = ConnectRequest { session_id: 0, ..connect };
                     FrameAction::Replace(new.encode(), CountedFault::AnotherSession)
@@ -216,7 +216,7 @@ impl Interceptor {
     fn enter(&self, mut entry: LogEntry, action: FrameAction) -> FrameAction {
         entry.fate = match action {
             FrameAction::Pass | FrameAction::Replace(..) => Fate::Passed,
-            FrameAction::Withhold | FrameAction::Break(_) | FrameAction::Answer(..) => {
+            FrameAction::Withhold | FrameAction::Break(_) | FrameAction::Respond(..) => {
                 Fate::Withheld
             }
             FrameAction::Late(_) => Fate::Late,

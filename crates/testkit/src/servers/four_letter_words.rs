@@ -42,14 +42,14 @@ pub struct ServerInfo {
 ///
 /// `TimedOut` after 2 s without a reply, and network errors.
 pub async fn ask(addr: &str, word: &str) -> io::Result<String> {
-    let answer = async {
+    let response = async {
         let mut stream = TcpStream::connect(addr).await?;
         stream.write_all(word.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
     };
-    timeout(TIMEOUT, answer).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(TIMEOUT, response).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Parses the reply to `srvr`. Returns `None` if the server does not serve.

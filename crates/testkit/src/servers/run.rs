@@ -77,8 +77,8 @@ impl EnsembleRun {
         if output.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let last = said.trim().lines().last().unwrap_or("cells/up printed nothing");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last = stderr.trim().lines().last().unwrap_or("cells/up printed nothing");
         let dir = self.dir.to_string_lossy();
         Err(Error::new("ensemble", dir, ErrorKind::Config).with_detail(last))
     }

@@ -148,7 +148,7 @@ pub(crate) struct Puts<'a> {
     rules: PutRules,
     unplanned: Vec<Put>,
     unplanned_bytes: usize,
-    /// The number of puts that are planned, and those of them whose nodes are missing and skipped.
+    /// The number of puts that are planned, and the ones whose nodes are missing and skipped.
     planned: usize,
     missing: Vec<ZkPath>,
 }

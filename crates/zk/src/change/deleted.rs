@@ -42,7 +42,7 @@ pub(crate) async fn restore(
         .filter(|parent| target::depth(parent.as_str()) > crate::term::names::cell_depth())
         && conn.exists(&parent).await?.is_none()
     {
-        let why = "it is missing, too; restore it instead";
+        let why = "it is also missing; restore it instead";
         return Err(Error::new("", parent, ErrorKind::NoNode).with_detail(why).into());
     }
     let saved_top = place_of(context, &top).and_then(|place| place.server_path);
@@ -64,7 +64,7 @@ pub(crate) async fn restore(
                 None => format!("the logs show {}", counted(deletions.len(), "deletion")),
             };
             let why = format!(
-                "{why}; choose one with --deleted=ZXID, or restore all since a time with --at"
+                "{why}; choose one with --deleted=ZXID, or use --at to restore everything deleted since a given time"
             );
             return Err(Error::new("", top, ErrorKind::Cancelled).with_detail(why).into());
         };
@@ -117,13 +117,13 @@ pub(crate) async fn restore(
     planner.run(context).await.map(drop)
 }
 
-/// Returns the deletion that begins at the zxid `chosen`, or else the one that is meant beyond doubt.
+/// Returns the deletion that begins at the zxid `chosen`, or else the one that is clearly meant.
 fn choose(deletions: &[Deletion], chosen: Option<i64>) -> Option<&Deletion> {
     if chosen.is_some() {
         return deletions.iter().find(|deletion| Some(*deletion.zxids.start()) == chosen);
     }
     let (last, earlier) = deletions.split_last()?;
-    // Smaller deletions before that of the whole subtree were its everyday work.
+    // Smaller deletions that precede the deletion of the whole subtree were routine.
     let is_routine =
         |other: &Deletion| last.is_whole && !other.is_whole && other.nodes < last.nodes;
     earlier.iter().all(is_routine).then_some(last)
@@ -161,7 +161,7 @@ fn list(context: &mut Context, deletions: &[Deletion], to_live: &Rebase) -> Resu
     context.out.flush()
 }
 
-/// Says what `deletion`, which is one of `total`, has deleted.
+/// Prints what `deletion`, which is one of `total`, has deleted.
 fn describe(deletion: &Deletion, total: usize, top: &ZkPath) {
     let Deletion { session, zxid_before, start, nodes, .. } = *deletion;
     let place = if deletion.is_whole { "of" } else { "below" };
@@ -174,13 +174,13 @@ fn describe(deletion: &Deletion, total: usize, top: &ZkPath) {
     if deletion.concurrent_writes > 0 {
         let writes = counted(deletion.concurrent_writes, "write");
         print_message(format!(
-            "not included: {writes} by other sessions while it went on; zk log shows them"
+            "not included: {writes} by other sessions during the deletion; zk log shows them"
         ));
     }
     if total > 1 {
         let others = counted(total - 1, "other deletion");
         print_message(format!(
-            "not included: {others}; --at restores all that was deleted since a time"
+            "not included: {others}; --at restores everything deleted since a given time"
         ));
     }
 }

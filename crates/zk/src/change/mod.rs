@@ -111,7 +111,7 @@ impl PlanArgs {
         !self.waves.is_empty() || self.pause.is_some() || self.check.is_some()
     }
 
-    /// Whether an option says in which order cells are changed.
+    /// Whether an option specifies in which order cells are changed.
     pub(crate) fn orders_cells(&self) -> bool {
         !self.waves.is_empty() || !self.first.is_empty()
     }

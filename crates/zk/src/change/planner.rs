@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
 
     /// Whether other clients write the nodes so often that a conditional write keeps failing.
     ///
-    /// The caller may then write blindly. That is not worth a question, because undo would leave such nodes anyway.
+    /// The caller may then write blindly. That is not worth a prompt, because undo would leave such nodes anyway.
     pub(crate) fn gives_up_on_conditions(&mut self) -> bool {
         let is_busy = self.conflicts >= MAX_CONFLICTS_OF_QUIET_NODES && !self.args.is_rollout();
         self.consent.accepts_irreversible |= is_busy;

@@ -18,9 +18,9 @@ use crate::term::describe::{counted, printable};
 use crate::term::names::display_name;
 use crate::term::output::{Colour, print_message, with_causes};
 
-/// The most groups above a question.
+/// The most groups above a prompt.
 const MAX_GROUPS: usize = 40;
-/// The most cells that one group names above a question.
+/// The most cells that one group names above a prompt.
 const MAX_NAMED_CELLS: usize = 20;
 /// The most problems that are printed for one cell.
 const MAX_PRINTED_PROBLEMS: usize = 10;
@@ -36,7 +36,7 @@ pub(crate) struct View {
     pub(crate) hidden: HashSet<ZkPath>,
     /// The end of the summary, such as the zxid of a source.
     pub(crate) notes: Vec<String>,
-    /// Whether the change has needed no confirmation. With nothing else to say, it then succeeds silently.
+    /// Whether the change has needed no confirmation. With nothing else to report, it then succeeds silently.
     pub(crate) is_small: bool,
     /// Whether it is an undo, whose cells are shown as rolled back.
     pub(crate) is_undo: bool,
@@ -111,16 +111,16 @@ fn name(group: &Group, max_cells: usize) -> String {
     }
 }
 
-/// Prints the edits of `plan`. Above a question the list is short, and goes to the terminal in any case.
+/// Prints the edits of `plan`. Above a prompt the list is short, and goes to the terminal in any case.
 pub(super) fn print_plan(
     context: &mut Context,
     plan: &Plan,
     view: &View,
-    is_question: bool,
+    is_prompt: bool,
     secrets: Secrets,
 ) -> Result<(), Stop> {
     let out = &mut context.out;
-    if (out.is_json() || out.is_null_terminated()) && !is_question {
+    if (out.is_json() || out.is_null_terminated()) && !is_prompt {
         for edit in plan.edits() {
             let Some(edit) = Some(edit?).filter(|edit| view.shows(edit)) else { continue };
             let details = || Some(plans::details(&edit, secrets)).filter(|lines| !lines.is_empty());
@@ -130,8 +130,8 @@ pub(super) fn print_plan(
         }
         return Ok(());
     }
-    let max_groups = if is_question { MAX_GROUPS } else { usize::MAX };
-    let max_cells = if is_question { MAX_NAMED_CELLS } else { usize::MAX };
+    let max_groups = if is_prompt { MAX_GROUPS } else { usize::MAX };
+    let max_cells = if is_prompt { MAX_NAMED_CELLS } else { usize::MAX };
     let is_shown = |edit: &Edit| view.shows(edit);
     let mut shown_groups = 0;
     let mut unshown_edits: usize =
@@ -152,7 +152,7 @@ pub(super) fn print_plan(
         }
         let is_cut = shown_groups == max_groups && unshown_edits > 0;
         lines.extend(is_cut.then(|| format!("and {unshown_edits} more; --dry-run lists all")));
-        if is_question && !out.shows_headers() {
+        if is_prompt && !out.shows_headers() {
             lines.iter().for_each(print_message);
         } else {
             lines.iter().try_for_each(|line| out.line(line))?;

@@ -18,7 +18,7 @@ use crate::term::observed::{count_children, observed};
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
 
-/// A change while it is written. If it is dropped before the end, as after a signal, it says how to go on.
+/// A change while it is written. If it is dropped before the end, as after a signal, it prints how to continue.
 pub(super) struct Running<'a> {
     execution: &'a mut Execution,
     progress: Progress,
@@ -69,7 +69,7 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Does what the schedule says after each wave.
+/// Follows the schedule after each wave.
 struct Checker {
     schedule: Schedule,
 }
@@ -85,12 +85,12 @@ impl Checker {
         }
         let cells = cells.join(" ");
         if !waves.is_empty() && !cells.is_empty() {
-            let verb = if wave.iter().all(|plan| plan.edits.is_empty()) {
+            let action = if wave.iter().all(|plan| plan.edits.is_empty()) {
                 "nothing to write in"
             } else {
                 "wrote"
             };
-            print_message(format!("{verb} {cells}; {} left", counted(left, "cell")));
+            print_message(format!("{action} {cells}; {} left", counted(left, "cell")));
         }
         if let Some(pause) = pause.filter(|_| left > 0 || command.is_some()) {
             tokio::time::sleep(pause).await;

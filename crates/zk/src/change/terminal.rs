@@ -21,7 +21,7 @@ use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::print_message;
 use crate::term::prompt;
 
-/// The result of a change that has not ended the subcommand with an error.
+/// The result of a change that has not aborted the subcommand with an error.
 pub(crate) enum Executed {
     /// The nodes are as this plan wants them, except for those that an undo has skipped.
     Applied(Plan, Vec<Error>),
@@ -38,7 +38,7 @@ pub(crate) struct Approved {
     pub(crate) view: View,
 }
 
-/// Executes `proposal`, as `args` say.
+/// Executes `proposal`, according to `args`.
 pub(crate) async fn execute(
     context: &mut Context,
     conn: &Arc<dyn Conn>,
@@ -145,7 +145,7 @@ fn mention_interrupted_change() {
     }
 }
 
-/// Shows `plan` and asks, as `args` say. Fails unless the user agrees, or there is nothing to agree to.
+/// Shows `plan` and asks, according to `args`. Fails unless the user agrees, or there is nothing to agree to.
 pub(crate) async fn confirm(
     context: &mut Context,
     plan: &Plan,
@@ -236,12 +236,12 @@ pub(crate) async fn write(
     let any = |outcome| cells.iter().any(|cell| cell.outcome == outcome);
     let change = number.map(|id| format!("change {id} ")).unwrap_or_default();
     let extent = if rollout.plan().is_atomic() { "applied as a whole" } else { "partly applied" };
-    let is_in_doubt = any(CellOutcome::Unknown);
+    let is_outcome_unknown = any(CellOutcome::Unknown);
     print_message(match number.filter(|_| can_be_undone && !is_undo) {
-        Some(id) if is_in_doubt => {
+        Some(id) if is_outcome_unknown => {
             format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
         }
-        _ if is_in_doubt || (is_undo && any(CellOutcome::Changed)) => {
+        _ if is_outcome_unknown || (is_undo && any(CellOutcome::Changed)) => {
             let writes = counted(writes, "write");
             format!("{change}failed after {writes} or more, and may be {extent}")
         }

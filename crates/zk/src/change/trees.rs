@@ -47,7 +47,7 @@ pub(crate) struct TreeCopy<'a> {
     pub(crate) options: &'a SyncOptions,
     pub(crate) guards: GuardArgs,
     pub(crate) json: JsonArgs,
-    /// Whether a directory also deletes the nodes that it has never had.
+    /// Whether a directory also deletes the nodes that it does not manage.
     pub(crate) prune: bool,
     /// Whether a directory without files may delete nodes.
     pub(crate) allows_empty: bool,
@@ -243,7 +243,7 @@ impl TreeCopy<'_> {
             check_record(conn, &record_path, parents).await?;
         }
         let mut edits = match record {
-            // A partial copy deletes nothing, so the record must go on listing the nodes to delete.
+            // A partial copy deletes nothing, so the record must keep listing the nodes to delete.
             _ if !copy.skipped.is_empty() => Vec::new(),
             Some(node) if node.data == data => Vec::new(),
             Some(node) => {

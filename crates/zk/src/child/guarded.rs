@@ -88,7 +88,7 @@ pub(crate) async fn run_and_report(
     } else if released == Released::Unconfirmed {
         print_message(format_args!(
             "{} {}: warning: the release was not confirmed (no server replied, or an ACL forbids the delete); \
-             others wait until the session ends",
+             other clients must wait until the session expires",
             context.subcommand(),
             display_name(path)
         ));
@@ -110,7 +110,7 @@ pub(crate) struct Job<'a> {
     pub(crate) input: Option<File>,
 }
 
-/// How a command has ended.
+/// How a command has exited.
 pub(crate) struct Ended {
     pub(crate) code: u8,
     /// Set if the grant was lost, which has been reported.

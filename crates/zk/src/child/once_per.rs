@@ -97,7 +97,12 @@ impl LastRun {
     }
 
     /// Why this record may not be trusted to skip a run, at the time `now` and by the holder of `token`.
-    fn doubt(&self, now: i64, lock_created_ms: i64, token: &Token) -> Option<&'static str> {
+    fn distrust_reason(
+        &self,
+        now: i64,
+        lock_created_ms: i64,
+        token: &Token,
+    ) -> Option<&'static str> {
         // A new primary has its own `ctime` for each node.
         let is_from_old_primary = self.owner.id.parse::<Token>().is_ok_and(|old| {
             old.cell() == token.cell() && (1..token.epoch()).contains(&old.epoch())
@@ -241,11 +246,11 @@ async fn try_claim(
             }
 
             if own_node.ctime < last.next_due(period) {
-                let Some(doubt) = last.doubt(now, lock_created_ms, lock.token()) else {
+                let Some(reason) = last.distrust_reason(now, lock_created_ms, lock.token()) else {
                     return Ok(Some(last));
                 };
                 let why = format!(
-                    "the run of {} {doubt}; the command was not run now; delete this node to allow it",
+                    "the run of {} {reason}; the command was not run now; delete this node to allow it",
                     time(last.run_ms, "%F %T")
                 );
                 return Err(Error::new("", record, ErrorKind::BadData).with_detail(why));

@@ -46,7 +46,7 @@ impl Signals {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SignalOwner(Arc<OnceLock<SignalHandler>>);
 
-/// The part of the program that handles signals.
+/// The part of the process that handles signals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SignalHandler {
     Subcommand,

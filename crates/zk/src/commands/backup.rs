@@ -32,7 +32,7 @@ Examples:
   zk backup zk://old:2181/ --format jsonl -o - | less
 
 A backup is the state of each cell at one zxid, read without stopping its writers.
-It contains data, ACLs and stats, and says where and when it was made. Servers report
+It contains data, ACLs and stats, and records where and when it was made. Servers report
 container and TTL nodes as persistent nodes; see zk restore --container.
 
 An existing file is replaced only by a complete and consistent backup. If a subtree

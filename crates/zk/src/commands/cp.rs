@@ -163,7 +163,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         None if args.plan.needs_plan() => {
             return Err(usage_error(
                 &args.destination,
-                "only a copy to nodes takes --partial, --save and the options of waves",
+                "only a copy to nodes takes --partial, --save and the wave options",
             ));
         }
         None => vec![to.clone()],
@@ -231,7 +231,7 @@ fn destinations(
         if to != Endpoint::Stream && !taken.insert(identity) {
             let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
             return Err(
-                err.with_detail(format!("another source is copied to {}, too", to.display_name()))
+                err.with_detail(format!("another source is also copied to {}", to.display_name()))
             );
         }
         all.push(to);

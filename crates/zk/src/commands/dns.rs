@@ -63,8 +63,8 @@ Example:
     },
     /// Delete names
     #[command(after_help = "\
-Nodes with other data than a name's, or with children, are refused. zk undo brings
-deleted names back.
+Nodes that have children, or whose data is not a DNS name record, are refused.
+zk undo restores deleted names.
 
 Example:
   zk dns rm /zk/nyc/zkns/api")]

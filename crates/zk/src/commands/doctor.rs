@@ -1,4 +1,4 @@
-//! `zk doctor`: checks cells or a data directory, and says what is wrong and what to do.
+//! `zk doctor`: checks cells or a data directory, and reports what is wrong and what to do.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -43,16 +43,16 @@ Examples:
   zk doctor /zk/nyc/kafka --only orphan      nodes that Kafka has left behind
   zk doctor --gateway                        before a gateway starts on this machine")]
 pub(crate) struct DoctorArgs {
-    /// The cells, or subtrees to which the checks of nodes are limited [default: all cells]
+    /// The cells to check, or subtrees that limit the node checks [default: all cells]
     #[arg(value_name = "CELL|PATH")]
     places: Vec<String>,
     /// Exit with 3 if anything could not be checked
     #[arg(long)]
     strict: bool,
-    /// Make only these checks
+    /// Run only these checks
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     only: Vec<Check>,
-    /// Leave these checks out
+    /// Skip these checks
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     skip: Vec<Check>,
     /// Compare the trees of all members, even without a sign that they differ. This reads every node from each
@@ -73,7 +73,7 @@ pub(crate) struct DoctorArgs {
     /// Print at most this many findings of each check for a cell
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// With --json: add what the servers have said, for a bug report
+    /// With --json: add the servers' raw replies, for a bug report
     #[arg(long)]
     survey: bool,
     #[command(flatten)]

@@ -36,7 +36,7 @@ zstd data is decompressed for editing, and compressed again. If the text had no
 trailing newline, any that the editor adds is removed.
 
 If another client changes the data in the meantime, nothing is written. zk shows
-that change, keeps your edits in a file, and tells you how to resume.
+that change, keeps your edits in a file, and shows how to resume.
 
 With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
 change are then changed in all matches. Other data must be equal in all of them.

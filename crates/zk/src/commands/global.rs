@@ -24,7 +24,7 @@ use crate::term::output::{print_message, table};
 
 /// How often `init` looks at the progress of the replicas.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// From this time on, `init` says how to avoid raising a sequence counter.
+/// From this time on, `init` prints how to avoid raising a sequence counter.
 const SLOW_COUNTERS: Duration = Duration::from_secs(60);
 
 /// The subcommands of `zk global`.
@@ -65,7 +65,7 @@ Example:
 Each replica is compared with the primary. This reads both trees, so it needs read
 permission on all nodes. CHANGES is at least the number of nodes that differ.
 
-The last lines say what `promote` would do if the primary were lost now. The exit code
+The last lines show what `promote` would do if the primary were lost now. The exit code
 is 3 if an ensemble has a problem, or if that would need --accept-loss.
 
 Example:

@@ -33,7 +33,7 @@ pub(crate) enum MemberCommand {
     #[command(after_help = "\
 Exits with 0 only if all other voters are caught up and voting, and no member is reserved.
 The reservation then makes every further request fail, until \"zk member wait\" or
-\"zk member release\" ends it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
+\"zk member release\" clears it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
 
 Unless the members show digests, their trees are compared. What could not be checked is
 printed; before the leader stops, that always includes next-election and disk-full.
@@ -48,7 +48,7 @@ Example:
         #[command(flatten)]
         gate: GateArgs,
     },
-    /// Wait until a member has restarted, is caught up and votes; then end its reservation
+    /// Wait until a member has restarted, is caught up and votes; then clear its reservation
     #[command(after_help = "\
 Exits with 5 if that takes longer than --timeout, by default 5m. The reservation then stays.
 A member that is not reserved need not have restarted.
@@ -61,7 +61,7 @@ Example:
         #[command(flatten)]
         gate: GateArgs,
     },
-    /// End the reservation of a member that will not be stopped after all
+    /// Clear the reservation of a member that will not be stopped after all
     #[command(after_help = "\
 Example:
   zk member release --cell nyc 2")]
@@ -76,7 +76,7 @@ Example:
 COMMAND must stop and start one member. In its arguments, {id}, {host} and {address} stand for
 that member; they are also in $ZK_MEMBER_ID, $ZK_MEMBER_HOST and $ZK_MEMBER_ADDRESS.
 
-Each member passes the gates of \"can-stop\" and \"wait\". The restart stops at the first problem,
+Each member must pass the checks of \"can-stop\" and \"wait\". The restart stops at the first problem,
 with the exit code 5, or with 1 if COMMAND fails. --timeout, by default 5m, limits COMMAND
 and the wait after it.
 
@@ -106,7 +106,7 @@ Example:
     Remove {
         /// The member: its id, its address, or its host
         member: String,
-        /// Take only its vote, and keep it as an observer
+        /// Demote it to an observer instead of removing it
         #[arg(long)]
         keep_as_observer: bool,
         #[command(flatten)]
@@ -232,7 +232,7 @@ impl PlanArgs {
     }
 }
 
-/// Why a subcommand has ended early.
+/// Why a subcommand has stopped early.
 enum Halt {
     Member(MemberError),
     Other(Stop),
@@ -384,7 +384,7 @@ async fn restart(
     }
 }
 
-/// Says how to go on if it is dropped before the last member has rejoined, as after an error or a signal.
+/// Prints how to continue if it is dropped before the last member has rejoined, as after an error or a signal.
 struct RestartProgress {
     reserved: Option<u64>,
     remaining: Vec<u64>,
@@ -400,7 +400,7 @@ impl Drop for RestartProgress {
             format!("member {id} stays reserved until \"zk member wait {id}\" or \"zk member release {id}\"; after that, ")
         });
         print_message(format!(
-            "the restart is incomplete; {}go on with --only {}",
+            "the restart is incomplete; {}continue with --only {}",
             reserved.unwrap_or_default(),
             ids.join(",")
         ));
@@ -455,11 +455,11 @@ fn spawn(command: &[OsString], member: &MemberStatus) -> Result<Child, String> {
 async fn finish(mut child: Child, wait: Duration) -> Result<(), String> {
     match tokio::time::timeout(wait, child.wait()).await {
         Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("the command has failed with {status}")),
-        Ok(Err(err)) => Err(format!("the command cannot be awaited: {err}")),
+        Ok(Ok(status)) => Err(format!("the command failed with {status}")),
+        Ok(Err(err)) => Err(format!("cannot wait for the command: {err}")),
         // Killing it could leave the member stopped.
         Err(_) => Err(format!(
-            "the command still runs after {}, and was left running",
+            "the command has not exited after {}, and was left running",
             humantime::format_duration(wait)
         )),
     }

@@ -76,7 +76,7 @@ pub(super) enum Subcommand {
     Cells(cells::CellsArgs),
     /// Show the members of each cell, and whether the cell is healthy
     Status(status::StatusArgs),
-    /// Find what is wrong with cells or a data directory, and the remedy
+    /// Diagnose cells or a data directory, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Restart, add, remove and replace members safely
     #[command(subcommand)]
@@ -150,7 +150,7 @@ pub(super) enum Subcommand {
     Elect(elect::ElectArgs),
     /// Show who holds a lock, who is the leader, and who is waiting
     Who(who::WhoArgs),
-    /// Show the identities that the servers give to this client
+    /// Show the identities with which this client is authenticated
     Whoami(whoami::WhoamiArgs),
     /// Hold an ephemeral node until interrupted
     Elock(elock::ElockArgs),
@@ -324,7 +324,7 @@ impl Subcommand {
         }
     }
 
-    /// Runs the subcommand. An error ends the run; errors of single paths are reported to `context` instead.
+    /// Runs the subcommand. An error aborts the run; errors of single paths are reported to `context` instead.
     ///
     /// Each future is boxed, because one future for all subcommands is large and slow to compile.
     pub(super) fn run(self, context: &mut Context) -> BoxFuture<'_, Result<(), Stop>> {

@@ -145,7 +145,7 @@ async fn pair_with_targets(
         check_source(source, &from).await?;
         let to = if is_directory { child_for(&to, &from)? } else { to.clone() };
         if !taken.insert(to.clone()) {
-            let why = format!("another source is moved to {}, too", display_name(to));
+            let why = format!("another source is also moved to {}", display_name(to));
             return Err(usage_error(from.as_str(), why));
         }
         if std::iter::successors(from.parent(), ZkPath::parent).any(|path| sources.contains(&path))
@@ -265,7 +265,7 @@ impl Moves<'_> {
         Ok(true)
     }
 
-    /// A change has one connection, so the copy is one change, and the delete is the next. One question covers both.
+    /// A change has one connection, so the copy is one change, and the delete is the next. One prompt covers both.
     async fn run_in_two_changes(&self, context: &mut Context) -> Result<(), Stop> {
         let args = self.args;
         if args.plan.save.is_some() || args.plan.is_rollout() {
@@ -328,7 +328,7 @@ fn child_for(directory: &ZkPath, from: &ZkPath) -> Result<ZkPath, Error> {
 /// Refuses the list of cells, and the nodes that belong to an ensemble, which a wildcard easily matches.
 async fn check_source(side: &Side, from: &ZkPath) -> Result<(), Stop> {
     if is_cell_list(from) || Reserved::includes(&*side.conn, from).await? {
-        let why = "it cannot be moved; to move all other nodes of an ensemble, name its top";
+        let why = "it cannot be moved; to move all other nodes of an ensemble, name its root";
         return Err(Stop::Usage(Error::new("", from, ErrorKind::BadArguments).with_detail(why)));
     }
     Ok(())

@@ -45,12 +45,12 @@ pub(super) async fn run(context: &mut Context, args: PdnsArgs) -> Result<(), Sto
     let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
     // After the timeout, queries fail for the cells that have not been read yet.
     let _ = tokio::time::timeout(MAX_START, join_all(zones.iter().map(Zone::ready))).await;
-    let answering = tokio::task::spawn_blocking(move || serve_stdin(&zones));
-    let ended = answering.await.unwrap_or_else(|err| Err(io::Error::other(err)));
+    let serving = tokio::task::spawn_blocking(move || serve_stdin(&zones));
+    let ended = serving.await.unwrap_or_else(|err| Err(io::Error::other(err)));
     ended.map_err(Stop::Output)
 }
 
-/// Answers each line until the end of the input.
+/// Replies to each line until the end of the input.
 fn serve_stdin(zones: &[Zone]) -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = io::stdout().lock();

@@ -29,7 +29,7 @@ const MAX_BATCH_LINES: usize = 500;
 const READ_BYTES: usize = 64 << 10;
 /// The pause after an error that servers may recover from.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-/// The exit code with which a command says that its item is not to blame: `EX_TEMPFAIL` of `sysexits.h`.
+/// The exit code with which a command signals that its item is not to blame: `EX_TEMPFAIL` of `sysexits.h`.
 const TEMPORARY_FAILURE: u8 = 75;
 /// The shortest `--retry-after`.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -86,7 +86,7 @@ pub(crate) struct PutArgs {
     /// taken before 0]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=999))]
     priority: Option<u16>,
-    /// Let no worker take the items before this time has passed
+    /// Hide the items from workers until this time has passed
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
     /// Wait for room if the queue would have more items than this
@@ -160,13 +160,13 @@ The command reads the item from standard input. Its environment:
 What happens to the item depends on the command's exit code:
   0          it is removed
   75         a temporary failure, such as an outage elsewhere: the attempt does not
-             count, and the item is delayed by --retry-after while others go on.
+             count, and the item is delayed by --retry-after while others continue.
              With --kazoo or --curator, it is like any other code
-  126, 127   the command could not be run: the item is given back, and zk exits
-  any other  it is given back after --retry-after, or set aside at --max-attempts
+  126, 127   the command could not be run: the item is released, and zk exits
+  any other  it is released after --retry-after, or set aside at --max-attempts
 
-An item that is given back keeps its position. So without --max-attempts, an item
-that always fails keeps one worker busy. `zk queue requeue` brings back the items
+An item that is released keeps its position. So without --max-attempts, an item
+that always fails keeps one worker busy. `zk queue requeue` retries the items
 that are set aside.
 
 If the claim is lost, zk terminates the command as `zk lock` does, and continues.
@@ -175,7 +175,7 @@ more than once for an item, even after it has succeeded.
 
 HUP, INT and TERM are forwarded to the command, followed by KILL after
 --kill-after. The item is removed if the command still exits with 0, and otherwise
-given back. Then zk exits.
+released. Then zk exits.
 
 Exit codes:
   0    --until-empty or --count was reached

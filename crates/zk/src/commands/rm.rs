@@ -138,7 +138,7 @@ impl Removal<'_> {
         Ok(if self.is_busy { blind } else { Edit::Delete(node) })
     }
 
-    /// Returns the edit that deletes whatever is there. The nodes are counted only for a question.
+    /// Returns the edit that deletes whatever is there. The nodes are counted only for a prompt.
     async fn plan_without_undo(&self, path: &ZkPath) -> Result<Edit, Error> {
         let confirm = self.args.plan.confirm;
         let nodes = if confirm.yes && !confirm.dry_run {

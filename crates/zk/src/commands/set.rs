@@ -47,7 +47,7 @@ shows a plan and asks.
 
 The data is JSON, or lines of the form KEY=VALUE. FIELD is a name such as db.pool,
 hosts.0 or config.retention.ms, where a dot may also be a part of a key. A JSON Pointer
-such as /config/retention.ms says exactly where each key ends.
+such as /config/retention.ms shows exactly where each key ends.
 
 With =, a field keeps its type, and a new field is a string unless the value is JSON.
 With :=, the value is JSON of any type. The index - appends to an array.

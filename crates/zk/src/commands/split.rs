@@ -35,7 +35,7 @@ const MAX_OUTPUT: u64 = 1 << 20;
 /// How many lines of its stderr are quoted.
 const MAX_ERROR_LINES: usize = 4;
 
-/// After this time, the operator is told that a command still runs.
+/// After this time, the operator is notified that a command is still running.
 const SLOW_COMMAND: Duration = Duration::from_secs(10);
 
 /// How many nodes of an old subtree are named in one list.
@@ -101,7 +101,7 @@ pub(crate) struct SplitArgs {
     /// The dataLogDir of each new server, if it has one
     #[arg(long, value_name = "DIR", requires = "to")]
     to_log_dir: Option<String>,
-    /// What to put before a command to run it on a new server, as its user
+    /// The prefix that runs a command on a new server, as ZooKeeper's user
     #[arg(long, value_name = "COMMAND", requires = "to")]
     via: Option<String>,
     /// The command that starts a new server in the background; it runs on that server
@@ -184,7 +184,7 @@ async fn run_command(command: &str, input: Bytes) -> io::Result<Result<String, S
     Ok(sent.map_err(|_| "it does not read its stdin".to_string()).and(Ok(stdout?)))
 }
 
-/// Why the subcommand has ended early.
+/// Why the subcommand has stopped early.
 enum Halt {
     Split(SplitError),
     Other(Stop),
@@ -265,7 +265,7 @@ async fn dispatch(context: &mut Context, args: &SplitArgs) -> Result<(), Halt> {
 }
 
 /// Prints one step, as text or as JSON.
-fn say(context: &mut Context, item: Item, text: String) -> Result<(), Stop> {
+fn print_step(context: &mut Context, item: Item, text: String) -> Result<(), Stop> {
     context.out.item(|| item)?;
     context.out.line(text)?;
     context.out.flush()
@@ -312,7 +312,7 @@ async fn show_status(
         .with("moved_to", to)
         .with("has_subtree", status.has_subtree)
         .with("running", &status.running);
-    Ok(say(context, item, text)?)
+    Ok(print_step(context, item, text)?)
 }
 
 async fn move_cell(
@@ -335,7 +335,7 @@ async fn move_cell(
             left_open = committed.complete().await?;
         }
         let item = event("moved").with("to", there).with("left_open", &left_open);
-        say(context, item, format!("{name} has already moved to {to}"))?;
+        print_step(context, item, format!("{name} has already moved to {to}"))?;
         return Ok(print_left_open(context, &left_open, "old copy")?);
     }
     if state.is_none() && matches!(&config.address, Address::Zk(now) if is_same_list(now, &to)) {
@@ -369,13 +369,11 @@ async fn move_cell(
         gateways: args.gateways.unwrap_or_default(),
     };
     if context.offline_options.at.is_some() {
-        return Err(
-            SplitError::Invalid("a split takes the latest tree; leave --at out".into()).into()
-        );
+        return Err(SplitError::Invalid("a split uses the latest tree; omit --at".into()).into());
     }
     let from = config.address.clone();
     let cells = context.cells.clone();
-    print_message(format!("reading {}, and asking the gateways", options.data_dir.display()));
+    print_message(format!("reading {}, and querying the gateways", options.data_dir.display()));
     let shell = Arc::new(SystemShell);
     let on_wait = |reason: String| print_message(reason);
     let mut split = Split::plan(conn, (&cells, config), options, shell, &on_wait).await?;
@@ -418,7 +416,7 @@ async fn move_cell(
         counted(rehearsal.connections, "connection"),
         counted(nodes - unreadable, "node"),
     );
-    say(context, item, text)?;
+    print_step(context, item, text)?;
     if args.rehearse {
         return Ok(());
     }
@@ -426,12 +424,12 @@ async fn move_cell(
         prompt::confirm_plan(&format!("close {name} now, and move it?")).await?;
     }
     let advice = format!(
-        "leave the new servers as they are; \"zk split {name} --status\" says where the cell is, and this command can be repeated"
+        "leave the new servers as they are; \"zk split {name} --status\" shows where the cell is, and this command can be repeated"
     );
     let result = explaining_interrupts(advice, split.switch()).await?;
     let item = timed(event("moved"), result.pause, result.start).with("to", to.to_string());
     let text = format!("{name} has moved to {to}; it was closed for {:.1?}", result.pause);
-    say(
+    print_step(
         context,
         item.with("left_open", &result.left_open).with("problems", &result.problems),
         text,
@@ -464,7 +462,7 @@ fn print_left_open(context: &mut Context, paths: &[ZkPath], copy: &str) -> Resul
     context.out.flush()
 }
 
-/// Runs `step`. Prints `advice` if a signal ends it early.
+/// Runs `step`. Prints `advice` if a signal interrupts it.
 async fn explaining_interrupts<T>(advice: String, step: impl Future<Output = T>) -> T {
     struct Advice(Option<String>);
     impl Drop for Advice {
@@ -506,7 +504,7 @@ fn print_plan(
     lines.push(match &plan.gateways[..] {
         [] => "no gateway has responded".into(),
         names => format!(
-            "keep {}, those of the gateways included, through {}: {}",
+            "keep {}, including the gateways' own, through {}: {}",
             counted(plan.sessions, "session"),
             counted(names.len(), "gateway"),
             names.join(", ")
@@ -557,7 +555,7 @@ fn print_plan(
 
 /// Prints `plan`, and asks about it. Returns whether to apply it.
 async fn approve(context: &mut Context, args: &SplitArgs, plan: String) -> Result<bool, Halt> {
-    say(context, event("plan").with("action", &plan), format!("plan: {plan}"))?;
+    print_step(context, event("plan").with("action", &plan), format!("plan: {plan}"))?;
     if !args.dry_run && !args.yes {
         prompt::confirm_plan("apply this plan?").await?;
     }
@@ -589,13 +587,13 @@ async fn revert(
     }
     let left_open = reverted?;
     let item = event("reverted").with("left_open", &left_open);
-    say(context, item, format!("{name} is back on its old servers"))?;
+    print_step(context, item, format!("{name} is back on its old servers"))?;
     print_left_open(context, &left_open, "reverted copy")?;
     if !left_open.is_empty() {
         context.exit_with(PARTIAL);
     }
     print_message(format!(
-        "next, stop {to} and move their version-2 away; a configuration or a forwarding address with those servers needs the old ones again"
+        "next, stop {to} and move their version-2 elsewhere; change any configuration or forwarding address that names them back to the old servers"
     ));
     Ok(())
 }
@@ -611,7 +609,7 @@ async fn forward(
     if approve(context, args, plan).await? {
         moved.forward_to(to).await?;
         let item = event("forwarded").with("to", to.to_string());
-        say(context, item, format!("the forwarding address is now {to}"))?;
+        print_step(context, item, format!("the forwarding address is now {to}"))?;
     }
     Ok(())
 }
@@ -629,7 +627,7 @@ async fn retire(
     );
     if approve(context, args, plan).await? {
         moved.retire().await?;
-        say(context, event("retired"), "the forwarding address is deleted".into())?;
+        print_step(context, event("retired"), "the forwarding address is deleted".into())?;
     }
     Ok(())
 }
@@ -644,7 +642,7 @@ async fn delete_old(
     let copy = old.old_copy(&|nodes| progress.add(nodes)).await?;
     drop(progress);
     let Some(copy) = copy else {
-        return Ok(say(
+        return Ok(print_step(
             context,
             event("deleted").with("nodes", 0),
             "the old subtree is already deleted".into(),
@@ -660,7 +658,7 @@ async fn delete_old(
         copy.subtree,
         counted(copy.nodes, "node")
     );
-    say(context, item, text)?;
+    print_step(context, item, text)?;
     for path in changed.iter().take(MAX_NAMED) {
         context.out.line(format!("written after the move: {}", printable(path)))?;
     }
@@ -688,5 +686,5 @@ async fn delete_old(
     }
     let deleted = old.delete(&copy).await?;
     let text = format!("deleted {}; the forwarding address stays", counted(deleted, "node"));
-    Ok(say(context, event("deleted").with("nodes", deleted), text)?)
+    Ok(print_step(context, event("deleted").with("nodes", deleted), text)?)
 }

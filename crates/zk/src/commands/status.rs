@@ -23,7 +23,7 @@ client connections, watches, average latency. Watches need mntr or --admin-port.
 
 Verdicts, and their exit codes:
   healthy   0  each member has committed a transaction, and none has shown a fault
-  unknown   3  some members are unreachable from here, or do not let zk in
+  unknown   3  some members are unreachable from here, or reject zk's sessions
   degraded  3  the cell works, but a member has a fault
   failing   1  the cell works, but not correctly: for example, its servers have different trees
   down      1  no server commits a transaction

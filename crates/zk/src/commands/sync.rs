@@ -43,7 +43,7 @@ Examples:
   zk sync dir:conf /zk/nyc/conf                 from a directory, as in zk cp -r
   zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
 
-A directory deletes only nodes that an earlier sync has had as files, unless --prune
+A directory deletes only nodes that an earlier sync copied from files, unless --prune
 is given. Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
 The files in zknode.cells/CELL replace the common ones in that cell.
 
@@ -66,7 +66,7 @@ pub(crate) struct SyncArgs {
     /// From a directory: also delete the nodes that it does not manage
     #[arg(long, conflicts_with = "keep")]
     prune: bool,
-    /// From a directory without files: delete nodes all the same
+    /// From a directory without files: delete nodes anyway
     #[arg(long, conflicts_with = "keep")]
     allow_empty: bool,
     #[command(flatten)]
@@ -99,7 +99,7 @@ not in the backup are deleted. A partial backup needs --partial, and deletes not
 With --no-acl, new nodes get their cell's default ACL. A backup without ACLs needs
 that option.
 
-The plan says where and when the backup was made. If the saved paths now have another
+The plan shows where and when the backup was made. If the saved paths now have another
 chroot or root, PATH is required. Otherwise the missing root of a cell is created.
 
 A restored node never grants more permissions than the original. To write below
@@ -430,7 +430,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
     selected
 }
 
-/// Says where and when a backup was made, and what was left out on request.
+/// Describes where and when a backup was made, and what was left out on request.
 fn describe_backup(source: &Location) -> Option<String> {
     let Origin { time: made, ensembles, forwarding, .. } = source.origin();
     let millis = made?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();

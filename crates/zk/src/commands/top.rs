@@ -31,7 +31,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 #[command(after_help = "\
 Without --gateway-url, it reads the counters of each connection from the cell's servers, which must
 allow the four-letter word cons, or have --admin-port. That covers all clients of the ensemble,
-also those of other cells. The row \"all\" includes connections that have closed between two reports.
+even clients of other cells. The row \"all\" includes connections that have closed between two reports.
 
   QUEUED   requests that wait for a reply
   MEAN     latency since the connection was opened
@@ -56,9 +56,9 @@ Examples:
   zk top --gateway-url https://gateway.example:8080 --token-file token --by bytes
   zk top --once --connections --json")]
 pub(crate) struct TopArgs {
-    /// The cell whose servers are asked [default: the local cell]
+    /// The cell whose servers are queried [default: the local cell]
     cell: Option<String>,
-    /// Ask the gateway with this --http address instead, which also shows paths, bytes and watches
+    /// Query the gateway with this --http address instead, which also shows paths, bytes and watches
     #[arg(long, value_name = "URL", env = "ZK_GATEWAY_URL", hide_env_values = true)]
     gateway_url: Option<String>,
     /// What to sort by
@@ -148,19 +148,20 @@ impl Source {
                     to_bytes(Body::new(reply.into_body()), MAX_REPLY).await.ok()?,
                 ))
             };
-            // The connection ends when the reply is read, or has failed.
+            // The connection closes when the reply is read, or has failed.
             tokio::join!(reply, connection).0
         };
         let (status, body) = exchange.await.ok_or(if self.tls.is_some() {
-            "no HTTP reply; name the --http address of a gateway, and pass --tls-cert if it demands one"
+            "no HTTP reply; name the --http address of a gateway, and pass --tls-cert if it requires a client certificate"
         } else {
             "no HTTP reply; name the --http address of a gateway, with https:// if it has TLS"
         })?;
         match status {
-            StatusCode::OK => serde_json::from_slice(&body)
-                .map_err(|_| "the reply is no report; name the --http address of a gateway".into()),
+            StatusCode::OK => serde_json::from_slice(&body).map_err(|_| {
+                "the reply is not a traffic report; name the --http address of a gateway".into()
+            }),
             StatusCode::UNAUTHORIZED if self.authorization.is_none() => {
-                Err("the gateway demands a login; pass --token-file or --password-file".into())
+                Err("the gateway requires a login; pass --token-file or --password-file".into())
             }
             StatusCode::UNAUTHORIZED => Err("the gateway has rejected the credentials".into()),
             StatusCode::NOT_FOUND if body.is_empty() => {
@@ -206,7 +207,7 @@ async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop>
     let usage = |why: &str| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
     if matches!(args.by, TopOrder::Bytes | TopOrder::Watches) {
         return Err(usage(
-            "servers count no bytes or watches for a connection; that needs --gateway-url",
+            "servers do not count bytes or watches per connection; that needs --gateway-url",
         ));
     }
     if args.cell.as_ref().is_some_and(|name| name.contains(':')) {

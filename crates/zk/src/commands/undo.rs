@@ -37,17 +37,17 @@ changes, 512 MiB or 30 days, and 8 GiB of the last day, in
 ~/.local/state/zkcells/journal. Set ZK_JOURNAL to another directory, or to `off`.
 
 Examples:
-  zk undo             the last change that is still in place, after a question
+  zk undo             the last change that is still in place, after confirmation
   zk undo --list
   zk undo 17 --yes")]
 pub(crate) struct UndoArgs {
     /// List the changes in the journal, newest first
     #[arg(short, long, conflicts_with_all = ["change", "yes", "dry_run", "partial", "other_tree"])]
     pub(super) list: bool,
-    /// Go on even if a cell is down; run the command again when it has recovered
+    /// Continue even if a cell is down; run the command again when it has recovered
     #[arg(long)]
     partial: bool,
-    /// Accept another tree or address than the change was made on, as after a restore
+    /// Accept a tree or address that differs from the original one, as after a restore
     #[arg(long, requires = "change")]
     other_tree: bool,
     /// Keep this undo out of the journal, as on a full disk; it cannot be undone then
@@ -291,7 +291,7 @@ async fn roll_back(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
-    // Even an empty plan needs a question if it ends an interrupted change, or if a cell may recover.
+    // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let is_open = listed.ending.is_none() || !unreachable.is_empty();
     let may_go_on = round == Round::First && !args.confirm.dry_run;
     let mut goes_on = may_go_on && needs_second_round(&plan, &left, false);
@@ -400,7 +400,7 @@ async fn check_trees(
                 "{place} has another address than in the plan, so it may be a copy"
             ));
         }
-        // The journal must say where the change was made.
+        // The journal must record where the change was made.
         change.trees.insert(cell.clone(), current.tree);
         change.rollout.set_pin(&cell, current.pin);
     }

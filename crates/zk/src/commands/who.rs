@@ -148,7 +148,7 @@ impl Show for ContenderList {
                 Some(process) => out.line(format_args!("session {session} is {process}"))?,
                 None if one.holds && self.is_election => {
                     out.line(
-                        "the leader has left no name here; ask the candidates which one leads",
+                        "the leader is not recorded here; ask the candidates which one is the leader",
                     )?;
                 }
                 None => {}
@@ -238,7 +238,7 @@ fn headline(barrier: &BarrierState) -> String {
             let host = short_text(&owner.hostname);
             let since = since(stat);
             let until = if stat.is_ephemeral() {
-                format!("; it opens when session {} ends", session(stat))
+                format!("; it opens when session {} closes or expires", session(stat))
             } else {
                 String::new()
             };

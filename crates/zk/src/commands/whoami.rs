@@ -21,7 +21,7 @@ Examples:
   zk whoami
   zk --server zk1.example --auth kerberos whoami")]
 pub(crate) struct WhoamiArgs {
-    /// The cells to ask [default: all]
+    /// The cells to query [default: all]
     #[arg(value_name = "CELL")]
     cells: Vec<String>,
 }

@@ -110,7 +110,7 @@ fn parse_acl(entries: &str) -> Result<Vec<Acl>, String> {
     Ok(acl)
 }
 
-/// Whether the entries in `text` are those of `acl`. A hidden hash in `acl` matches any hash of its user.
+/// Whether the entries in `text` match `acl`. A hidden hash in `acl` matches any hash of its user.
 fn states_acl(text: &str, acl: &[Acl]) -> bool {
     let is_same = |(stated, entry): (&Acl, &Acl)| {
         stated == entry
@@ -297,10 +297,10 @@ impl Directory {
         let failed = |err| file_error(name, err);
         let metadata = name.symlink_metadata().map_err(failed)?;
         if metadata.is_symlink() {
-            return Err(unusable(name, "symbolic links are not followed; replace it by a copy"));
+            return Err(unusable(name, "symbolic links are not followed; replace it with a copy"));
         }
         if !metadata.is_file() {
-            return Err(unusable(name, "it is not a regular file; move it away"));
+            return Err(unusable(name, "it is not a regular file; move it elsewhere"));
         }
         self.check_size(name, metadata.len())?;
         open_plain(name).map_err(failed)
@@ -441,7 +441,7 @@ impl DirectoryWriter {
         if let Some(written) = &mut self.written
             && !written.insert(folded(entry.path.as_str()))
         {
-            let why = "another node has this name in another case; use zk backup";
+            let why = "another node's name differs from this one only in case; use zk backup";
             return Err(Error::new("", &entry.path, ErrorKind::BadArguments).with_detail(why));
         }
         while self.open.pop_if(|(path, _)| !entry.path.is_in(path)).is_some() {}
@@ -453,7 +453,7 @@ impl DirectoryWriter {
             _ => return Err(Error::unexpected_reply("", &entry.path)),
         };
         let directory = written.map_err(|err| {
-            let why = "a symbolic link or another kind of file is in the way; move it away";
+            let why = "a symbolic link or another kind of file is in the way; move it elsewhere";
             if is_in_the_way(&err) { unusable(&file, why) } else { file_error(&file, err) }
         })?;
         self.open.extend(directory.map(|directory| (entry.path.clone(), directory)));
@@ -553,7 +553,7 @@ fn write_file(
 }
 
 fn in_the_way() -> io::Error {
-    io::Error::other("it is a hard link, or not a regular file; move it away")
+    io::Error::other("it is a hard link, or not a regular file; move it elsewhere")
 }
 
 fn unusable(file: &Path, why: &str) -> Error {

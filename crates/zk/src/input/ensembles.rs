@@ -17,11 +17,11 @@ pub(crate) struct ProbeArgs {
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_probe_timeout)]
     #[arg(env = "ZK_PROBE_TIMEOUT", hide_env_values = true)]
     probe_timeout: Duration,
-    /// Also ask the admin server at this port of each member's host, usually 8080
+    /// Also query the admin server at this port of each member's host, usually 8080
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
     #[arg(env = "ZK_ADMIN_PORT", hide_env_values = true)]
     admin_port: Vec<u16>,
-    /// The CA of admin servers with HTTPS [default: that of the cell, or of this system]
+    /// The CA of admin servers with HTTPS [default: the cell's CAs, or the system trust store]
     #[arg(long, value_name = "FILE")]
     admin_ca: Option<PathBuf>,
 }
@@ -61,7 +61,7 @@ pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<Cel
     for text in names {
         if context.is_single_ensemble {
             let why =
-                "there are no cells with --server, ZK_SERVER or --offline; leave the name out";
+                "there are no cells with --server, ZK_SERVER or --offline; omit the cell name";
             return Err(Stop::Usage(
                 Error::new("", text.as_str(), ErrorKind::BadArguments).with_detail(why),
             ));

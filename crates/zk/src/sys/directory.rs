@@ -1,7 +1,7 @@
 //! `OpenDirectory`: writes files below a directory without following links.
 //!
 //! On Linux and macOS, each name is opened relative to its open directory. Windows uses paths, so there a
-//! directory that another program replaces with a link during the copy is not noticed.
+//! directory that another process replaces with a link during the copy is not noticed.
 
 use std::fs::File;
 use std::io;
@@ -54,7 +54,7 @@ mod system {
         Ok(openat(CWD, name, PLAIN_FILE, Mode::empty())?.into())
     }
 
-    /// Whether `err` says that a name is a link or another kind of file.
+    /// Whether `err` means that a name is a link or another kind of file.
     pub(crate) fn is_in_the_way(err: &io::Error) -> bool {
         matches!(Errno::from_io_error(err), Some(Errno::LOOP | Errno::NOTDIR))
     }

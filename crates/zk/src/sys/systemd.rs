@@ -1,6 +1,6 @@
 //! Notifications for the service manager.
 
-/// What a service tells its manager.
+/// What a service reports to its manager.
 #[derive(Clone, Copy)]
 pub(crate) enum ServiceState {
     Ready,

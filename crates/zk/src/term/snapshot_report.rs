@@ -62,7 +62,7 @@ pub(crate) async fn run(
         print_message(format!("{top} is {} on the new servers", display_name(target)));
     }
     if !source.has_stats() {
-        print_message("this backup has no versions, zxids or times, so they start anew");
+        print_message("this backup has no versions, zxids or times, so they are reset");
     }
     if cells.len() > 1 {
         let cells = Vec::from_iter(cells).join(", ");

@@ -157,7 +157,7 @@ impl<'a> Rounds<'a> {
         let integrity = if changing.is_empty() {
             Integrity::AtCut
         } else {
-            Integrity::InDoubt(covering(changing))
+            Integrity::MaybeInconsistent(covering(changing))
         };
         let end = round_end(&self.copier, heartbeat, &writes, integrity);
         self.copier.commit(Default::default(), &end).await?;

@@ -10,7 +10,7 @@
 //!
 //! So only clients that may read a node may read its saved data. Records count only while the replica is
 //! [`Integrity::Undoable`]. An undo loses no confirmed write, because the position moves only at the end of a round.
-//! If a record cannot be written, the replica is [`Integrity::InDoubt`] until its next cut.
+//! If a record cannot be written, the replica is [`Integrity::MaybeInconsistent`] until its next cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +24,10 @@ use crate::tree::Entry;
 
 /// The most bytes of node data in the records of one replica.
 const MAX_SAVED_BYTES: usize = 32 << 20;
-/// The most subtrees that are named as in doubt.
-const MAX_DOUBTS: usize = 12;
+/// The most subtrees that are listed as possibly inconsistent.
+const MAX_INCONSISTENT_SUBTREES: usize = 12;
 /// The most bytes in their paths. Each batch contains them.
-const MAX_DOUBT_BYTES: usize = 600;
+const MAX_INCONSISTENT_PATH_BYTES: usize = 600;
 
 /// The undo records of a replica.
 #[derive(Default)]
@@ -81,7 +81,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Saves the nodes `paths`, or marks them as in doubt. `pairs` has nodes that were read already.
+    /// Saves the nodes `paths`, or marks them as possibly inconsistent. `pairs` has nodes that were read already.
     ///
     /// The next batch stores the new [`Integrity`], so one must be sent before or with the change.
     pub(super) async fn save(&mut self, paths: &[ZkPath], pairs: &Pairs) -> Result<()> {
@@ -93,7 +93,7 @@ impl Copier<'_> {
         self.clear_records().await?;
         for chunk in paths.chunks(CHUNK_SIZE) {
             if !self.try_save(chunk, pairs).await? {
-                self.doubt(paths);
+                self.mark_inconsistent(paths);
                 break;
             }
         }
@@ -105,7 +105,7 @@ impl Copier<'_> {
         let mut bytes = match self.replica.applied.integrity {
             Integrity::AtCut => 0,
             Integrity::Undoable { bytes } => bytes,
-            Integrity::InDoubt(_) => return Ok(false),
+            Integrity::MaybeInconsistent(_) => return Ok(false),
         };
         let mut old = Nodes::new();
         let mut unread = Vec::new();
@@ -162,14 +162,14 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    /// Gives up the undo: `paths` and all nodes that were changed since the last cut are in doubt.
-    fn doubt(&mut self, paths: &[ZkPath]) {
+    /// Gives up the undo: `paths` and all nodes that were changed since the last cut may be inconsistent.
+    fn mark_inconsistent(&mut self, paths: &[ZkPath]) {
         let earlier = match &self.replica.applied.integrity {
-            Integrity::InDoubt(earlier) => earlier.clone(),
+            Integrity::MaybeInconsistent(earlier) => earlier.clone(),
             _ => self.saved_subtrees(),
         };
         let all = earlier.into_iter().chain(paths.iter().cloned()).collect();
-        self.replica.applied.integrity = Integrity::InDoubt(covering(all));
+        self.replica.applied.integrity = Integrity::MaybeInconsistent(covering(all));
     }
 
     /// Returns a few subtrees that contain all saved nodes.
@@ -249,7 +249,7 @@ pub(super) fn covering(mut paths: BTreeSet<ZkPath>) -> Vec<ZkPath> {
         };
         let tops: Vec<_> = paths.iter().filter(is_top).cloned().collect();
         let bytes: usize = tops.iter().map(|path| path.as_str().len()).sum();
-        if tops.len() <= MAX_DOUBTS && bytes <= MAX_DOUBT_BYTES {
+        if tops.len() <= MAX_INCONSISTENT_SUBTREES && bytes <= MAX_INCONSISTENT_PATH_BYTES {
             return tops;
         }
         let deepest = tops.iter().map(depth).max();

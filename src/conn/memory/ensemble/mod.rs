@@ -151,8 +151,8 @@ impl MemoryEnsemble {
     }
 
     fn with_name(file: Option<String>) -> Self {
-        static QUORUMS: AtomicI64 = AtomicI64::new(0);
-        let number = QUORUMS.fetch_add(1, Ordering::Relaxed) + 1;
+        static ENSEMBLES: AtomicI64 = AtomicI64::new(0);
+        let number = ENSEMBLES.fetch_add(1, Ordering::Relaxed) + 1;
         MemoryEnsemble(Arc::new(SharedEnsemble {
             name: file.unwrap_or_else(|| format!("#{number}")),
             // Different ensembles of a process never share session ids, so that mixing them up is detected.

@@ -101,14 +101,14 @@ impl EnsembleState {
 
     /// Executes one operation of a session.
     pub(crate) fn execute(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply> {
-        self.answer(session, op, path).map_err(|err| match err.index() {
+        self.dispatch(session, op, path).map_err(|err| match err.index() {
             // A multi names the path of the operation that failed.
             Some(_) => err.with_op(op.name()),
             None => err.with_op(op.name()).at(path),
         })
     }
 
-    fn answer(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply> {
+    fn dispatch(&mut self, session: i64, op: &Op, path: &ZkPath) -> Result<Reply> {
         let client = self.clients.get_mut(&session).ok_or(ErrorKind::SessionExpired)?;
         client.is_upgraded |=
             self.local_sessions == LocalSessions::Upgrading && op.creates_ephemeral();

@@ -13,7 +13,7 @@ use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 
 /// A session on a [`MemoryEnsemble`].
 ///
-/// Every call is answered before it returns, unless a test has injected a fault. After a session has ended, the
+/// Every reply is ready when its call returns, unless a test has injected a fault. After a session has ended, the
 /// next call opens a new session with a higher generation. Dropping the connection closes it.
 ///
 /// ```
@@ -144,7 +144,7 @@ impl fmt::Display for MemoryConn {
 impl fmt::Debug for MemoryConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryConn")
-            .field("quorum", self.ensemble())
+            .field("ensemble", self.ensemble())
             .field("session", &self.link.state().session)
             .finish_non_exhaustive()
     }

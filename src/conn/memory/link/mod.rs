@@ -6,7 +6,7 @@
 //! | `Lost` | `reconnect` | `Up` |
 //! | any | `close` | `Closed` |
 //!
-//! While the link is up and no fault is injected, a call is answered before it returns. Otherwise
+//! While the link is up and no fault is injected, a reply is ready when its call returns. Otherwise
 //! the call waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
 
 mod conn;
@@ -205,7 +205,7 @@ impl MemoryLink {
                 continue;
             }
             if let Err(err) = job.check_order() {
-                job.answer(Err(err));
+                job.respond(Err(err));
                 continue;
             }
             let kind = kind_of(&job.request.op);
@@ -243,7 +243,7 @@ impl MemoryLink {
                 state.requeue(seq, job);
                 self.disconnect(state);
             } else {
-                state.answer(seq, job, result);
+                state.respond(seq, job, result);
             }
         }
     }
@@ -292,7 +292,7 @@ impl MemoryLink {
 }
 
 impl LinkState {
-    /// Whether a call can be answered before it returns.
+    /// Whether a reply can be ready when its call returns.
     fn is_immediate(&self) -> bool {
         matches!(self.status, LinkStatus::Up)
             && self.waiting.is_empty()
@@ -303,12 +303,12 @@ impl LinkState {
     }
 
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
-    fn answer(&mut self, seq: u64, mut job: Job, result: Result<Reply>) {
+    fn respond(&mut self, seq: u64, mut job: Job, result: Result<Reply>) {
         let due = self.delayed.back().map(|last| last.due);
         // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
         let local = matches!(job.request.op, Op::Session);
         if local || due.is_none() && self.faults.delay.is_zero() {
-            return job.answer(result);
+            return job.respond(result);
         }
         self.counts.delayed += 1;
         let own = Moment::after(self.faults.delay);

@@ -83,7 +83,7 @@ impl MemoryLink {
             let late_copy =
                 job.origin.late_copy(&job.request, session, ServerKind::Member, options);
             let zxid_before = job.origin.zxid_before(session, job.zxid_before);
-            // Never pending: the ensemble answers at once.
+            // Never pending: the ensemble replies at once.
             let outcome =
                 outcome::resolve(&reader, &job.request, zxid_before, late_copy).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
@@ -101,7 +101,7 @@ impl MemoryLink {
         let mut state = self.state();
         let before = std::mem::replace(&mut state.status, LinkStatus::Closed);
         for mut it in std::mem::take(&mut state.delayed) {
-            it.job.answer(it.result);
+            it.job.respond(it.result);
         }
         for mut job in state.waiting.take() {
             job.refuse();
@@ -113,7 +113,7 @@ impl MemoryLink {
             LinkStatus::Up => {
                 self.ensemble.state().end_session(state.session.id(), SessionState::Closed);
             }
-            // The ensemble ends the session by its timeout.
+            // The ensemble expires the session after its timeout.
             LinkStatus::Lost(Some(client)) => client.end(SessionState::Closed),
             LinkStatus::Lost(None) | LinkStatus::Closed => {}
         }

@@ -51,7 +51,7 @@ impl MemoryLink {
         let delayed = state.delayed.iter_mut().map(|it| &mut it.job);
         for job in state.unresolved.values_mut().chain(delayed).filter(|job| !job.is_withdrawn()) {
             if job.request.deadline().is_past() {
-                job.unanswered("no reply by the deadline");
+                job.fail_without_reply("no reply by the deadline");
             } else {
                 schedule(job.request.deadline());
             }
@@ -61,7 +61,7 @@ impl MemoryLink {
             while state.delayed.front().is_some_and(|it| it.due.is_past())
                 && let Some(mut it) = state.delayed.pop_front()
             {
-                it.job.answer(it.result);
+                it.job.respond(it.result);
             }
             if let Some(first) = state.delayed.front() {
                 schedule(first.due);

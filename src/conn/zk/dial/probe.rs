@@ -327,7 +327,7 @@ pub(super) async fn probe_address(
         let probe = timed_probe(contact.clone(), address, host.to_string(), encryption.cloned());
         match contact.join_probe(probe).await {
             None | Some((ProbeResult::Silent, _)) => {}
-            Some(answered) => return answered,
+            Some(result) => return result,
         }
     }
 }
@@ -350,7 +350,7 @@ async fn timed_probe(
     result.unwrap_or_else(|_| (ProbeResult::Silent, start.elapsed()))
 }
 
-/// Returns the result of a probe, and its duration. Abandoned connects do not count, because they say nothing about
+/// Returns the result of a probe, and its duration. Abandoned connects do not count, because they reveal nothing about
 /// the round-trip time.
 async fn probe_once(
     address: SocketAddr,
@@ -418,7 +418,7 @@ fn tls_failure(encryption: &Encryption, err: &io::Error) -> ProbeResult {
     if encryption.is_final(err) { ProbeResult::TlsFailed(why) } else { ProbeResult::Refused(why) }
 }
 
-/// Sends `request` and reads the reply, until it shows another protocol or the connection ends.
+/// Sends `request` and reads the reply, until it shows another protocol or the connection closes.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &[u8],
@@ -476,7 +476,7 @@ async fn identify(address: SocketAddr) -> Option<&'static str> {
     None
 }
 
-/// A TLS `ClientHello` that every TLS server answers, if only with an alert.
+/// A TLS `ClientHello` that every TLS server responds to, if only with an alert.
 fn client_hello() -> Vec<u8> {
     // A record with a handshake message: version 1.2, 32 random bytes, no session, one cipher
     // suite, no compression.

@@ -25,7 +25,7 @@ pub(super) enum ProbeResult {
     Unauthenticated(String),
     /// The encrypted connection failed: a certificate, or another protocol.
     TlsFailed(String),
-    /// Speaks another protocol. The text says which.
+    /// Speaks another protocol. The text specifies which.
     Foreign(&'static str),
     /// Cannot be connected to.
     Refused(String),
@@ -46,7 +46,7 @@ impl fmt::Display for ProbeResult {
         match self {
             ProbeResult::Serves(..) => f.write_str("serves"),
             ProbeResult::Listens => f.write_str("listens"),
-            ProbeResult::HungUp => f.write_str("hung up at once"),
+            ProbeResult::HungUp => f.write_str("closed the connection immediately"),
             ProbeResult::Silent => f.write_str("no response"),
             ProbeResult::NoQuorum => f.write_str("has no quorum"),
             ProbeResult::ReadOnly => f.write_str("has no quorum, and is in read-only mode"),

@@ -41,7 +41,7 @@ pub(crate) struct HostResolver {
     /// The members that the ensemble has published, if the client follows them. They replace `hosts`.
     members: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
     /// How many surveys have started since one of `members` has responded.
-    unanswered: AtomicU32,
+    failed_surveys: AtomicU32,
     lookup: Lookup,
     pub(super) handshakes: Handshakes,
     /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
@@ -60,7 +60,7 @@ impl HostResolver {
             hosts,
             srv,
             members: Mutex::default(),
-            unanswered: AtomicU32::new(0),
+            failed_surveys: AtomicU32::new(0),
             lookup,
             handshakes: Handshakes::default(),
             accepted: Mutex::default(),
@@ -98,28 +98,30 @@ impl HostResolver {
             known.unwrap_or_else(|| ResolvedName::new(name))
         };
         *members = addresses.unwrap_or_default().into_iter().map(known_or_new).collect();
-        self.unanswered.store(0, Ordering::Relaxed);
+        self.failed_surveys.store(0, Ordering::Relaxed);
         !members.is_empty()
     }
 
-    /// Counts a survey, until [`responded`](Self::responded) says that it has reached a member.
+    /// Counts a survey, until [`responded`](Self::responded) reports that it has reached a member.
     pub(super) fn survey_started(&self) {
         let count = |surveys: u32| surveys.checked_add(1);
         // At the highest number, it stays there.
-        let _ = self.unanswered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+        let _ = self.failed_surveys.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
     }
 
     /// Records that `host` has responded as a ZooKeeper server, with or without a quorum.
     pub(super) fn responded(&self, host: &str) {
         if self.members.lock().iter().any(|member| member.name == host) {
-            self.unanswered.store(0, Ordering::Relaxed);
+            self.failed_surveys.store(0, Ordering::Relaxed);
         }
     }
 
     /// Returns the hosts to dial.
     fn current(&self) -> Vec<Arc<ResolvedName<SocketAddr>>> {
         let mut current = self.members.lock().clone();
-        if current.is_empty() || self.unanswered.load(Ordering::Relaxed) > SURVEYS_BEFORE_FALLBACK {
+        if current.is_empty()
+            || self.failed_surveys.load(Ordering::Relaxed) > SURVEYS_BEFORE_FALLBACK
+        {
             current.extend(self.hosts.lock().iter().cloned());
         }
         current

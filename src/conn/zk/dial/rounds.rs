@@ -22,7 +22,7 @@ pub(super) enum DialEffort {
     /// after four rounds.
     Brief,
     /// The caller has a deadline, and reports a failure to its client. Its first survey may be an old one. So the dial
-    /// uses at least two surveys, and goes on while a server is silent.
+    /// uses at least two surveys, and continues while a server is silent.
     Thorough,
 }
 
@@ -85,11 +85,11 @@ impl Rounds {
         }
         // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
         let keeps_survey = self.candidates.len() == 1 && self.round.is_multiple_of(2);
-        let goes_on = match self.effort {
+        let continues = match self.effort {
             DialEffort::Brief => self.needs_another && self.round + 1 < BRIEF_ROUNDS,
             DialEffort::Thorough => self.needs_another || self.surveys < 2 || keeps_survey,
         };
-        if !goes_on {
+        if !continues {
             return None;
         }
         self.round += 1;

@@ -99,7 +99,7 @@ impl Encryption {
                     | AlertDescription::BadCertificate
                     | AlertDescription::HandshakeFailure,
                     None,
-                ) => "it demands a client certificate; set tls.cert and tls.key".into(),
+                ) => "it requires a client certificate; set tls.cert and tls.key".into(),
                 (
                     AlertDescription::BadCertificate
                     | AlertDescription::CertificateExpired

@@ -13,7 +13,7 @@ use crate::model::{
 const MAX_REREADS: u32 = 3;
 
 impl Driver {
-    /// Answers the call `seq`, which was sent at `sent`, or queues it again.
+    /// Completes the call `seq`, which was sent at `sent`, or queues it again.
     pub(super) fn on_reply(&mut self, seq: u64, sent: Moment, result: Result<ServerReply>) {
         if let Ok(result) = &result {
             self.reads.replied(&result.reply, || sent.elapsed());
@@ -80,7 +80,7 @@ impl Driver {
                 self.calls.succeeded(seq, &job.request, &result.reply);
                 let reply = self.on_success(&job, sent, result, feed);
                 // If the caller is gone, the reply is dropped, and a watch in it is removed.
-                job.answer(Ok(reply));
+                job.respond(Ok(reply));
             }
             Err(err) => {
                 if err.kind() == ErrorKind::ConnectionLoss {
@@ -133,7 +133,7 @@ impl Driver {
         self.calls.repeat_in_order(seq, job, Moment::now());
     }
 
-    /// Handles the calls in flight when their connection ends.
+    /// Handles the calls in flight when their connection closes.
     pub(super) fn lose_replies(&mut self) {
         for (seq, job) in self.calls.disconnected() {
             self.on_failure(seq, job, ErrorKind::ConnectionLoss.into());
@@ -169,7 +169,7 @@ impl Driver {
             _ => None,
         };
         let err = err.with_op(request.op.name()).at(path);
-        job.answer(Err(match detail {
+        job.respond(Err(match detail {
             Some(detail) => err.with_detail(detail),
             None => err,
         }));

@@ -17,17 +17,17 @@ use crate::model::{
 };
 
 impl Driver {
-    /// Queues a new call, unless it can be answered without a connection.
+    /// Queues a new call, unless it can complete without a connection.
     pub(super) fn accept(&mut self, mut job: Job) {
         if self.closing.has_started() {
             job.refuse();
         } else if let Err(err) = self.sessions.check_id(&job.request) {
-            job.answer(Err(err));
+            job.respond(Err(err));
         } else if matches!(job.request.op, Op::EndSession) {
             self.end_session();
-            job.answer(Ok(Reply::Done));
+            job.respond(Ok(Reply::Done));
         } else if let Some(lease) = self.local_lease(&job.request) {
-            job.answer(Ok(lease));
+            job.respond(Ok(lease));
         } else {
             self.calls.push(job);
         }
@@ -87,7 +87,7 @@ impl Driver {
         }
         let refusal = job.check_order().err().map(Err);
         if let Some(result) = refusal.or_else(|| self.local_reply(&job.request)) {
-            job.answer(result);
+            job.respond(result);
             return None;
         }
         Some((seq, job))
@@ -100,7 +100,7 @@ impl Driver {
         let Some(mut job) = self.reserve_ephemerals(seq, job) else { return };
         job.state.watched = match self.reserve_watch(seq, &request) {
             Ok(watched) => watched,
-            Err(err) => return job.answer(Err(err)),
+            Err(err) => return job.respond(Err(err)),
         };
         job.state.nodes = self.reads.limits().nodes_of(&request);
         self.timer.schedule(request.deadline());
@@ -236,7 +236,7 @@ impl Driver {
 
     /// Sends a request at least four times per session timeout while replies are pending.
     ///
-    /// The client crate sends no ping while a ping is unanswered. While a large reply arrives
+    /// The client crate sends no ping while a ping is outstanding. While a large reply arrives
     /// over a slow link, that can take longer than the session timeout.
     pub(super) fn keep_alive(&mut self) {
         let Some(due) = self.own_requests.keep_alive_due() else { return };
@@ -273,7 +273,7 @@ impl Driver {
     pub(super) fn fail_unsent(&self, mut job: Job) {
         let hosts = self.dials.hosts();
         if job.state.was_ignored {
-            return job.unanswered(no_reply(hosts));
+            return job.fail_without_reply(no_reply(hosts));
         }
         if let Some((kind, why)) = self.dials.explain_failure() {
             return job.fail(kind, why);

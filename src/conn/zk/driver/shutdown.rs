@@ -1,4 +1,4 @@
-//! Shuts down the `ZkConn` driver: answers earlier calls, then closes the session on the server.
+//! Shuts down the `ZkConn` driver: completes earlier calls, then closes the session on the server.
 //!
 //! Closing never waits for a dial.
 
@@ -17,7 +17,7 @@ use crate::runtime::reports;
 
 /// The minimum time that a server gets to confirm the end of the session.
 const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long to try to end the session after all callers have been answered.
+/// How long to try to close the session after all callers have their replies.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
@@ -29,7 +29,7 @@ impl Driver {
         }
     }
 
-    /// Whether the session can be ended now. Requests whose callers are gone need not be answered
+    /// Whether the session can be closed now. Requests whose callers are gone need no reply
     /// first.
     pub(super) fn may_end(&self) -> bool {
         let Some(deadline) = self.closing.deadline() else { return false };
@@ -72,7 +72,7 @@ impl Driver {
                 () = &mut late, if !is_late => is_late = true,
                 Some(command) = commands.recv() => self.handle_command(command),
             }
-            // Callers of `close` wait only until the deadline, but the attempt to end the session goes on.
+            // Callers of `close` wait only until the deadline, but the attempt to close the session continues.
             if is_late {
                 self.finish_close();
             }
@@ -91,9 +91,9 @@ impl Driver {
         self.finish_close();
     }
 
-    /// Marks the session as closed and answers all callers of `close`, even if the server has not confirmed it.
+    /// Marks the session as closed and replies to all callers of `close`, even if the server has not confirmed it.
     fn finish_close(&mut self) {
         self.sessions.end(SessionState::Closed);
-        self.closing.answer();
+        self.closing.notify_callers();
     }
 }

@@ -1,4 +1,4 @@
-//! Tells `Silence` what the connection does, and carries out its remedies.
+//! Reports the connection's activity to `Silence`, and carries out its remedies.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl Driver {
 
     /// The start of the current silence, in which neither a reply nor a part of one has arrived.
     fn silent_since(&self) -> Option<TrafficMark> {
-        let start = self.silence.unanswered_since()?;
+        let start = self.silence.awaiting_reply_since()?;
         let transport = self.link.transport()?;
         let has_bytes =
             transport.traffic.has_arrived_since(start, transport.client.session_timeout());

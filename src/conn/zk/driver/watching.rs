@@ -38,7 +38,7 @@ impl Follower {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WatchFeed {
     /// It can, or the read does not need that.
-    Sound,
+    Usable,
     /// An event came during the read, or the recursive watch has ended. The node may have changed since the read.
     Raced,
 }
@@ -55,7 +55,7 @@ impl Driver {
         if matches!(job.request.op, Op::WatchTree) && result.is_err() {
             self.watches.tree_failed(path);
         }
-        let Some(watch_kind) = job.request.op.watch_kind() else { return WatchFeed::Sound };
+        let Some(watch_kind) = job.request.op.watch_kind() else { return WatchFeed::Usable };
         if job.state.watched {
             if !matches!(result, Ok(ServerReply { watcher: Some(_), .. })) {
                 self.watches.release(path, watch_kind);
@@ -63,7 +63,7 @@ impl Driver {
         } else if self.watches.feed_replied(path, seq) {
             return WatchFeed::Raced;
         }
-        WatchFeed::Sound
+        WatchFeed::Usable
     }
 
     /// Adds the watch to the reply of a read that asked for one.

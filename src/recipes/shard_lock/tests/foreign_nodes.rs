@@ -230,7 +230,7 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     assert_eq!(names(&conn, group).await, ["node-2147483646"]);
     ensemble.set_sequence(group, i32::MIN).unwrap();
     let err = second_of(&ensemble).acquire().await.unwrap_err();
-    assert!(err.to_string().contains("no number that can be listed"), "{err}");
+    assert!(err.to_string().contains("cannot be stored in the member list"), "{err}");
     until(async || names(&conn, group).await.len() == 1).await;
     let shard = first.await.unwrap();
     assert_eq!((shard.index(), shard.count()), (0, 1));

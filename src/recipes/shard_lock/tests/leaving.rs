@@ -42,7 +42,7 @@ async fn a_lost_range_is_not_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_timeout_says_what_was_waited_for_and_leaves_no_node() {
+async fn a_timeout_reports_what_was_waited_for_and_leaves_no_node() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
@@ -63,7 +63,7 @@ async fn a_timeout_says_what_was_waited_for_and_leaves_no_node() {
 
 /// A leader cannot acquire within less than its wait time.
 #[tokio::test]
-async fn a_leader_that_times_out_says_what_it_waited_for() {
+async fn a_leader_that_times_out_reports_what_it_waited_for() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let lock = lock.with_wait_time(Duration::from_secs(7));
@@ -242,21 +242,21 @@ async fn a_member_without_a_range_times_out() {
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Timeout);
 }
 
-/// Breaks `conn` before the first transaction is sent. Drops `answer` when nothing waits for the reply
+/// Breaks `conn` before the first transaction is sent. Drops `on_drop` when nothing waits for the reply
 /// any more.
 fn breaks(
     conn: &Arc<MemoryConn>,
-    answer: tokio::sync::oneshot::Sender<()>,
+    on_drop: tokio::sync::oneshot::Sender<()>,
 ) -> Arc<Intercept<MemoryConn>> {
     let inner = conn.clone();
-    let mut answer = Some(answer);
+    let mut on_drop = Some(on_drop);
     Intercept::new(conn.clone()).on(move |request| {
         let Op::Multi(_) = request.op else { return None };
-        let answer = answer.take()?;
+        let on_drop = on_drop.take()?;
         inner.lose_connection();
         let asked = inner.call(request.clone());
         Some(Pending::new(async move {
-            let _answer = answer;
+            let _on_drop = on_drop;
             asked.await
         }))
     })
@@ -268,10 +268,10 @@ async fn an_abandoned_join_is_not_sent() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let held = lock.acquire().await.unwrap();
-    let (tell, dropped) = tokio::sync::oneshot::channel();
+    let (sender, dropped) = tokio::sync::oneshot::channel();
     let broken = Arc::new(ensemble.connect());
     let before = conn.exists(BASE).await.unwrap().unwrap().cversion;
-    let late = ShardLock::new(breaks(&broken, tell), BASE).with_wait_time(WAIT);
+    let late = ShardLock::new(breaks(&broken, sender), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(late.acquire());
     assert!(acquiring.as_mut().now_or_never().is_none());
     let mut asked = Box::pin(held.requested());

@@ -198,7 +198,7 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
         drop(stop);
         spy.take().len()
     });
-    assert_eq!(ended.expect("it goes on").unwrap(), None);
+    assert_eq!(ended.expect("it continues").unwrap(), None);
     assert_eq!(turns, 1);
     assert!(asked < 20, "{asked} requests");
 }

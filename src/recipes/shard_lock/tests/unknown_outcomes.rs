@@ -21,10 +21,10 @@ fn refused_but_applied(
         if !joins || count.swap(0, Ordering::SeqCst) == 0 {
             return None;
         }
-        let answer = inner.call(request.clone());
+        let pending = inner.call(request.clone());
         let err = request.error(kind).after_write_if(kind == ErrorKind::Contended);
         Some(Pending::new(async move {
-            drop(answer.await);
+            drop(pending.await);
             Err(err)
         }))
     });

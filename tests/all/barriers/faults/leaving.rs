@@ -8,7 +8,7 @@ use zkcells_wire::OpCode;
 use super::rig::{BarrierRig, FAULTY, exit_all};
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;
-use crate::support::{all_answered, soon, until, within};
+use crate::support::{all_replied, soon, until, within};
 
 type Exit = tokio::task::JoinHandle<Result<(), Error>>;
 
@@ -71,7 +71,7 @@ pub async fn wait_to_exit(
     };
     let has_watch = || async {
         let log = rig.proxy.log();
-        log.iter().any(watches_other) && all_answered(&log)
+        log.iter().any(watches_other) && all_replied(&log)
     };
     until("the watch", has_watch).await;
     fault(&rig.proxy);

@@ -13,7 +13,7 @@ use zkcells_testkit::proxy::{Direction, Fate, LogEntry, OpKind};
 use zkcells_wire::OpCode;
 
 use crate::support::clients::Clients;
-use crate::support::{all_answered, soon, until, within};
+use crate::support::{all_replied, soon, until, within};
 
 pub const PARTIES: usize = 3;
 /// The id of the party behind the proxy. It sorts between the ids of the other parties.
@@ -126,7 +126,7 @@ impl BarrierRig {
     /// Whether the party behind the proxy has set all its watches.
     fn has_watches(&self, before: usize) -> bool {
         let log = self.proxy.log();
-        if !all_answered(&log) {
+        if !all_replied(&log) {
             return false;
         }
         if self.kind.is_cyclic() {

@@ -12,7 +12,7 @@ use zkcells_wire::OpCode;
 use super::rig::error_of;
 use crate::support::clients::{Clients, GRACE, PATIENT, TIMEOUT};
 use crate::support::matrix::{Case, REPLY_LOST, REQUEST_LOST, RequestFault};
-use crate::support::{all_answered, soon, until, within};
+use crate::support::{all_replied, soon, until, within};
 
 /// A barrier and its clients.
 pub struct SimpleRig(Clients);
@@ -65,7 +65,7 @@ impl SimpleRig {
             let is_read = log
                 .iter()
                 .any(|entry| entry.op == Some(OpCode::Exists) && entry.paths.contains(&self.path));
-            is_read && all_answered(&log)
+            is_read && all_replied(&log)
         };
         until("the watch", has_watch).await;
         // The log has a reply before the client does. A waiter that loses it has never seen this node.

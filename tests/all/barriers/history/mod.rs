@@ -340,8 +340,8 @@ fn count(lines: &[Line]) -> u64 {
 }
 
 fn in_memory() -> Vec<Line> {
-    let quorum = MemoryEnsemble::new();
-    (0..PARTIES).map(|_| Line::Memory(remember(&quorum, Duration::from_secs(600)))).collect()
+    let ensemble = MemoryEnsemble::new();
+    (0..PARTIES).map(|_| Line::Memory(remember(&ensemble, Duration::from_secs(600)))).collect()
 }
 
 async fn is_caught(kind: Kind, is_enough: fn(&Verdict) -> bool) -> Verdict {

@@ -84,7 +84,7 @@ impl State {
     }
 
     /// Whether a server in this state gives `reply` to a request that is no write.
-    fn answers(&self, request: &Request, reply: &Reply) -> bool {
+    fn allows_reply(&self, request: &Request, reply: &Reply) -> bool {
         let node = request.path().and_then(|path| self.nodes.get(path));
         match (request, reply) {
             (Request::GetData { path, .. }, _) if path == SECRET => true,
@@ -101,7 +101,8 @@ impl State {
             }
             (Request::MultiRead { ops }, Ok(Response::MultiRead { results })) => {
                 let mut pairs = ops.0.iter().zip(&results.0);
-                ops.0.len() == results.0.len() && pairs.all(|(op, reply)| self.answers(op, reply))
+                ops.0.len() == results.0.len()
+                    && pairs.all(|(op, reply)| self.allows_reply(op, reply))
             }
             _ => reply.is_ok(),
         }
@@ -179,11 +180,11 @@ impl Timeline {
         self.writes[..writes].last().map_or(0, |write| write.end)
     }
 
-    /// Whether `call` can have been answered at `position`.
+    /// Whether `call` can have been executed at `position`.
     pub fn explains(&self, position: usize, call: &Call) -> bool {
         let Some(state) = self.state(position) else { return false };
         if !is_write(&call.request) {
-            return state.answers(&call.request, &call.reply);
+            return state.allows_reply(&call.request, &call.reply);
         }
         match zxid_of(call) {
             Some(zxid) => state.zxid == zxid,

@@ -28,13 +28,13 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The three processes that clients list.
 enum Front<'a> {
-    Gateways(Vec<(Program, String)>),
+    Gateways(Vec<(Process, String)>),
     Servers(&'a Ensemble),
 }
 
 impl Front<'_> {
     fn gateways(servers: &str) -> Self {
-        let start = |_| Program::with_options(servers, &[]);
+        let start = |_| Process::with_options(servers, &[]);
         Front::Gateways((0..3).map(start).collect())
     }
 
@@ -267,7 +267,7 @@ impl Drill {
         });
         within(PHASE_TIMEOUT, "the end of a phase", join_all(waits)).await;
         if let Some(ended) = self.tasks.try_join_next() {
-            panic!("a client has ended: {ended:?}");
+            panic!("a client has exited: {ended:?}");
         }
         let mut lost = Vec::new();
         for (client, before) in self.clients.iter().zip(&mut self.sessions) {
@@ -362,7 +362,7 @@ mod real_time {
     async fn lost_sessions_are_caught() {
         let ensemble = Ensemble::start(1).await.unwrap();
         let mut rng = random("lost sessions");
-        let (mut gateway, front) = Program::with_options(&ensemble.addrs(), &[]);
+        let (mut gateway, front) = Process::with_options(&ensemble.addrs(), &[]);
         let mut drill = Drill::start(&ensemble.addrs(), &front, EVENT_TIMEOUT, &mut rng).await;
         gateway.kill();
         sleep(SESSION_TIMEOUT * 2).await;

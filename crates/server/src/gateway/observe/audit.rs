@@ -23,7 +23,7 @@ const BEHIND_BYTES: usize = 1 << 20;
 /// With this many bytes unwritten, lines are dropped.
 const MAX_BYTES: usize = 32 << 20;
 
-/// An open audit log. Dropping it ends its thread after the last line.
+/// An open audit log. Dropping it stops its thread after the last line.
 pub(crate) struct AuditLog(Arc<Backlog>);
 
 #[derive(Default)]
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_disk_costs_bounded_memory_and_the_log_says_what_is_missing() {
+    fn a_blocked_disk_costs_bounded_memory_and_the_log_reports_what_is_missing() {
         let (log, results, written) = log();
         let line = Item::default().with("path", "x".repeat(MAX_BYTES / 100));
         (0..300).for_each(|_| log.append(&line));

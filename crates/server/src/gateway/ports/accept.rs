@@ -1,4 +1,4 @@
-//! The ZooKeeper ports of a gateway: accepts connections within the limits, and answers four-letter commands.
+//! The ZooKeeper ports of a gateway: accepts connections within the limits, and responds to four-letter commands.
 
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, SocketAddr};
@@ -89,7 +89,7 @@ pub(crate) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
                 continue;
             }
         };
-        // The task ends when the gateway cuts its peer.
+        // The task exits when the gateway cuts its peer.
         if proxy_protocol::is_required(&core.options.proxy_protocol_sources, address.ip()) {
             tokio::spawn(serve_proxied(stream, address, admission, port.clone()));
         } else if let Err(why) = admission.count_for(address.ip()) {
@@ -121,7 +121,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
     let Ok(own) = stream.local_addr() else { return };
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
     let mut is_command = false;
-    let answer = |word: &str| {
+    let respond = |word: &str| {
         is_command = true;
         core.reset_status(word);
         let max_per_address = core.options.max_per_address;
@@ -132,7 +132,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
         };
         let health = core.port_health(&port);
         let mut reply =
-            four_letter_words::answer_as_gateway(word, health, &config, || core.status())?;
+            four_letter_words::respond_as_gateway(word, health, &config, || core.status())?;
         if word == "conf" && health != Health::Down {
             for CellPort { cell, address, .. } in core.cell_ports.lock().iter() {
                 reply += &format!("cellPort.{cell}={}\n", address.port());
@@ -140,7 +140,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
         }
         Some(reply)
     };
-    let Some(request) = Box::pin(socket.handshake(answer)).await else {
+    let Some(request) = Box::pin(socket.handshake(respond)).await else {
         if !is_command && socket.unread() > 0 {
             core.refuse(address, "it sent no ZooKeeper handshake; does it use TLS or HTTP?");
         }

@@ -284,7 +284,7 @@ mod rules {
     }
 
     #[test]
-    fn a_dedicated_session_ends_with_its_connection() {
+    fn a_dedicated_session_closes_with_its_connection() {
         scenario(async |fleet| {
             let mut client = Raw::connect(fleet, 0).await;
             client.call_all(&[auth(), watch("/zk/nyc/a")]).await;

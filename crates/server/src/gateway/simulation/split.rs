@@ -60,7 +60,7 @@ enum Trouble {
     FreezeGateway,
     CutGateway,
     /// The gateway hears nothing from the old servers, which still get its requests.
-    DeafenGateway,
+    CutRepliesToGateway,
     KillCommand,
     FreezeCommand,
     CutCommand,
@@ -296,7 +296,7 @@ fn credentials() -> Auth {
     Auth::digest("split", "secret")
 }
 
-/// Returns whether `zk split` has reported a move; `None` if it could not tell.
+/// Returns whether `zk split` has reported a move; `None` if its outcome is unknown.
 async fn move_cell(run: Arc<Run>, conn: Arc<MemoryConn>) -> Option<bool> {
     sleep(millis(3000..4000)).await;
     run.reach(FaultStart::BeforePlan).await;
@@ -326,7 +326,7 @@ async fn suffer(run: Arc<Run>, command: Arc<Process>, conn: Arc<MemoryConn>) {
     let fleet = &run.fleet;
     let session = conn.session("/").await.unwrap().id();
     run.step.subscribe().wait_for(|now| *now >= Some(step)).await.unwrap();
-    let stay_away = async || {
+    let stay_down = async || {
         sleep(duration.min(COMMAND_TIMEOUT)).await;
         if duration > COMMAND_TIMEOUT || trouble == Trouble::KillCommand {
             fleet.cells[OLD].ensemble.expire(session);
@@ -342,22 +342,22 @@ async fn suffer(run: Arc<Run>, command: Arc<Process>, conn: Arc<MemoryConn>) {
         Trouble::KillGateway => fleet.suffer(Fault::Kill { gateway: 0 }, duration).await,
         Trouble::FreezeGateway => fleet.suffer(Fault::Freeze { gateway: 0 }, duration).await,
         Trouble::CutGateway => cut(gateway_host(0), OLD).await,
-        Trouble::DeafenGateway => {
+        Trouble::CutRepliesToGateway => {
             fleet.suffer(Fault::Cut { from: OLD, to: gateway_host(0) }, duration).await
         }
         Trouble::KillCommand => {
             command.kill();
-            stay_away().await;
+            stay_down().await;
         }
         Trouble::FreezeCommand => {
             command.freeze();
-            stay_away().await;
+            stay_down().await;
             command.thaw();
         }
         Trouble::CutCommand => {
             conn.refuse();
             conn.cut();
-            stay_away().await;
+            stay_down().await;
             conn.accept();
         }
         Trouble::LoseCommitRequest => conn.drop_request(OpKind::Multi),
@@ -463,7 +463,7 @@ fn check(troubles: &[Trouble]) {
                     Trouble::KillGateway
                         | Trouble::FreezeGateway
                         | Trouble::CutGateway
-                        | Trouble::DeafenGateway
+                        | Trouble::CutRepliesToGateway
                         | Trouble::StopOldServers
                         | Trouble::CutNewServers
                 );
@@ -490,7 +490,7 @@ fn a_split_is_safe_whatever_happens_to_a_gateway() {
         Trouble::KillGateway,
         Trouble::FreezeGateway,
         Trouble::CutGateway,
-        Trouble::DeafenGateway,
+        Trouble::CutRepliesToGateway,
     ]);
 }
 

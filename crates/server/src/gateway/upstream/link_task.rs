@@ -144,7 +144,7 @@ async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
         biased;
         Err(err) = exchange(upstream, &mut link) => err,
         never = fence_task::attend(upstream) => match never {},
-        () = until_frozen(upstream, server) => io::Error::other("its server is silent, and another one is not"),
+        () = until_frozen(upstream, server) => io::Error::other("its server does not respond, but another one does"),
     };
     upstream.shared.on_broken(Moment::now());
     err

@@ -1,4 +1,4 @@
-// Requests to the gateway. All URLs are relative, so the page works below a proxy's sub-path.
+// Requests to the gateway. All URLs are relative, so the web UI works below a proxy's sub-path.
 
 import { TOP, isIn } from "./paths.js";
 

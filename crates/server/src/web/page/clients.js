@@ -7,7 +7,7 @@ import { TOP, address, addressOfNode, cellOf, isIn } from "./paths.js";
 
 const ORDERS = ["requests", "bytes", "watches", "latency"];
 const SERVER_ORDERS = ["requests", "latency"];
-/** How long the page waits for a sample of the servers, in milliseconds. The first one surveys all members. */
+/** How long the web UI waits for a sample of the servers, in milliseconds. The first one surveys all members. */
 const SAMPLE_TIMEOUT = 30_000;
 
 /** `zk ui` has no clients of its own. The first reply says so. */

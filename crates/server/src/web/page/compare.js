@@ -17,7 +17,7 @@ const MAX_RECHECKED = 1 << 16;
 /** Groups nodes with equal data. The largest group comes first. */
 const variants = (nodes) => [...Map.groupBy(nodes, ({ sha256 }) => sha256).values()].sort((one, other) => other.length - one.length);
 
-/** Says why a cell has no nodes. */
+/** Explains why a cell has no nodes. */
 const absence = (cell, result) => {
   if (isDown(cell)) return badge("down", "down");
   if (!result) return badge("loading", "");

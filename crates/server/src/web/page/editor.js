@@ -46,7 +46,7 @@ const jsonError = (text) => {
 
 const textDiff = (label, before, after) => diffElement(label, diff(before.split("\n"), after.split("\n")));
 
-/** Tells the open editor about a new version of a node. */
+/** Notifies the open editor of a new version of a node. */
 export let noticeChange = () => {};
 
 export const edit = (opened) => {
@@ -70,7 +70,7 @@ export const edit = (opened) => {
   };
   const discard = button("Discard", () => element.close());
 
-  const write = () => step([isBinary && faint("This data is not text. Other bytes than ASCII are written as \\xNN."), area],
+  const write = () => step([isBinary && faint("This data is not text. Non-ASCII bytes are written as \\xNN."), area],
     button("Review changes", review, "primary"), discard);
 
   const review = () => {

@@ -1,9 +1,9 @@
-// The page's one event stream, with the state of the cells and the changed paths; and the reloads that follow from it.
+// The web UI's one event stream, with cell states and changed paths, and the reloads that it triggers.
 
 import { isTransient, request, sleep, stream } from "./api.js";
 import { TOP, belowCell, cellOf } from "./paths.js";
 
-/** The gateway sends an event each second. After this many milliseconds without one, the page polls. */
+/** The gateway sends an event each second. After this many milliseconds without one, the web UI polls. */
 const SILENCE = 2500;
 export const POLL_INTERVAL = 2000;
 /** After this many milliseconds without an event, the stream is opened again. */

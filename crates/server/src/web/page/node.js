@@ -34,7 +34,7 @@ const download = (node) => {
 const dataOf = ({ decoded: { formats, text }, stat }) => [
   make("h2", {}, stat.data_length ? [`Data, ${count(stat.data_length)} bytes`, ...formats].join(", ") : "No data"),
   stat.data_length > 0 && scrolling("pre", "Data", coloured(text.slice(0, MAX_TEXT).replaceAll("\r\n", "\n"))),
-  text.length > MAX_TEXT && faint("This is only the start. Download the data, or use zk cat --decode."),
+  text.length > MAX_TEXT && faint("Only the beginning is shown. Download the data, or use zk cat --decode."),
 ];
 
 const statOf = ({ stat }) => {

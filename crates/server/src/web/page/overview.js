@@ -1,4 +1,4 @@
-// The overview: one table of all cells, the sick ones first, and the members, findings and charts of one cell.
+// The overview: one table of all cells, the unhealthy ones first, and the members, findings and charts of one cell.
 
 import { request } from "./api.js";
 import { age, badge, count, counted, duration, faint, input, link, make, table, update, visible, warning } from "./dom.js";
@@ -61,7 +61,7 @@ const finding = ({ severity, check, evidence, advice }) => make("p", {},
 const diagnosis = (report, servers) => [
   table("Members", ["Id", "Server", "Role", "State", "Version", ">Lag", ">Nodes", ">Clients", ">Watches", ">Latency"], report.members.map(memberRow(servers))),
   ...report.findings.map(finding),
-  report.unchecked.length > 0 && faint(`Unchecked: ${report.unchecked.map(({ check }) => check).join(", ")}. zk doctor says why, and checks the nodes, too.`),
+  report.unchecked.length > 0 && faint(`Unchecked: ${report.unchecked.map(({ check }) => check).join(", ")}. Run zk doctor for the reasons; it also checks the nodes.`),
 ];
 
 const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes, progress }) => {

@@ -79,9 +79,9 @@ const steps = (title) => {
     content.inert = true;
     const { reply, error } = await request(route, { json }).then((body) => ({ reply: body }), (thrown) => ({ error: thrown }));
     content.inert = false;
-    const isInDoubt = error && activity === WRITING && !isRefusal(error);
+    const isOutcomeUnknown = error && activity === WRITING && !isRefusal(error);
     update(notice, error && warning(error.message),
-      isInDoubt && warning("The outcome is unknown. Close all dialogs, and open the rollout with the Rollouts button."));
+      isOutcomeUnknown && warning("The outcome is unknown. Close all dialogs, and open the rollout with the Rollouts button."));
     if (reply) next(reply);
     return error;
   };

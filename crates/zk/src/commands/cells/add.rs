@@ -20,13 +20,13 @@ use crate::term::output::print_message;
 /// The arguments of `zk cells add`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An ensemble is added as it is: /zk/NAME/x is its node /x. One that has /zk/NAME stores
-whole paths, as in Vitess; for an empty ensemble, choose that with --root /zk/NAME.
+An ensemble is added as it is: /zk/NAME/x is its node /x. If it has a node /zk/NAME, it
+stores full paths, as in Vitess; for an empty ensemble, choose that with --root /zk/NAME.
 Nothing is written to the servers.
 
 The entry goes into the file of --config or $ZK_CLIENT_CONFIG, or else into
 ~/.config/zookeeper/zk_client.json. It includes the options for TLS and
-authentication, as names of files.
+authentication, as file names.
 
 Examples:
   zk cells add prod zk1:2181,zk2:2181
@@ -149,7 +149,7 @@ fn add_entry(
     lock.as_mut_os_string().push(".lock");
     File::create_new(&lock).map_err(|err| match err.kind() {
         io::ErrorKind::AlreadyExists => file_error(&lock, err).with_detail(
-            "another zk is adding a cell; try again, or delete this file if none runs",
+            "another zk is adding a cell; try again, or delete this file if no zk is running",
         ),
         _ => file_error(file, err),
     })?;

@@ -51,7 +51,7 @@ Columns: name, state, `sync` latency, session, session timeout, server version,
 address. If a cell has a problem, the reason follows.
 
 The state is the verdict of zk status: healthy, degraded, failing or down. It is
-connected if the members cannot all be asked, as behind a gateway, and no-root if
+connected if the members cannot all be queried, as behind a gateway, and no-root if
 the servers lack the root of the cell.
 
 All cells are checked concurrently. To wait for servers that are still starting,
@@ -72,7 +72,7 @@ pub(crate) struct CellsArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum CellsCommand {
-    /// Look at an ensemble, and add it to your configuration file
+    /// Inspect an ensemble, and add it to your configuration file
     Add(add::AddArgs),
 }
 

@@ -146,7 +146,7 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
         fleet.read_nodes(context, &targets).await?;
     }
     let pattern = target::pattern(target::trimmed(text))?;
-    // With --server, as for a gateway, only the matches tell which cells there are.
+    // With --server, as for a gateway, only the matches show which cells there are.
     let mut cells: Vec<String> = if context.is_single_ensemble {
         targets.iter().map(|it| cell_of(it.path.as_str()).to_owned()).collect()
     } else {

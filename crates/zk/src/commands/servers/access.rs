@@ -10,7 +10,7 @@ use super::listen_tls::ListenTlsArgs;
 /// The options that all servers have.
 #[derive(Debug, clap::Args)]
 pub(super) struct ExposureArgs {
-    /// Listen on other addresses than loopback without TLS or a login
+    /// Listen on non-loopback addresses without TLS or a login
     #[arg(long, help_heading = None)]
     insecure: bool,
     /// Also accept this host name over HTTP, such as behind an ingress; may be repeated.
@@ -96,9 +96,7 @@ impl LoginArgs {
     /// Rejects these options, for a server without HTTP.
     pub(super) fn check_unused(&self) -> Result<(), String> {
         if self.write || self.has_secrets() || self.http_user_header.is_some() {
-            return Err(
-                "--write and the options of the login apply only to --http; add that".into()
-            );
+            return Err("--write and the login options apply only to --http; add --http".into());
         }
         Ok(())
     }

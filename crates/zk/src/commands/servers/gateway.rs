@@ -58,7 +58,7 @@ pub(crate) struct GatewayArgs {
     /// Serve HTTP at this address: the web UI, nodes as JSON (/v1/zk/nyc/path), and /metrics
     #[arg(long, help_heading = PORTS_HEADING, value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// Serve only /metrics, /healthz and /readyz at this address, without a login. /metrics then leaves --http
+    /// Serve only /metrics, /healthz and /readyz at this address, without a login. --http then has no /metrics
     #[arg(long, help_heading = PORTS_HEADING, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
     /// Answer DNS queries at this address, over UDP and TCP

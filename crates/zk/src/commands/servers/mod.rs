@@ -48,7 +48,7 @@ pub(crate) enum ServerCommand {
 /// The options of a server that speaks ZooKeeper's protocol.
 #[derive(Debug, clap::Args)]
 struct ProtocolArgs {
-    /// The IP address to listen on. Any other than loopback needs --insecure, or TLS on a gateway
+    /// The IP address to listen on. A non-loopback address needs --insecure, or TLS on a gateway
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     /// ZooKeeper's tickTime: by default, session timeouts are between 2 and 20 ticks

@@ -29,15 +29,15 @@ applies to all of them.
 
   POST /reset                          reset the tree and the clock
   POST /stop, /start, /restart         ?member=1; the tree and the sessions survive
-  POST /lose-quorum, /restore-quorum   cut the members off from each other, and join them
+  POST /lose-quorum, /restore-quorum   partition the members, or heal the partition
   POST /expire, /drop                  ?session=0x1234; expire it, or close its connection
   POST /lose-reply?op=create&path=/a   execute the next such request, and lose its reply
   POST /throttle-request?op=create     reply ThrottledOp to the next such request
   POST /throttle?percent=30            reply ThrottledOp to this share of the requests
-  POST /snapshot, /restore             save the tree; go back to it, and expire all sessions
+  POST /snapshot, /restore             save the tree; restore it, and expire all sessions
   POST /delay?ms=100                   delay each reply
   POST /advance?ms=60000               move the clock; connected sessions survive
-  POST /heal                           end all faults
+  POST /heal                           clear all faults
   GET  /state                          the members with their modes and sessions, as JSON
 
 With a COMMAND, zk starts the server, runs the command, and stops the server when the command
@@ -117,7 +117,7 @@ impl TestServerArgs {
     /// Rejects options that do not work together, and ports that other machines can reach unprotected.
     pub(super) fn validate(&self) -> Result<(), String> {
         if self.listen_tls.tls().is_some() && self.secure_port.is_empty() {
-            return Err("--listen-cert applies only to --secure-port; add that".into());
+            return Err("--listen-cert applies only to --secure-port; add --secure-port".into());
         }
         self.exposure.check_zookeeper(self.protocol.address, "")?;
         match self.control.filter(|control| self.exposure.is_exposed(control.ip())) {

@@ -1,7 +1,7 @@
 //! `Calls`: the calls of a `ZkConn` that have not finished, and the order in which they are sent.
 //!
 //! ```text
-//!  push ──▶ unsent ─────── sent ──────▶ in flight ──── replied ────▶ answered
+//!  push ──▶ unsent ─────── sent ──────▶ in flight ──── replied ────▶ completed
 //!            ▲ ▲                          │   │                         ▲
 //!            │ └─ throttled, or a read's ─┘   │ a write's reply         │ applied,
 //!            │    reply was lost              ▼ was lost                │ or unknown
@@ -127,7 +127,7 @@ impl Calls {
         self.nodes_in_flight
     }
 
-    /// Removes a call in flight. The caller answers it, or gives it back.
+    /// Removes a call in flight. The caller completes it, or gives it back.
     pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
         self.in_flight.remove(&seq).inspect(|job| self.nodes_in_flight -= job.state.nodes)
     }
@@ -220,7 +220,7 @@ impl Calls {
         self.zxids.clone()
     }
 
-    /// Removes an unresolved write. The caller answers it, or gives it back.
+    /// Removes an unresolved write. The caller completes it, or gives it back.
     pub(crate) fn resolved(&mut self, seq: u64) -> Option<Job> {
         self.unresolved.remove(&seq)
     }
@@ -254,7 +254,7 @@ impl Calls {
     ) -> Option<Moment> {
         for job in self.in_flight.values_mut().chain(self.unresolved.values_mut()) {
             if !job.is_withdrawn() && job.request.deadline() <= now {
-                job.unanswered(why());
+                job.fail_without_reply(why());
             }
         }
         self.pending().filter(|job| !job.is_withdrawn()).map(|job| job.request.deadline()).min()

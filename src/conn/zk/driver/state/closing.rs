@@ -33,8 +33,8 @@ impl Closing {
         }
     }
 
-    /// Answers all callers so far.
-    pub(crate) fn answer(&mut self) {
+    /// Replies to all callers that are waiting.
+    pub(crate) fn notify_callers(&mut self) {
         for caller in self.waiting.drain(..) {
             caller.send(Ok(()));
         }

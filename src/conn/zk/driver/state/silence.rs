@@ -5,7 +5,7 @@
 //!
 //! 1. After a short silence, the servers are probed. The session moves if its server ignores the probe and
 //!    another server is serving. If no server responds, a new connection would not help.
-//! 2. A server that answers the probe may just be waiting for its disk or its leader. But the connection may also
+//! 2. A server that responds to the probe may just be waiting for its disk or its leader. But the connection may also
 //!    be dead, or the server cut off from its leader. So the connection is replaced when a pending call has used
 //!    half of its time, or a renewal a sixth of the session timeout: there is still time for a second attempt.
 //!
@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_AFTER_DIVISOR: u32 = 20;
 /// The latest time for the probe, whatever the session timeout is.
 const PROBE_AFTER_AT_MOST: Duration = Duration::from_millis(1500);
-/// A renewal may be unanswered for this fraction of the session timeout.
+/// A renewal may be outstanding for this fraction of the session timeout.
 const RENEWAL_DIVISOR: u32 = 6;
 /// The shortest silence after which a call replaces the connection, however early its deadline is.
 const MIN_PATIENCE: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ struct SilentPeriod<M> {
     has_reply: bool,
     checks: u32,
     next_check: Moment,
-    /// Whether the server has answered a probe meanwhile.
+    /// Whether the server has responded to a probe meanwhile.
     is_responsive: bool,
 }
 
@@ -100,7 +100,7 @@ impl<M: Copy> Silence<M> {
     }
 
     /// The start of the period, unless a reply has arrived since then.
-    pub(crate) fn unanswered_since(&self) -> Option<M> {
+    pub(crate) fn awaiting_reply_since(&self) -> Option<M> {
         self.period.as_ref().filter(|period| !period.has_reply).map(|period| period.start)
     }
 
@@ -129,7 +129,7 @@ impl<M: Copy> Silence<M> {
         self.is_probing = false;
     }
 
-    /// Notes that the server has answered a probe in this period.
+    /// Notes that the server has responded to a probe in this period.
     pub(crate) fn mark_responsive(&mut self) {
         if let Some(period) = &mut self.period {
             period.is_responsive = true;
@@ -206,8 +206,8 @@ mod tests {
     fn a_reply_ends_the_silence() {
         let mut silence = Silence::new();
         silence.start(7);
-        assert_eq!(silence.unanswered_since(), Some(7));
+        assert_eq!(silence.awaiting_reply_since(), Some(7));
         silence.replied();
-        assert_eq!(silence.unanswered_since(), None);
+        assert_eq!(silence.awaiting_reply_since(), None);
     }
 }

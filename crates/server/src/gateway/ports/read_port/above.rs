@@ -76,8 +76,8 @@ impl Above {
         })
     }
 
-    /// Answers a request for a path outside all cells.
-    pub(super) fn answer(
+    /// Replies to a request for a path outside all cells.
+    pub(super) fn respond(
         &mut self,
         client: &Client,
         request: &Request,

@@ -1,6 +1,6 @@
 //! `Dispatcher`: starts a client's requests in order, and picks the link for each.
 //!
-//! Rule 2: a request starts when all earlier ones are answered, or were sent on the same link. So replies
+//! Rule 2: a request starts when all earlier ones have replies, or were sent on the same link. So replies
 //! and events keep their order.
 
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ const MAX_WAITING_SIZES: usize = 16;
 /// How many steps of one client are looked at ahead of their turn.
 const LOOK_AHEAD: usize = 128;
 
-/// A bulk reader returns to the shared link after this many reads in a row that the cache could have answered.
+/// A bulk reader returns to the shared link after this many reads in a row that the cache could have served.
 const REPEATS_TO_RETURN: usize = 256;
 
 /// The size of all paths that one client may watch.
@@ -129,7 +129,7 @@ impl Dispatcher {
                 self.miss_cell(cx, &name);
                 self.fail(cx)?
             }
-            Target::Gateway => self.answer(cx)?,
+            Target::Gateway => self.respond(cx)?,
         };
         if matches!(next, Next::Continue) {
             self.watch_estimate = [self.watch_estimate, added].into_iter().sum();
@@ -179,7 +179,7 @@ impl Dispatcher {
         }
     }
 
-    /// Answers the first step, which has reached no cell.
+    /// Serves the first step, which has reached no cell.
     fn finish(&mut self, cx: &mut Context, result: &Result<Response, ErrorCode>) -> Next {
         let Some(QueuedRequest { xid, .. }) = self.queue.pop() else { return Next::Wait };
         cx.reply(xid, result);
@@ -254,7 +254,7 @@ impl Dispatcher {
         [self.above.watch_usage(), cx.routes.own_watches()].into_iter().sum()
     }
 
-    /// Whether the client may watch `more`. Requests in flight must have ended.
+    /// Whether the client may watch `more`. Requests in flight must have completed.
     fn has_room_for_watches(&mut self, cx: &Context, more: WatchUsage) -> bool {
         self.watch_estimate =
             cx.routes.iter().map(Route::shared_watches).chain([self.own_watches(cx)]).sum();
@@ -397,7 +397,7 @@ impl Dispatcher {
     }
 }
 
-/// Returns the read of `step` with its path on the servers, if the cache of `route` can answer it.
+/// Returns the read of `step` with its path on the servers, if the cache of `route` can serve it.
 fn node_read<'a>(route: &'a Route, step: &'a QueuedRequest) -> Option<NodeRead<'a>> {
     let (path, part, watch) = step.cached_read().filter(|_| step.bytes <= MAX_SHARED_REQUEST)?;
     route.mount().split(path)?;
@@ -455,7 +455,7 @@ impl Dispatcher {
             };
             return match is_first {
                 true => self.read_cache(cx),
-                // Rule 4: the cache answers only the first request. A read that bypasses it can be pipelined.
+                // Rule 4: the cache serves only the first request. A read that bypasses it can be pipelined.
                 false if is_admitted() => Ok(Next::Wait),
                 false => self.forward(cx),
             };
@@ -471,7 +471,7 @@ impl Dispatcher {
         }
     }
 
-    /// Answers the first step from the cache, or starts a fetch of its node.
+    /// Serves the first step from the cache, or starts a fetch of its node.
     fn read_cache(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         let route = &cx.routes[self.current];
         let Some(step) = self.queue.first() else { return Ok(Next::Wait) };
@@ -513,7 +513,7 @@ impl Dispatcher {
         Ok(Next::Continue)
     }
 
-    /// Answers the cache hits that follow the first one. They set no watch, so the checks of the first read cover them.
+    /// Serves the cache hits that follow the first one. They set no watch, so the checks of the first read cover them.
     fn read_more_hits(&mut self, cx: &mut Context, terms: ReadTerms) {
         let route = &cx.routes[self.current];
         let reads = self.queue.iter().take(LOOK_AHEAD).map_while(|step| node_read(route, step));
@@ -534,7 +534,7 @@ impl Dispatcher {
         Ok(Next::Wait)
     }
 
-    /// Answers the first step, a read, with the result of a fetch, of which `bytes` count for this client.
+    /// Serves the first step, a read, with the result of a fetch, of which `bytes` count for this client.
     pub(super) fn on_found(&mut self, cx: &mut Context, found: ReadResult, bytes: usize) {
         cx.routes[self.current].reading.on_reply(bytes, cx.clock.now);
         self.finish_read(cx, found);
@@ -715,9 +715,9 @@ impl Dispatcher {
     }
 }
 
-/// Requests that the gateway answers itself. No other request is in flight.
+/// Requests that the gateway handles itself. No other request is in flight.
 impl Dispatcher {
-    fn answer(&mut self, cx: &mut Context) -> Result<Next, Stop> {
+    fn respond(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         // A reply comes after the events that have arrived so far.
         let Some(step) = self.queue.first().filter(|_| !cx.client.peer.has_mail()) else {
             return Ok(Next::Wait);
@@ -772,7 +772,7 @@ impl Dispatcher {
                 return Ok(self.spread_out(cx));
             }
             write if is_write(write) => return Ok(self.spread_out(cx)),
-            request => self.above.answer(&cx.client, request),
+            request => self.above.respond(&cx.client, request),
         };
         Ok(self.finish(cx, &result))
     }
@@ -810,7 +810,7 @@ impl Dispatcher {
         let credentials = &cx.client.credentials;
         let is_new = has_effect && !credentials.contains(&request);
         if is_new && (credentials.len() >= MAX_CREDENTIALS || bytes > MAX_CREDENTIAL_BYTES) {
-            cx.client.log_refusal("its credentials are too many or too long");
+            cx.client.log_refusal("it sent too many credentials, or they are too long");
             raw::put_reply(&mut cx.output, xid, 0, &Err(ErrorCode::AUTH_FAILED));
             return Err(Stop::Disconnect);
         }

@@ -40,9 +40,9 @@ pub(super) struct Machine {
     pongs_due: usize,
 }
 
-/// What the driver asks and tells.
+/// The interface for the driver.
 impl Machine {
-    /// Answers the handshake of `client`.
+    /// Replies to the handshake of `client`.
     ///
     /// Returns `None` if the connection must close without a reply, so that the client tries another gateway.
     pub(super) fn new(mut client: Client, now: Moment) -> Option<Machine> {
@@ -92,7 +92,7 @@ impl Machine {
         self.take_mail()?;
         self.drop_silent_links()?;
         while self.step()? {}
-        self.answer_pings();
+        self.reply_to_pings();
         self.tend_routes();
         let watches = self.dispatcher.own_watches(&self.cx).paths;
         self.cx.client.peer.watches.store(watches, Ordering::Relaxed);
@@ -140,7 +140,7 @@ impl Machine {
         self.backlog() > self.cx.client.core.options.limits.unsent
     }
 
-    /// Whether only the client's socket keeps the machine from going on.
+    /// Whether only the client's socket keeps the machine from making progress.
     pub(super) fn waits_for_socket(&self) -> bool {
         self.is_backlogged() || self.is_leaving() || self.cx.client.core.is_draining()
     }
@@ -189,7 +189,7 @@ impl Machine {
         if client.peer.is_cut() || is_silent { Err(Stop::Abort) } else { Ok(()) }
     }
 
-    /// Rule 7: disconnects a client that must reconnect, once its requests are answered or T/12 later.
+    /// Rule 7: disconnects a client that must reconnect, once its requests have replies, or T/12 later.
     fn check_departure(&mut self) -> Result<(), Stop> {
         let is_quiet = self.is_quiet();
         let Context { client, clock, .. } = &mut self.cx;
@@ -230,7 +230,7 @@ impl Machine {
         Ok(())
     }
 
-    fn answer_pings(&mut self) {
+    fn reply_to_pings(&mut self) {
         while self.pongs_due > 0 && !self.is_backlogged() {
             self.cx.reply(xid::PING, &Ok(Response::Ping {}));
             self.pongs_due -= 1;
@@ -343,7 +343,7 @@ impl Machine {
         // A timeout of 0 in the reply means that the server has refused the session.
         match greeting.filter(|greeting| greeting.timeout > 0) {
             Some(greeting) => route.install(client, &greeting, clock.now),
-            // A bulk reader does not depend on the session, so it goes on over the shared link.
+            // A bulk reader does not depend on the session, so it continues over the shared link.
             None if need == Need::Bulk => route.reading = Reading::Crowded,
             None => {
                 route.harm = route.harm.max(Harm::Refused);
@@ -406,7 +406,7 @@ impl Machine {
         }
     }
 
-    /// Tells the client that a cell has rejected its credentials, or demands some.
+    /// Notifies the client that a cell has rejected its credentials, or demands some.
     fn on_rejected(&mut self, index: usize, code: ErrorCode) {
         let cx = &mut self.cx;
         if code == ErrorCode::AUTH_FAILED {

@@ -1,6 +1,6 @@
 """Makes each fault on real servers, and checks that `zk doctor` names it, and nothing else.
 
-With BLESS=1, what the servers said is saved in tests/data/surveys, where the tests of zkcells-ops replay it.
+With BLESS=1, the servers' replies are saved in tests/data/surveys, where the tests of zkcells-ops replay it.
 """
 
 import json
@@ -223,7 +223,7 @@ def an_ephemeral_node_without_a_session():
         server.seed({"/app": {}, "/app/ghost": {"owner": 0x77}})
     client(ensemble.start().address).create("/app/alive", ephemeral=True)
     for report in doctor(ensemble.address), offline(ensemble.followers()[0].data):
-        assert evidence(report, "ephemeral-without-session") == "/app/ghost its session 0x77 has ended, and still owns 1 node", report
+        assert evidence(report, "ephemeral-without-session") == "/app/ghost its session 0x77 no longer exists, but still owns 1 node", report
 
 
 @test
