@@ -43,6 +43,10 @@
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
+//!
+//! `zkcells_failover_ready` trusts a killed replicator until its session expires. In a process that is the only
+//! replicator, it can be 0 for the first 15 s. The other gauges of a replicated cell trust a killed replicator's
+//! records for up to 3 s by the system clock, so keep clocks in sync.
 
 pub use crate::runtime::reports::{flush, send};
 #[cfg(doc)]

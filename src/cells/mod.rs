@@ -220,7 +220,8 @@ impl Cells {
     ///   then the user's own `~/.config/zookeeper/zk_client.json`, whose keys override it.
     /// * `XDG_CONFIG_HOME` and `HOME`, or `APPDATA` on Windows: where the user's own file is.
     /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default comes from the start of the host name: `nyc-db-1` is
-    ///   in `nyc`, and `lwc01` is in `lwc`.
+    ///   in `nyc`, and `lwc01` is in `lwc`. If that cell is not configured, a second rule from Vitess is tried:
+    ///   `lwc01-db` can be in `lwc`, and `sjl1` in `sj`.
     ///
     /// # Errors
     ///

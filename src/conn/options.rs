@@ -186,6 +186,8 @@ impl SessionOptions {
     ///
     /// An ordinary session cannot move to a read-only server. It is given up after it has been disconnected for its
     /// whole timeout. Has no effect in memory.
+    ///
+    /// A read-only session looks for a writable server every second. Its watches and cached data end with it.
     #[must_use]
     #[doc(alias = "canBeReadOnly")]
     pub fn with_read_only_allowed(mut self) -> Self {
@@ -236,6 +238,8 @@ impl SessionOptions {
     ///
     /// By default, such calls without a watch are merged into one multi-read if they wait to be sent at the same time.
     /// Each keeps its position, its error and its deadline. Has no effect in memory.
+    /// A multi-read has up to 16 nodes. Nothing is merged for the read port of a gateway, whose cache serves single
+    /// reads.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().with_read_merging_disabled();
@@ -252,6 +256,14 @@ impl SessionOptions {
     /// Each node counts with the [largest size](Self::with_max_request). The default is 32 MiB, or 8 nodes if that is
     /// more. So a scan reads 32 nodes per round trip. Raise it for a distant cell whose servers have the memory for all
     /// of their readers. At least one node is always read. Has no effect in memory.
+    ///
+    /// The deadline of a scan starts again with each reply. These reads can exceed the bound:
+    ///
+    /// - Single reads, up to 256 in flight, if merging is off or no reply has ever come within 2 ms.
+    /// - A list of children, which counts as one node although servers do not limit its size. A queue lists up to 1,024
+    ///   of its items in one request, because they have no children.
+    /// - A consistent backup and a replicator read the nodes that have just changed in one request, of at most 8 MiB by
+    ///   their sizes a moment earlier. Those nodes can grow in that moment.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().with_max_read_bytes(256 << 20);

@@ -74,6 +74,13 @@ impl fmt::Display for Secret {
 }
 
 /// Credentials for a session: an authentication scheme of ZooKeeper and its secret.
+///
+/// A member that rejects the credentials counts as down, and retries back off to 3 s. Calls fail with `AuthFailed` when
+/// all members reject them. For a client's first session, they already fail when a majority rejects them and no member
+/// accepts them. A single address may be a load balancer, so once the credentials have worked there, calls fail only
+/// after four rejections in a row.
+///
+/// Sessions and watches survive reconnects to servers with `sessionRequireClientSASLAuth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Auth {

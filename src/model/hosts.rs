@@ -22,6 +22,9 @@ use super::{
 /// `dns-srv://NAME/chroot` takes the servers from the SRV records of `NAME`, as in ZooKeeper 3.10. It needs the
 /// feature `dns-srv`. `dns-srv://NAME,dns=IP:PORT/chroot` also names the DNS server to query.
 ///
+/// SRV records are looked up for each connection attempt, for at most 4 s; a working connection stays on its server. A
+/// failed or empty lookup keeps the last servers. Priorities and weights are ignored, as in Java, which has no `,dns=`.
+///
 /// ```
 /// use zkcells::Hosts;
 /// let hosts: Hosts = "zk1,zk2:2182,[::1]:2183/app".parse()?;

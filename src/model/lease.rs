@@ -202,6 +202,9 @@ impl Lease {
     ///
     /// It moves earlier if a server shortens the [session timeout](Session::timeout). For a lost lease, this
     /// time is never in the future.
+    ///
+    /// While the lease is valid, this time is at least half a session timeout after the last committed renewal was
+    /// sent. The shortest timeout that was ever granted counts. A replicated cell also limits it to `max_lease`.
     pub fn valid_until(&self) -> Moment {
         let until = self.renewed_until();
         let until = self.limit().map_or(until, |limit| limit.until().min(until));

@@ -12,6 +12,35 @@ use super::auth::Secret;
 /// There is no fallback to plain text. Servers are verified by the host name in the address, or by
 /// [`server_name`](Self::server_name).
 ///
+/// # File formats
+///
+/// | file | supported | not supported |
+/// |---|---|---|
+/// | certificates | PEM, DER | PKCS7, `TRUSTED CERTIFICATE` |
+/// | key and trust stores | PKCS12, also with RC2 and 3DES; JKS | JCEKS, BCFKS; a key store with several keys; JKS without its password, or with one outside Latin-1 |
+/// | encrypted PEM keys | PKCS8 with PBES2 | `Proc-Type` headers, `PBE-SHA1-3DES`; convert with `openssl pkcs8 -topk8 -v2 aes256` |
+/// | keys | RSA with 2048 to 4096 bits, P-256, P-384, Ed25519 | DER files; DSA, P-521; certificates signed with SHA-1, or with ECDSA and SHA-512 |
+///
+/// # Accepted certificates
+///
+/// With the system's roots, a server needs a version 3 certificate that is not a CA, with the host among its subject
+/// alternative names (SANs). With an explicit [`ca`](Self::ca), these work too, as in Java:
+///
+/// - a certificate that is itself in the trust store, even with `CA:TRUE`;
+/// - a version 1 certificate;
+/// - a certificate with the host only in its CN, unless it has a SAN of the host's type (DNS name or IP address);
+/// - a chain with `anyExtendedKeyUsage` or critical certificate policies.
+///
+/// Revocation is never checked. Verification is stricter than Java's in these known cases:
+///
+/// - It checks the expiry and key usage of a directly trusted certificate, and the extended key usage of intermediate
+///   CAs.
+/// - It tries no reverse DNS lookup.
+/// - Below a CA with name constraints, it accepts none of the last three kinds listed above.
+/// - An issuer's name must match the CA's subject byte for byte, and a CN must be ASCII or UTF-8.
+///
+/// # Examples
+///
 /// ```
 /// use zkcells::{SessionOptions, Tls};
 /// let tls = Tls::default().with_ca("ca.pem").with_identity("client.pem", "client.key");

@@ -52,6 +52,13 @@ use crate::tree;
 /// ```
 ///
 /// Modelled on zksync's `Barrier`.
+///
+/// # Faults
+///
+/// - If the barrier is opened and closed again at once, every client that was waiting passes; [`wait`](Self::wait) has
+///   the exception.
+/// - Deleting the node opens the barrier, whereas overwriting its data has no effect.
+/// - If several clients open it at once, one succeeds, and the others learn that it was open.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedBarrier")]
 pub struct Barrier {

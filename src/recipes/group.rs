@@ -159,6 +159,16 @@ impl Members {
 /// ```
 ///
 /// A process that dies stays listed until its session expires.
+///
+/// # Faults
+///
+/// - A member has exactly one node, even after a lost request or reply.
+/// - After an expiry or a deletion, lists show the member as gone until it has joined again. If another member has its
+///   id by then, it is lost as `Taken`, and the other node is not changed.
+/// - While its cell is unreachable, a member is `Away` once its lease has ended.
+/// - If another client overwrites a member's data, lists can show that data until the member has written its own again.
+/// - `join` checks the layout once, before it creates its node. So two layouts that begin at the same moment are
+///   noticed only by the lists.
 #[derive(Clone, Debug)]
 #[doc(alias = "GroupMember")]
 #[doc(alias = "Party")]
@@ -184,6 +194,8 @@ impl Group {
     /// |---|---|---|
     /// | `Native`, `Curator` | the name of its node | `GroupMember` |
     /// | `Kazoo` | the data of its node, so members have no other data | `Party` |
+    ///
+    /// Kazoo clients that repeat an id are listed twice. The path of a `ShallowParty` is refused.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.dirs = self.dirs.and_then(|dirs| {

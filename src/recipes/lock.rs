@@ -85,6 +85,8 @@ impl Lock {
     /// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
     /// trip, even if they are persistent. A child whose stat this session may not read is assumed to be ephemeral, and
     /// its number gives its age. So an unreadable persistent child can block the lock until it is deleted.
+    /// The wait then says that the node cannot be read. A name that ends in 32 hexadecimal digits after its last `-` is
+    /// another recipe's random id, and does not count.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.queue.dir = layout.checked("lock", &LOCK_LAYOUTS, self.queue.dir);

@@ -67,6 +67,7 @@ use crate::model::{
 ///
 /// If the path was a container, such as the directory of an earlier [`Lock`](super::Lock), the servers delete it
 /// with its limit while it is not in use. The next client then stores its own limit.
+/// Deleting the directory also deletes the stored limit.
 ///
 /// # Tokens
 ///
@@ -132,6 +133,7 @@ impl Semaphore {
     /// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
     /// is in use, and a permit costs more requests. Waiters queue for a mutex, so a waiter that has died delays all
     /// later ones until its session expires.
+    /// A waiter may also lose its position in a partition.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.queue.dir =

@@ -61,6 +61,8 @@ impl Damage {
     ///
     /// It asks the servers who this client is, but only for an ACL that has neither `world` nor `auth` as administrator.
     ///
+    /// Servers before ZooKeeper 3.7 cannot tell, so the client is then recognized only in `world` and `auth` entries.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_change::damage::Damage;

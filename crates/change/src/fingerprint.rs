@@ -22,6 +22,9 @@ pub enum Depth {
 }
 
 /// A hash of the names, the last writes and the ACLs of some nodes.
+///
+/// A saved plan does not notice nodes that newly match a wildcard, or changes in a source that is a file or has its own
+/// address or credentials.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
     /// The node, or the top of the subtree.

@@ -128,6 +128,11 @@ pub struct Schedule {
 }
 
 /// The tree on which a change to one cell was planned.
+///
+/// `zk undo` and `zk apply` recognize a tree by the `czxid` and `ctime` of a node that the change keeps and of its
+/// ancestors. They recognize a replicated cell by its id, even after a promotion, and a renamed cell by its address. If
+/// an ensemble has no node that identifies it, only its address is compared. With `--other-tree`, ACLs must still
+/// match, though only by user name if the server hides password hashes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Tree {
     /// A path in the cell.
@@ -244,6 +249,12 @@ fn damaged(path: &Path) -> Error {
 }
 
 /// The directory of the journal.
+///
+/// It keeps up to 1,000 changes, 512 MiB or 30 days. Changes from the last day may exceed that size, up to 8 GiB; a
+/// larger change is kept only until the next one. The journal survives a crash of the process, but a power loss can
+/// drop its last records.
+///
+/// If the journal cannot be written, nothing is changed. A failed rollout is rolled back even if the journal is off.
 #[derive(Clone, Debug)]
 pub struct Journal(PathBuf);
 

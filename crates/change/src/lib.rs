@@ -4,6 +4,10 @@
 //! `mv` of ZooKeeper, and [`rollout`] has the planners for single nodes. None of them changes a node. The [`executor`]
 //! assesses the [`damage`] of a plan, stores it in the [`journal`], and applies it as a [`rollout`].
 //!
+//! After a lost request or reply, a plan reads the nodes of that write. It continues if they are all as written, and
+//! resends the write if they are all as before. In a new session, it writes only if the top node or an ancestor has the
+//! same `czxid` and `ctime`. A copy into a new top node recognizes its tree by a node from its first batch.
+//!
 //! This crate belongs to the command `zk`. Its API may change in any release.
 
 pub mod damage;

@@ -77,6 +77,21 @@ const MAX_MEMBERS: usize = 99;
 /// assert!(conn.exists("/mine").await?.is_some());
 /// # Ok(()) }
 /// ```
+///
+/// # Differences from ZooKeeper
+///
+/// - `reconfig` is not supported, and a client certificate gives no `x509` identity.
+/// - No write is applied after its session has expired, even with local sessions.
+/// - Advancing the clock expires only disconnected sessions.
+/// - Four-letter words report latencies and directory sizes as 0, and count only connections with a session. `dump`
+///   prints RFC 3339 dates.
+/// - A read-only member replies in order, whereas ZooKeeper sends its rejections of writes ahead of earlier replies.
+/// - A `world`, `digest` or `ip` ACL entry with a null id gets `InvalidACL`, not ZooKeeper 3.8.0's `MarshallingError`.
+/// - A client that has seen a later zxid than the server's is accepted, not refused.
+/// - A wrong session password does not close the owner's connection.
+/// - On an aged server, only creates within a multi get negative sequence numbers. In ZooKeeper, pipelined creates do
+///   too.
+/// - A multi can exceed a quota, as in ZooKeeper, but pipelined writes cannot here. Soft limits log no warning.
 #[must_use = "dropping it stops the server"]
 pub struct Server {
     address: SocketAddr,

@@ -75,6 +75,15 @@ use crate::model::{
 /// Servers before 3.6 have no recursive watches. Then all reads go to the servers.
 ///
 /// [`CacheOptions::with_max_stale`] gives the stale reads of Vitess's `zkocc`.
+///
+/// # Faults
+///
+/// - Entries from before a reconnect are never used after it.
+/// - After a session expiry, nothing is served from memory until the new session watches the cell.
+/// - A certificate that is unreadable or rejected counts as a lost connection. Before the first session, calls fail
+///   with `AuthFailed`.
+/// - An unreachable cell does not affect reads of other cells.
+/// - The cache keeps working while the caller's runtime is idle, blocked or gone.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
 pub struct CachedConn(Arc<CacheState>);

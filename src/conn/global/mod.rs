@@ -94,6 +94,41 @@ static LEASE_THREAD: Background = Background::new("zkcells-leases", || {}).or_pa
 /// assert_eq!(conn.get("/motd").await?.data, "hello");
 /// # Ok(()) }
 /// ```
+///
+/// # Limits
+///
+/// - A write must be 2 kB smaller than in a plain cell.
+/// - With `"root": "/"`, `/zkcells` is not replicated. Neither is `/zookeeper`, where writes are refused, unless every
+///   ensemble has a chroot.
+/// - When a replicator stops, confirmations pause for 3 to 5 s. After a change of `root` or `exclude` that adds nodes,
+///   they pause until the trees have been compared.
+/// - Reads that are compared with the replicas fail while a replica is unreachable.
+/// - A promotion is refused while one sequence counter is over 100,000 behind, or more than about five are over 500
+///   behind. Writes are confirmed meanwhile.
+/// - A primary that a promotion has sealed cannot reject a new ACL. The caller gets `OutcomeUnknown`, and the next
+///   comparison undoes the change.
+/// - Replicas delete containers and TTL nodes when the primary does. A former primary still deletes its own, so it can
+///   differ until the next comparison.
+/// - Barriers, tolerant cyclic barriers and views keep working after a promotion. `zk queue requeue` sorts by zxid, so
+///   it may then reorder older items.
+///
+/// # Costs
+///
+/// `benches/replication` measures these costs on your hardware.
+///
+/// - A confirmed `set` takes four round trips, or three if the writer is the replicator. With `"require": 0`, it takes
+///   one. It costs one request, plus four for each replica. Creates and first writes cost more, but concurrent writes
+///   share rounds.
+/// - Acquiring a lock or another grant takes one extra round trip, and taking an item from a queue takes three. A new
+///   session takes one, plus up to half a second if a replica does not reply.
+/// - A lock holder writes to each ensemble six times per `max_lease`. These renewals queue behind its other calls, so a
+///   backlog that lasts for `max_lease` ends its locks.
+/// - A planned promotion rejects writes while it reads both trees, up to three times if other tools write.
+/// - A replicator reads the primary's tree when it starts. It then compares both trees every 10 s, using at most 5 % of
+///   its time.
+/// - For each reachable replica, a replicator holds up to 100,000 changed paths, one round's nodes from both sides with
+///   their ancestors, up to 10,000 nodes or 8 MiB of the replica, and three scans (`tree::scan`). A catch-up also lists
+///   changed directories and deleted subtrees.
 pub struct GlobalConn(Arc<ReplicatedCell>);
 
 /// The state that a `GlobalConn` shares with its background tasks. The submodules add its methods.

@@ -59,8 +59,11 @@ impl GlobalConn {
     /// If the old primary works, it becomes a replica and no write of a `GlobalConn` is lost. Both
     /// trees are compared and repaired, ACLs included: first while writes continue, then while they are rejected.
     /// This connection must be allowed to read all nodes.
+    /// The promotion is refused, and the primary accepts writes again, if a node cannot be read or copied, or if the
+    /// trees still differ in the third comparison while writes are rejected. If writes are rejected for `max_lease`,
+    /// all locks end, even if the promotion is then refused.
     ///
-    /// If it is lost, the new primary gets a state that the old one had: no `multi` is there in part.
+    /// If the old primary is lost, the new one gets a state that the old one had: no `multi` is there in part.
     ///
     /// # Errors
     ///
@@ -89,6 +92,15 @@ impl GlobalConn {
     ///
     /// It ends when all holders on the old primary have released, or after [`max_lease`](super::GlobalOptions::max_lease)
     /// at the latest. Any connection that stays open for that long ends it, so this call is optional.
+    ///
+    /// A process counts as a holder from its first lock until its session ends. Non-blocking calls such as
+    /// `try_acquire` fail with `NotSent` if the period outlasts their timeout.
+    ///
+    /// | at the promotion | the next lock is granted |
+    /// |---|---|
+    /// | all holders respond | when the last one releases its lost guard; for `zk lock`, when its command exits |
+    /// | a holder is frozen, killed or cut off, or keeps a lost guard | after its session timeout, or `max_lease` if sooner |
+    /// | a holder dies between the loss and the release; the old primary is unreachable or in its own grace period | after `max_lease` |
     ///
     /// # Errors
     ///

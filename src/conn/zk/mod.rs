@@ -53,6 +53,11 @@ use shared_session::CellMembership;
 ///
 /// The child of a `fork` lacks that thread. If the parent has used zkcells before, the child's calls fail with `Closed`.
 ///
+/// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases.
+///
+/// On Windows, and in containers that forbid `pidfd_getfd`, its sockets lack `TCP_NODELAY`, so two concurrent requests
+/// may take two round trips.
+///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::{Conn, ConnExt, ZkConn, SessionOptions};
@@ -61,6 +66,65 @@ use shared_session::CellMembership;
 /// conn.close().await?;
 /// # Ok(()) }
 /// ```
+///
+/// # ClickHouse Keeper
+///
+/// This follows Keeper's source, and has never run against it. Keeper is recognized by a small session id and the node
+/// `/keeper/api_version`; without that node, it is treated as ZooKeeper. Operations that it lacks fail with
+/// `Unsupported`.
+///
+/// | without the feature flag | effect |
+/// |---|---|
+/// | `create_with_stats` | no node can be created, so no lock works |
+/// | `persistent_watches` | views fail, `CachedConn` sends all reads to the servers, and a dropped watch stays on the server until it fires |
+/// | `multi_read` | nodes are read one by one |
+/// | `create_ttl` | TTL nodes cannot be created |
+///
+/// These limits apply to every Keeper:
+///
+/// - Containers are not created, so the parent nodes of recipes are persistent, and are not cleaned up.
+/// - `ephemerals` fails. If cells share a session, the ephemeral nodes of a closed cell stay until the session ends.
+/// - Sequence counters are unknown, so backups store upper bounds. Shard locks and replicated cells refuse Keeper.
+/// - Copies, comparisons and backups of a whole ensemble omit `/keeper`. A `/keeper` on the ZooKeeper side is reported
+///   as skipped if it cannot be compared or copied.
+///
+/// # Silent servers
+///
+/// A connection is *silent* while a request is pending and no bytes arrive.
+///
+/// - After a twentieth of the session timeout, or 1.5 s at most, the servers are probed. The session moves if its
+///   server ignores the probe and another one serves. Behind a load balancer, a new connection is tried after about a
+///   second.
+/// - If its server replies to the probe, the connection is replaced when a call has used half of its time (2 s at
+///   least), or when a renewal has used a sixth of the session timeout. Some writes then fail with `OutcomeUnknown`,
+///   although the server was only slow.
+/// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
+///   same applies while no server responds.
+/// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.
+///   Its watch events are late until then.
+///
+/// A dial has one pending handshake per address, so a silent address does not delay the others. If it is the only one,
+/// its connection is replaced after 4 s, then after 8 s, and then every 16 s. The first attempt to resume a session
+/// gets at most a third of the session timeout. Even so, a silent connection to the only address can cost a short
+/// lease. Without TLS, an address that has never responded also gets one connection of 2 s, which checks whether it
+/// speaks HTTP or TLS.
+///
+/// # Lost replies
+///
+/// After a lost reply, the connection reads the nodes of the write. Other calls wait for this check, which takes about
+/// one round trip for each 32 operations of a `multi`. A node is *unchanged* if it is no newer than something that the
+/// client had read from the same cell since its last reconnect. It is *old* if it was created by then.
+///
+/// | write | known to be applied | known not to be applied |
+/// |---|---|---|
+/// | create with `CreateOptions::with_id` | a node has the id in its name, or in readable data | as without an id. If the parent exists and no node can be the caller's, the create is resent; an error is then `OutcomeUnknown` |
+/// | other create | never | the parent's children are unchanged, or an old node has the name |
+/// | set | never | the node is unchanged; or it is old, and has the expected version, or the next version with other data |
+/// | delete | never | the old node is still there, or the parent's children are unchanged |
+/// | `set_acl` | never | the old node still has the expected ACL version |
+/// | multi | one of its creates is known to be applied, and the results of the other operations can still be read | one of its operations is known not to be applied |
+///
+/// A write whose future was dropped is never resent.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {
@@ -176,6 +240,7 @@ impl ZkConn {
     ///
     /// Pending calls get their replies, and the session keeps its ephemeral nodes and watches. If the
     /// servers turn out to be another ensemble, the session ends and a new session is opened.
+    /// Leases continue, and recursive watches report a `Gap`.
     pub fn move_to(&self, hosts: Hosts) -> bool {
         if hosts != self.address() {
             if hosts.chroot() != self.address().chroot() {

@@ -80,6 +80,15 @@ const OP: &str = "wait";
 /// same [tolerance of failures](Self::with_tolerated_failures).
 ///
 /// Modelled on menagerie's `ZkCyclicBarrier`, with the semantics of `java.util.concurrent.CyclicBarrier`.
+///
+/// # Faults
+///
+/// - If a party's session expires or its node is deleted, the generation breaks, even if no party was watching. With
+///   tolerated failures, the arrival still counts, and the client may continue in another session.
+/// - If another client deletes the barrier, parties get `Revoked`. If it overwrites the data, parties whose arrival is
+///   no longer listed get `Revoked`, or `BadData` if the data is not a valid state.
+/// - A party with another number of parties gets `Disagreement`. But if all waiting parties are dead and failures are
+///   not tolerated, the generation breaks instead.
 #[derive(Clone, Debug)]
 #[doc(alias = "ZkCyclicBarrier")]
 pub struct CyclicBarrier {

@@ -81,6 +81,20 @@ const OP: &str = "enter";
 /// rounds, one after the other.
 ///
 /// Modelled on zksync's `DoubleBarrier`.
+///
+/// # Faults
+///
+/// - A party whose session expires while it enters gets an error, and counts for no round that begins later. If it is
+///   inside, it gets an error, the others continue, and their `exit` does not wait for it.
+/// - If another client deletes a party's node or the directory, the party gets `Revoked`, while entering and inside.
+///   Overwriting the data has no effect.
+/// - If all parties die inside, the node `ready` stays. It lets no later party pass, and the next party that enters
+///   removes it.
+/// - If parties disagree about their number, the later ones get `Disagreement`.
+/// - After `NoAuth`, the party's node is removed as soon as that is permitted.
+/// - ZooKeeper never lets a reply overtake an earlier event. If another connection does, and the event arrives in the
+///   next round after a party has left that round, it looks like a round of another library. The waiter then enters or
+///   gets `Disagreement`.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedDoubleBarrier")]
 pub struct DoubleBarrier {

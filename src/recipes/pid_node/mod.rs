@@ -101,6 +101,8 @@ enum TaskState {
 /// assert!(conn.exists("/app/tablets/100").await?.is_none());
 /// # Ok(()) }
 /// ```
+///
+/// A PID node has no queue. Its waiters have no nodes, and acquire it in no particular order.
 #[derive(Clone, Debug)]
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {

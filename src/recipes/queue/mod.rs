@@ -86,6 +86,8 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 ///   waiting item.
 /// - While workers race for the same items, each chooses at random among the first 64 free items or batches of
 ///   the most urgent priority. Use one worker if the order must be exact.
+/// - After a lost request, the receipt of a put can stay for a day, so that a late copy fails. If the second attempt is
+///   refused, for example by a quota, the put reports `OutcomeUnknown`.
 ///
 /// # Cost
 ///
@@ -172,7 +174,7 @@ impl Queue {
     /// Sets the `lockPath` of Curator's consumers. [`Layout::Curator`] needs it, and other layouts ignore it.
     ///
     /// A consumer without a lock path ignores claims, and this cannot be detected. Items that are set aside are in
-    /// `<lock_path>/failed`.
+    /// `<lock_path>/failed`. Curator's consumers see a dead worker's item only when the queue next changes.
     #[must_use]
     pub fn with_lock_path(mut self, lock_path: impl IntoPath) -> Self {
         self.lock_path = Some(lock_path.into_path());

@@ -58,12 +58,17 @@ pub struct WrittenSnapshot {
 /// Writes `source` as a snapshot into the empty or missing directory `data_dir`.
 ///
 /// Servers that start with it as their `dataDir` serve the same data, ACLs, versions, zxids, times and
-/// sequence counters. See [the guide](super#start-new-servers-from-a-backup) for the exceptions, and for how to
-/// start them. Only the owner can read the file. Memory does not grow with the tree; the disk needs room for
-/// the file twice.
+/// sequence counters. The guide `etc/docs/backups.md` shows how to start them. Only the owner can read the file.
+/// Memory does not grow with the tree; the disk needs room for the file twice.
 ///
 /// `report` gets each node that was read, and an error for each subtree that is left out because it is
 /// unreadable or its password hashes are hidden. The [consistency](Source::consistency) of `source` is not checked.
+///
+/// - An ephemeral node counts as deleted in its parent's `cversion`; the sequence counter and `pzxid` stay.
+/// - TTLs count from the saved `mtime`.
+/// - Quotas are written only if `source` has them.
+/// - `/zookeeper/config` is never written, because it lists the old servers. It stays empty on the first leader.
+/// - ClickHouse Keeper cannot use the snapshot.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -88,6 +88,30 @@ impl OfflineOptions {
 /// `ReadOnly`; watches, sessions and leases with `Unsupported`. As a [`Source`], it also shows which nodes are
 /// containers or have a TTL.
 ///
+/// # Limits
+///
+/// - It reads the files of ZooKeeper 3.4 to 3.9, with plain, gzip or Snappy snapshots, but not ClickHouse Keeper's.
+/// - Memory holds names, data, and about 110 bytes per node. A value or transaction may have up to 256 MiB.
+/// - Where the logs break off at a change of leader, they are trusted only up to the last zxid that a snapshot
+///   confirms. Without snapshots, none of that epoch is trusted.
+/// - A point at which a snapshot was being written needs an older snapshot. A time after the end of the logs is refused
+///   if a snapshot is newer than the logs.
+/// - Repeated records are read once if they are equal, and are an error otherwise. A used directory without logs is an
+///   error, and so is a gap, which a server has after it has received a whole snapshot from its leader.
+/// - A missing newest log goes unnoticed unless a snapshot has later changes.
+/// - A missing log at the end of an epoch is noticed only if a snapshot's name falls into the gap, or by the digests
+///   that servers log by default since 3.6. Digests do not help if the epoch ends while a snapshot is being written.
+///   [`History`] compares digests only if the next epoch starts without a write.
+/// - A last record that is damaged in several places can look incomplete, and is then ignored with only a warning.
+/// - A fuzzy snapshot may lack ACLs (ZOOKEEPER-4846). Before 3.6, a snapshot can be fuzzy without showing it. If a
+///   session ended during a snapshot, the parents of its ephemeral nodes may have an outdated `pzxid`, and a point just
+///   before that may lack the nodes.
+/// - Quota usage and `/zookeeper/config` may be outdated, because servers compute them at startup.
+/// - In a backup, the ancestors of a saved subtree appear as empty nodes without an ACL. They can be listed, but not
+///   copied or compared. A backup of such an ancestor has only the subtrees of the original backup.
+///
+/// # Example
+///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::ConnExt;

@@ -39,6 +39,9 @@ pub struct SavedFiles<'a> {
 /// `max_request` is the server's `jute.maxbuffer` in bytes. The function blocks while it lists files, and writes
 /// nothing. Findings about nodes have no time left, because a saved tree has no rate.
 ///
+/// `disk-full` means less than 128 MiB, or no room for two more snapshots. The growth of logs is estimated from the
+/// last week.
+///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::offline::OfflineConn;

@@ -54,6 +54,18 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 /// Returns a report for each target, in their order, with the survey on which it rests. Each node is read once, from a
 /// follower if there is one, and no node is changed. `on_progress` gets the number of nodes since its last call.
 ///
+/// # Limits
+///
+/// - `busy-client` reports an address with most of the connections (at least 100), or a session with most of the
+///   watches (at least 10,000). It lists the watches only of servers that have at most 500,000.
+/// - `ephemerals-near-limit` counts only the checked nodes.
+/// - `settings-differ` compares ticks, session timeouts and `maxClientCnxns`; with the admin server, also
+///   `jute.maxbuffer`.
+/// - `no-vote` finds only servers in the connect string. `no-quorum` and `configuration` cannot be skipped.
+/// - The time left is estimated from two readings at least 2 s apart; for ephemeral nodes, from the last ten minutes.
+///
+/// # Examples
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_ops::{CheckOptions, Target, doctor};

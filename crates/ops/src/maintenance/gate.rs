@@ -64,6 +64,22 @@ impl Permit {
 /// [`wait_for`] or [`release`] clears it. Without `mntr`, that takes as long as `syncLimit`. Without
 /// digests, it compares the trees of all members.
 ///
+/// # Limits
+///
+/// - A member that is already down may be stopped. After frequent elections, the gate refuses. With `leaderServes=no`,
+///   only the leader may stop.
+/// - Before the leader stops, the gate checks the other voters' ports and addresses, and refuses if one of their
+///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
+///   free disk space.
+/// - Before the leader stops or the members change, only digests from `hash` count; otherwise `mntr` is enough. If
+///   `hash` is allowed, trees are compared until each server shows its first digest.
+/// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
+///   that the leader has lost it.
+/// - Through a single forwarded port, the gate works only if that leads to the leader and `mntr` is allowed. Stopping
+///   the leader or changing members then requires skipping `trees-differ`.
+///
+/// # Examples
+///
 /// ```no_run
 /// # async fn restart(target: &zkcells_ops::Target) -> Result<(), zkcells_ops::MemberError> {
 /// use std::time::Duration;
@@ -287,6 +303,10 @@ pub(super) fn check_spare(
 /// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next approval.
 /// If the ensemble has no quorum, [`on_message`](GateOptions::on_message) gets the remedy at once.
 /// [`can_stop`] has an example.
+///
+/// If the evidence of a restart conflicts, the reservation stays. Without `mntr`, the function may see only that the
+/// member has rejoined, as the old process also does after an election. It then ends the reservation, with
+/// `not-restarted` unchecked.
 ///
 /// # Errors
 ///

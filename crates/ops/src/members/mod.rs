@@ -52,6 +52,20 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 /// An ensemble that is down or unreachable is not an error, but has the verdict `Down` or `Unknown`.
 /// The [crate](crate) has an example.
 ///
+/// # Limits
+///
+/// - The verdict is also `Down` during an election, and for up to `syncLimit` after a leader freezes. A gateway's
+///   address gives `Unknown`.
+/// - A member that the connect string lacks is tried at the client port of its server line, or else at the connect
+///   string's port. It is unchecked if neither works, or if its machine is off, unless `mntr` shows that the leader has
+///   lost it.
+/// - Without `hash`, a different tree goes unnoticed on a member with `digest.enabled=false`.
+/// - `mntr` is understood with both the default and the Prometheus metrics provider.
+/// - Through a load balancer, a frozen member can, rarely, cause a false report of a second leader. Through a single
+///   forwarded port, the verdict is `Unknown`.
+/// - 128 ensembles are checked concurrently, or `ulimit -Hn` / 16 if that is more. A call takes longer only if more
+///   ensembles than that do not respond.
+///
 /// # Cancel safety
 ///
 /// If the future is dropped, its sessions expire.

@@ -15,6 +15,9 @@ use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
 /// Without dynamic reconfiguration, it must also be one of `expected`.
 /// A standalone server is ready only if one member is expected.
 ///
+/// With a static configuration, `expected` must omit removed servers, and use ids if a server's own line has `0.0.0.0`.
+/// Unless `conf` is allowed, a leader may show outdated server lines.
+///
 /// ```no_run
 /// # async fn probe(target: &zkcells_ops::Target) -> Result<(), String> {
 /// let expected = ["zk-0", "zk-1", "zk-2"].map(String::from);

@@ -67,6 +67,8 @@ struct MeteredServer {
 
 /// Measures which clients keep an ensemble busy. It needs the four-letter word `cons`, or the admin server.
 ///
+/// `cons` lists either the plain or the TLS port of a server, whereas the admin server lists both.
+///
 /// ```no_run
 /// # async fn busiest(target: &zkcells_ops::Target) -> Result<(), String> {
 /// let mut meter = zkcells_ops::TrafficMeter::start(target, &Default::default()).await?;

@@ -10,6 +10,36 @@
 //! | [`switch`](Split::switch) | pauses the cell, starts the new servers on another copy, and commits | disconnected |
 //!
 //! A [`CommittedMove`] then looks after the old copy, and can revert the move.
+//!
+//! # What the rehearsal checks
+//!
+//! - Each gateway reaches each new server, and can open as many connections to them as it has now.
+//! - The servers have SASL if a client has used it, and enforce authentication only if the old ones do.
+//! - They grant the cell's longest session timeout, and write their transaction logs to the named directory.
+//! - Every node has the same stat, and no ephemeral or TTL node is missing. Ephemeral nodes are checked again after the
+//!   real start.
+//!
+//! # Limits
+//!
+//! - The new servers need `sh`, `flock` and the usual file tools, and their directories must exist. No file is deleted
+//!   there: `version-2` is moved into `zkcells-discarded.*`. A frozen run that resumes after a later one has begun
+//!   cannot stop or change them.
+//! - The plan waits up to 3 minutes for the session of a direct client that has exited. It detects cells with an
+//!   overlapping root only in its own configuration.
+//! - The expected gateways must respond both for the plan and just before the pause. If one fails during the pause, the
+//!   move continues. An election in the old ensemble, or a write to the paused subtree, aborts the move.
+//! - Clients of the read port keep their sessions too, and `/readyz` stays at 200 during the pause.
+//! - A reload that adds or removes `may_move_to` disconnects a gateway's clients of that cell once, but their sessions
+//!   survive. Changing its servers disconnects nobody. A `MetaConn` keeps its session in both cases.
+//! - A revert needs READ on all nodes. A changed ACL prevents it, but an expired ephemeral node does not. A revert
+//!   without the new servers is refused while a proxy accepts connections for them.
+//! - After the forwarding address was changed, only the last move can be reverted. After such a revert, change the
+//!   address back and restart the gateways that followed it.
+//! - With the new address, `zk undo` needs `--other-tree` for a change from before the move.
+//! - A later backup of the whole old ensemble keeps the forwarding address, but not the saved ACLs. A backup of a
+//!   parent node is partial until the old copy is deleted.
+//! - A backup of the new servers lacks the record of the move. After restoring one, gateways and `MetaConn` need the
+//!   new address in their configuration, and `--delete-old` and `--forward-to` need `--restored`.
 
 mod acls;
 mod new_servers;

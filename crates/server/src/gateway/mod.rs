@@ -74,6 +74,27 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// Dropping it closes all connections. Sessions and ephemeral nodes stay until their timeout, so clients can
 /// resume them at another gateway.
 ///
+/// # Limits
+///
+/// - Unlike `zk gateway`, it opens a port beyond loopback without TLS or a login.
+/// - On an empty ensemble, a cell port creates the root with the cell's `acl`, unless that is `creator` or anonymous
+///   clients may not create it. That `acl` never applies to nodes that clients create. A reload can correct a wrong
+///   `root` only if the gateway reports it as missing, and has never found it.
+/// - A gateway with a client certificate expands `auth` ACL entries to the client's `digest` and SASL identities.
+/// - If no cell is up, `/readyz` fails. `isro` then replies `ro` if a cell is read-only or has a stale cache, and only
+///   clients that allow read-only mode can connect. They read from read-only servers on either kind of port. Otherwise
+///   `isro` replies `null`, and nobody can connect.
+/// - A cell counts as up for 2 s after its connection breaks, or about 5 s after its servers stop responding.
+/// - A client's unsent replies can exceed their limit by one reply and 128 KiB of cache hits, and its watches by one
+///   `setWatches`. HTTP takes a quarter of the cache while it is in use.
+/// - A TLS handshake may take 10 s. Refusals are logged, except for connections that send nothing.
+/// - HTTP has 1,024 connections, each idle for at most 75 s; further ones wait. The metrics port has 32 of its own.
+///   Pages of other sites cannot write with a browser's stored password.
+/// - `/v1/top` keeps a table's 1,792 largest rows, and truncates paths at 256 bytes. A figure can be too low, but never
+///   too high.
+///
+/// # Examples
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_server::Gateway;

@@ -123,6 +123,9 @@ impl GatewayBuilder {
     /// claim any address. A header from another source is never interpreted.
     ///
     /// [`with_http_user_header`](Self::with_http_user_header) still checks the address of the socket.
+    ///
+    /// The header must arrive within 10 s, and have at most 4 KiB. Until then, only the total connection limits apply.
+    /// A `LOCAL` or `UNKNOWN` header keeps the load balancer's address.
     pub fn with_proxy_protocol_from(mut self, network: IpNet) -> Self {
         self.proxy_protocol_sources.push(network);
         self
@@ -134,6 +137,14 @@ impl GatewayBuilder {
     /// never data. It is written after the reply has arrived, so `kill -9` can lose the last lines.
     /// [`Gateway::reload`](super::Gateway::reload) opens the file again, and [`bind`](Self::bind) fails with `Io`
     /// if it cannot be opened.
+    ///
+    /// There is no `fsync`. A shutdown waits 2 s for the disk, and logs how many lines are missing. If the disk is full
+    /// or 32 MiB are unwritten, lines are dropped, and counted in a line with the field `dropped`.
+    ///
+    /// Each part of a `multi` has a line with the result of the whole; a failed one logs only its first 100 parts.
+    /// Identities are truncated at 256 bytes, and client certificates are not named. A SASL name is confirmed by the
+    /// server; before ZooKeeper 3.7, the identity is just `sasl`. `session` is absent for HTTP, and `cell` if the read
+    /// port rejected the write.
     pub fn with_audit_log(mut self, path: impl Into<PathBuf>) -> Self {
         self.audit_log = Some(path.into());
         self
@@ -150,6 +161,8 @@ impl GatewayBuilder {
     /// Further requests wait; none fails. An idle address may send the requests of one second at once, and a multi
     /// counts once for each operation. Each connection may send at least six requests in a session timeout, so that its
     /// session survives.
+    ///
+    /// Handshakes and restored watches count too. Reported latencies exclude the pauses.
     pub fn with_rate_limit(mut self, per_second: NonZeroU32) -> Self {
         self.rate_limit = Some(per_second);
         self

@@ -7,6 +7,15 @@
 //! |---|---|
 //! | `ZKCELLS_SEED` | the first seed; with `ZKCELLS_RUNS=1`, the history of the run is printed |
 //! | `ZKCELLS_RUNS` | the number of runs |
+//!
+//! # Limits
+//!
+//! - Each cell has one server, so no follower lags. All tasks share one thread, so races between threads are not found.
+//! - There are no replicated cells, no TLS, and no cell that enforces authentication.
+//! - A restored cell never catches up with its lost zxids. Lock holders from before a restore or a wipe are not
+//!   checked.
+//! - Random runs allow a watcher to miss a node that is created and deleted again, as happens while a link is broken.
+//! - The clients are models, so `tests/long outages` repeats the main cases with Curator, Kazoo and real servers.
 
 mod client;
 mod fleet;

@@ -2,6 +2,24 @@
 //!
 //! A new link resumes the session of the last one and sets its watches again, as a client does. Watchers are disconnected
 //! at once if the cell may have been wiped or restored, and otherwise after half of their session timeout.
+//!
+//! The task leaves a server that closes the connection, or whose reply takes 1.25 ticks (at least 1 s). It leaves after
+//! 0.5 s if that server also ignores a probe to which another server replies. After a `sync`, the next link checks
+//! whether the tree is the same:
+//!
+//! | the new link finds | tree | tag |
+//! |---|---|---|
+//! | a zxid below the last one seen | another | random |
+//! | the same session | the same | unchanged |
+//! | a new session, and the same anchor | the same | random, because a restore keeps the anchor |
+//! | a new session, and another anchor or none | another | random |
+//!
+//! The anchor is a node whose `czxid` and `ctime` identify the tree: the cell's root, or one of the first children of
+//! `/`. A gateway's first link computes the tag from it, so that all gateways agree. A cell that enforces
+//! authentication has no tag.
+//!
+//! If the tree is the same, missed events arrive before any read is served. After an outage of more than 20 ticks, or
+//! for another tree, the cache is cleared and clients are disconnected instead.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
