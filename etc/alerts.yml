@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: "{{ $labels.cell }} has the warning {{ $labels.check }}; run zk doctor."
 
-      # A busy tree can be unknown for moments, so this looks at the share of the time.
+      # Failover readiness can drop briefly on a busy tree, so this looks at the share of the time.
       - alert: ZkcellsFailoverWouldBeRefused
         expr: avg by (cell) (avg_over_time(zkcells_failover_ready[10m])) < 0.9
         for: 10m

@@ -41,7 +41,7 @@ main() {
     esac
     archive=zk-$version-$system-$processor$variant.tar.gz
     expected=$(echo "$checksums" | awk -v name="$archive" '$2 == name { print $1 }')
-    [ -n "$expected" ] || fail "there is no binary${variant:+ with Kerberos} for $system on $processor; build one with cargo install"
+    [ -n "$expected" ] || fail "there is no binary${variant:+ with Kerberos} for $system on $processor; build one with cargo install${variant:+ --features kerberos}"
 
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT

@@ -56,7 +56,7 @@
 //! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
 //!   connections that are made from the same [`Cells`] share it.
 //! * `replicas` replaces `addrs` for a replicated cell: several ensembles with the same tree, the initial
-//!   primary first. See [`GlobalConn`](crate::GlobalConn).
+//!   primary first. See [`GlobalConn`](crate::GlobalConn). If all ensembles are in memory, the cell needs no `init`.
 //!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
 //!   * `max_lease` is the [longest lease](crate::GlobalOptions::max_lease), `"30s"` by default.
 //!   * `reads` is `"primary"` (or `"first"`), the default: the primary serves reads. `"compare"` reads from

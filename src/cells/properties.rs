@@ -15,7 +15,8 @@ impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
     ///
     /// Other settings are ignored. As in Java, relative file names start at the working directory. Host names
-    /// are verified even if the file turns that off; a warning is logged then.
+    /// are verified even if the file turns that off; a warning is logged then. The stores, their passwords, the
+    /// enabled protocols and the cipher suites are used.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -29,7 +30,7 @@ impl Tls {
     /// # Errors
     ///
     /// `Config` if the file cannot be read, has no TLS settings, or has one that cannot be honoured:
-    /// revocation checks, or an unknown setting.
+    /// revocation checks, reverse DNS lookups, Kafka's config providers, or an unknown setting.
     pub fn from_properties(file: impl AsRef<Path>) -> Result<Tls> {
         let file = file.as_ref();
         let err = || Error::new("config", file.display().to_string(), ErrorKind::Config);

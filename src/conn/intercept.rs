@@ -1,4 +1,4 @@
-//! A connection whose requests a handler observes, replies to or delays.
+//! A connection with a handler that observes, delays or replies to its requests.
 
 use std::fmt;
 use std::sync::Arc;

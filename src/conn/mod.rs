@@ -95,7 +95,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Limits.** Requests for which servers would close the connection are rejected ([`Request::check`]).
 /// - **Reply.** The reply is of the variant that [`Reply`] documents for the operation. A wrapper
 ///   forwards operations that it does not know.
-/// - **Close.** `close` closes the session and resolves when the server has confirmed that. Earlier calls get
+/// - **Close.** `close` ends the session and resolves when the server has confirmed that. Earlier calls get
 ///   their replies, later calls fail with `Closed`, and watches report `SessionEnded`. `close` never waits
 ///   for a dial, and at most 2 s for an unresponsive server. That is not an error: the session then expires.
 ///

@@ -23,7 +23,8 @@ use super::{
 /// feature `dns-srv`. `dns-srv://NAME,dns=IP:PORT/chroot` also names the DNS server to query.
 ///
 /// SRV records are looked up for each connection attempt, for at most 4 s; a working connection stays on its server. A
-/// failed or empty lookup keeps the last servers. Priorities and weights are ignored, as in Java, which has no `,dns=`.
+/// failed or empty lookup keeps the last servers. Priorities and weights are ignored, as in Java. The Java client does
+/// not support `,dns=`.
 ///
 /// ```
 /// use zkcells::Hosts;

@@ -37,6 +37,8 @@ pub enum Loss {
 /// On a replicated cell, the lease also ends if too few replicas confirm the primary for
 /// [`max_lease`](crate::GlobalOptions::max_lease).
 ///
+/// With more than 1,000 leases, a deletion whose event is lost is noticed a few renewals later.
+///
 /// Clones share one lease. Dropping the last clone stops the renewals; the node stays.
 ///
 /// ```

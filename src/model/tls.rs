@@ -12,6 +12,9 @@ use super::auth::Secret;
 /// There is no fallback to plain text. Servers are verified by the host name in the address, or by
 /// [`server_name`](Self::server_name).
 ///
+/// Each connection passes through a local forwarding port. On Linux, that port accepts all sockets of the same user; on
+/// macOS and Windows, only sockets of the same process.
+///
 /// # File formats
 ///
 /// | file | supported | not supported |
@@ -35,7 +38,7 @@ use super::auth::Secret;
 ///
 /// - It checks the expiry and key usage of a directly trusted certificate, and the extended key usage of intermediate
 ///   CAs.
-/// - It tries no reverse DNS lookup.
+/// - It tries no reverse DNS lookup; set `server_name` instead.
 /// - Below a CA with name constraints, it accepts none of the last three kinds listed above.
 /// - An issuer's name must match the CA's subject byte for byte, and a CN must be ASCII or UTF-8.
 ///

@@ -110,7 +110,7 @@ impl WriteTurn {
     pub(crate) fn finish(&self, seen: Seen) {
         let mut turns = self.order.0.lock();
         turns.open.remove(&self.number);
-        // A stopped write that was in flight can get a reply. That shows its caller nothing about its other writes.
+        // A stopped write that was in flight can get a reply. That tells its caller nothing about its other writes.
         if let Some(stopped) = turns.unaware.get_mut(&self.caller)
             && stopped.remove(&self.number)
             && (seen == Seen::Loss || stopped.is_empty())

@@ -78,6 +78,7 @@ impl Lock {
     /// - `Kazoo`: `2f0c…__lock__0000000007`, as in its `Lock` and `Election`. Kazoo's clients do not create a deleted
     ///   directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the readers of an
     ///   [`RwLock`](super::RwLock), and `WriteLock` waits for them.
+    ///   Alternatively, keep the default names, and give Kazoo `extra_lock_patterns=["lock-"]`.
     /// - `Zksync`: `_c_2f0c…-write-0000000007`, as in the write side of its `RWMutex`. If its clients use the
     ///   directory, it must not have other children: they fail on them.
     ///

@@ -86,7 +86,7 @@ async fn sasl_that_leaves_the_session_anonymous_is_an_error() {
 
 #[cfg(not(feature = "kerberos"))]
 #[tokio::test]
-async fn a_build_without_kerberos_reports_that() {
+async fn a_build_without_kerberos_reports_the_missing_feature() {
     let options = SessionOptions::default().with_auth(Auth::kerberos());
     let err = ZkConn::connect(&nyc(), options).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::AuthFailed);

@@ -247,7 +247,7 @@ async fn a_scan_has_the_order_of_a_walk() {
 }
 
 #[tokio::test]
-async fn an_interrupted_subcommand_reports_that_and_is_finished_by_the_next() {
+async fn an_interrupted_subcommand_is_reported_and_is_finished_by_the_next() {
     let servers = addrs("nyc");
     let dir = Workdir::new("{}");
     let mut random = random("signals");

@@ -251,8 +251,8 @@ fn damaged(path: &Path) -> Error {
 /// The directory of the journal.
 ///
 /// It keeps up to 1,000 changes, 512 MiB or 30 days. Changes from the last day may exceed that size, up to 8 GiB; a
-/// larger change is kept only until the next one. The journal survives a crash of the process, but a power loss can
-/// drop its last records.
+/// change above 8 GiB is kept only until the next one. The journal survives a crash of the process, but a power loss
+/// can drop its last records.
 ///
 /// If the journal cannot be written, nothing is changed. A failed rollout is rolled back even if the journal is off.
 #[derive(Clone, Debug)]

@@ -237,6 +237,7 @@ impl Server {
 
     /// Partitions all members from each other. Their ports stay open, but serve no client, or only
     /// [read-only clients](ServerBuilder::with_read_only_mode). It also works with one member.
+    /// As in ZooKeeper, no session expires while the quorum is lost.
     pub fn lose_quorum(&self) {
         self.ensemble.served.set_partitioned(true);
     }
@@ -291,8 +292,8 @@ impl Server {
     }
 
     /// Opens an HTTP control port at `address`, with a request for each fault, such as `POST /stop?member=1`.
-    /// `zk test-server --help` lists them. Any client may use them, except web pages. The `Host` of a request
-    /// must be [allowed](ServerBuilder::with_allowed_host). Returns the address.
+    /// `zk test-server --help` lists them. Anyone who can connect may use them, except web pages. The `Host` of a
+    /// request must be [allowed](ServerBuilder::with_allowed_host). Returns the address.
     ///
     /// # Errors
     ///

@@ -117,8 +117,8 @@ static LEASE_THREAD: Background = Background::new("zkcells-leases", || {}).or_pa
 /// `benches/replication` measures these costs on your hardware.
 ///
 /// - A confirmed `set` takes four round trips, or three if the writer is the replicator. With `"require": 0`, it takes
-///   one. It costs one request, plus four for each replica. Creates and first writes cost more, but concurrent writes
-///   share rounds.
+///   one. A confirmed `set` costs one request, plus four for each replica. Creates and first writes cost more, but
+///   concurrent writes share rounds.
 /// - Acquiring a lock or another grant takes one extra round trip, and taking an item from a queue takes three. A new
 ///   session takes one, plus up to half a second if a replica does not reply.
 /// - A lock holder writes to each ensemble six times per `max_lease`. These renewals queue behind its other calls, so a

@@ -20,7 +20,7 @@ pub struct GlobalOptions {
     ///
     /// A new primary grants nothing for this long, unless all holders have released. A loss of the required replicas
     /// for this long ends all locks. `init` stores it in the cell, and all clients use the stored value. It must be
-    /// between one second and one hour.
+    /// between one second and one hour. Each client measures it on its own clock, so clocks need not be synchronized.
     pub max_lease: Duration,
     /// Whether reads are compared with the replicas. Default: no.
     pub reads: Reads,
@@ -33,7 +33,7 @@ pub struct GlobalOptions {
     /// Subtrees of `top` that are not replicated. Each ensemble keeps its own nodes there. Default: none.
     pub excluded: Vec<ZkPath>,
     /// Whether a session may read from a primary that may have been replaced, because too few replicas reply.
-    /// Default: no.
+    /// Writes and locks still fail. Default: no.
     pub allow_stale_reads: bool,
     /// The `jute.maxbuffer` of the servers in bytes, if it is not their default.
     pub max_request: Option<usize>,

@@ -15,7 +15,7 @@
 //! - TTL nodes are deleted exactly when they expire, not at a server's next periodic check.
 //! - Dropping a connection closes its session at once, unless the connection is lost.
 //! - Expired nodes and sessions end at the next call or [`advance`](MemoryEnsemble::advance). Their
-//!   watches fire then. Under Tokio's [paused clock](MemoryConn#paused-time), they expire on time.
+//!   watches fire then. Under Tokio's [paused clock](MemoryConn#paused-time), they end on time.
 
 mod ensemble;
 mod link;

@@ -31,8 +31,9 @@ use pool::{CellRoute, ConnCache};
 ///
 /// On an empty ensemble, the first write creates the root of the cell. If the ensemble has other nodes, a missing
 /// root is probably a mistake, and calls fail with [`NoCellRoot`](ErrorKind::NoCellRoot) until `/zk/<cell>` itself
-/// is created. Replicated cells are not checked. A missing chroot, or the root of a second cell on an ensemble, must
-/// also be created in that way. The check costs a healthy cell one request, and is not repeated: if the root is
+/// is created. A missing chroot, or the root of a second cell on an ensemble, must also be created in that way.
+///
+/// Replicated cells are not checked. The check costs a healthy cell one request, and is not repeated: if the root is
 /// deleted later, the cell looks empty until the next write recreates it. Backups always check for themselves.
 ///
 /// If `zk split` has moved a cell, the connection follows it to its new servers, in a new session, and logs a warning

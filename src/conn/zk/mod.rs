@@ -69,13 +69,13 @@ use shared_session::CellMembership;
 ///
 /// # ClickHouse Keeper
 ///
-/// This follows Keeper's source, and has never run against it. Keeper is recognized by a small session id and the node
-/// `/keeper/api_version`; without that node, it is treated as ZooKeeper. Operations that it lacks fail with
-/// `Unsupported`.
+/// zkcells has never run against Keeper, so this section is based on Keeper's source code. Keeper is recognized by a
+/// small session id and the node `/keeper/api_version`; without that node, it is treated as ZooKeeper. Operations that
+/// it lacks fail with `Unsupported`.
 ///
 /// | without the feature flag | effect |
 /// |---|---|
-/// | `create_with_stats` | no node can be created, so no lock works |
+/// | `create_with_stats` | no node can be created, so no lock works; reads, `set` and `delete` still work |
 /// | `persistent_watches` | views fail, `CachedConn` sends all reads to the servers, and a dropped watch stays on the server until it fires |
 /// | `multi_read` | nodes are read one by one |
 /// | `create_ttl` | TTL nodes cannot be created |
@@ -238,9 +238,9 @@ impl ZkConn {
     /// Moves the connection to other servers of the same ensemble. Returns `false` if the chroot
     /// differs.
     ///
-    /// Pending calls get their replies, and the session keeps its ephemeral nodes and watches. If the
-    /// servers turn out to be another ensemble, the session ends and a new session is opened.
-    /// Leases continue, and recursive watches report a `Gap`.
+    /// Pending calls get their replies, and the session keeps its ephemeral nodes, leases and watches. Recursive
+    /// watches report a `Gap`. If the servers turn out to be another ensemble, the session ends and a new session is
+    /// opened.
     pub fn move_to(&self, hosts: Hosts) -> bool {
         if hosts != self.address() {
             if hosts.chroot() != self.address().chroot() {

@@ -87,8 +87,8 @@ const OP: &str = "wait";
 ///   tolerated failures, the arrival still counts, and the client may continue in another session.
 /// - If another client deletes the barrier, parties get `Revoked`. If it overwrites the data, parties whose arrival is
 ///   no longer listed get `Revoked`, or `BadData` if the data is not a valid state.
-/// - A party with another number of parties gets `Disagreement`. But if all waiting parties are dead and failures are
-///   not tolerated, the generation breaks instead.
+/// - A party that expects a different number of parties gets `Disagreement`. But if all waiting parties are dead and
+///   failures are not tolerated, the generation breaks instead.
 #[derive(Clone, Debug)]
 #[doc(alias = "ZkCyclicBarrier")]
 pub struct CyclicBarrier {

@@ -92,9 +92,9 @@ const OP: &str = "enter";
 ///   removes it.
 /// - If parties disagree about their number, the later ones get `Disagreement`.
 /// - After `NoAuth`, the party's node is removed as soon as that is permitted.
-/// - ZooKeeper never lets a reply overtake an earlier event. If another connection does, and the event arrives in the
-///   next round after a party has left that round, it looks like a round of another library. The waiter then enters or
-///   gets `Disagreement`.
+/// - ZooKeeper never lets a reply overtake an earlier event. If your own `Conn` or an injected fault does, the event
+///   can arrive in the next round, after a party has left that round. The round then looks like another library's, so
+///   the waiter enters or gets `Disagreement`.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedDoubleBarrier")]
 pub struct DoubleBarrier {

@@ -187,7 +187,7 @@ impl PidTask {
         ));
         if !std::mem::replace(&mut self.waited, true) {
             info!(target: "zkcells::recipes", cell = session.cell(), path = %self.path,
-                "waiting for the session that owns this node to expire");
+                "waiting for the session that owns this node to end");
         }
         let (Some(_), gone) = watched_read::exists(&conn, self.path.clone()).await? else {
             return Ok(());

@@ -38,7 +38,7 @@ async fn generation(conn: &Arc<MemoryConn>, parties: usize) {
 }
 
 /// Delays the events that would report changes of other parties.
-fn miss_events(conn: &MemoryConn) {
+fn delay_events(conn: &MemoryConn) {
     for _ in 0..8 {
         conn.late_event(100 * MINUTE);
     }
@@ -55,7 +55,7 @@ async fn a_cancelled_party_is_in_no_generation_of_a_new_node() {
         if is_unavailable {
             conn.lose_connection()
         } else {
-            miss_events(&conn)
+            delay_events(&conn)
         }
         tree::remove_all(&*other, "/phase").await.unwrap();
         generation(&other, 3).await;
@@ -100,7 +100,7 @@ async fn an_overwritten_arrival_counts_in_no_later_generation() {
             let conn = connect(&ensemble, timeout);
             let other = connect(&ensemble, MINUTE);
             let (waiting, stop) = arrived(&conn, 2).await;
-            miss_events(&conn);
+            delay_events(&conn);
             other.set("/phase", "", Version::Any).await.unwrap();
             for _ in 0..generations {
                 generation(&other, 2).await;

@@ -47,7 +47,7 @@ async fn connections_by_one_configuration_find_the_same_ensembles_in_memory() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_every_call_reports_that() {
+async fn every_call_reports_that_the_cell_has_no_ensemble() {
     let conn = GlobalConn::new(Vec::<zkcells::MemoryConn>::new(), GlobalOptions::default());
     for err in [
         conn.get("/a").await.unwrap_err(),

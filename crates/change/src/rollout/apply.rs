@@ -536,7 +536,7 @@ impl CellWriter<'_> {
                     receipts.extend(receipt);
                 }
                 Err(err) => {
-                    // An outcome that was already unknown stays unknown, because its first copy may have been applied.
+                    // An edit that was already `Unknown` stays so, because its first copy may have been applied.
                     if new.binary_search(&index).is_ok() && !err.may_have_applied() {
                         refused.push(index);
                     }

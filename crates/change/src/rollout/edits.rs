@@ -119,9 +119,9 @@ impl Page {
 
 /// The edits of one cell. Reading them fails with `Io` if the temporary file could not be written or read.
 ///
-/// There may be any number. Beyond 8,192 edits or 4 MiB, they use `$TMPDIR`: the old and new data in Base64, plus about
-/// 200 bytes per node. Each edit also takes tens of bytes of memory, or more when `zk` plans wildcards, `acl -R` or
-/// `unzip`.
+/// There may be any number. Beyond 8,192 edits or 4 MiB, they go to a file in `$TMPDIR`, which holds the old and new
+/// data in Base64, plus about 200 bytes per node. Each edit also takes tens of bytes of memory, or more when `zk` plans
+/// wildcards, `acl -R` or `unzip`.
 #[derive(Clone, Debug, Default)]
 pub struct Edits {
     spooled: Vec<SpooledPage>,

@@ -40,7 +40,7 @@ pub struct SavedFiles<'a> {
 /// nothing. Findings about nodes have no time left, because a saved tree has no rate.
 ///
 /// `disk-full` means less than 128 MiB, or no room for two more snapshots. The growth of logs is estimated from the
-/// last week.
+/// last week. `will-not-start` finds a bad `myid`, `currentEpoch` or `acceptedEpoch`, and logs in the wrong directory.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -61,6 +61,10 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 /// - `ephemerals-near-limit` counts only the checked nodes.
 /// - `settings-differ` compares ticks, session timeouts and `maxClientCnxns`; with the admin server, also
 ///   `jute.maxbuffer`.
+/// - `peer-port` needs a route to the election and quorum ports. `quota-not-enforced` needs the admin server, or a full
+///   quota. `unsafe-setting` needs the admin server, though `mntr` is enough for `forceSync=no`.
+/// - `mixed-lock-names` also reports an election that `zk elect` shares with another library.
+/// - A check of a limit reports a failure, not a warning, where reaching that limit breaks something.
 /// - `no-vote` finds only servers in the connect string. `no-quorum` and `configuration` cannot be skipped.
 /// - The time left is estimated from two readings at least 2 s apart; for ephemeral nodes, from the last ten minutes.
 ///
@@ -405,7 +409,7 @@ async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Prober>) ->
         let open = leader?.sessions().await.filter(|open| !open.is_empty())?;
         unknown.retain(|session| !open.contains(session));
     }
-    // A session that has expired since the scan has lost its nodes by now.
+    // A session that has closed or expired since the scan has lost its nodes by now.
     checks.conn.sync("/").await.ok()?;
     for session in unknown {
         let stat = checks.conn.exists(&checks.sessions.get(&session)?.first).await.ok()?;

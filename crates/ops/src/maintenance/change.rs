@@ -377,7 +377,7 @@ impl<'a> ChangePlan<'a> {
         match read {
             Ok(membership) if step.is_in(&membership) => Ok(membership),
             Ok(_) => Err(MemberError::Invalid(format!(
-                "\"{step}\" got no reply, and is not in the configuration yet; check \"zk status\" before you try again"
+                "\"{step}\" got no reply, and the configuration does not show the change yet; check \"zk status\" before you try again"
             ))),
             Err(err) => Err(MemberError::Invalid(format!(
                 "the outcome of \"{step}\" is unknown ({err}); keep all old and new members running, and check \"zk status\""

@@ -66,13 +66,14 @@ impl Permit {
 ///
 /// # Limits
 ///
+/// - A reservation never expires. A status report shows its holder, and warns after an hour.
 /// - A member that is already down may be stopped. After frequent elections, the gate refuses. With `leaderServes=no`,
 ///   only the leader may stop.
 /// - Before the leader stops, the gate checks the other voters' ports and addresses, and refuses if one of their
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
-/// - Before the leader stops or the members change, only digests from `hash` count; otherwise `mntr` is enough. If
-///   `hash` is allowed, trees are compared until each server shows its first digest.
+/// - Before the leader stops or the members change, only digests from `hash` replace the comparison of trees. For other
+///   members, those from `mntr` are enough. If `hash` is allowed, trees are compared until each server shows a digest.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
 /// - Through a single forwarded port, the gate works only if that leads to the leader and `mntr` is allowed. Stopping

@@ -21,23 +21,33 @@
 //!
 //! # Limits
 //!
+//! - A cell cannot be merged into an ensemble that is in use. A replicated cell moves by adding a replica and promoting
+//!   it instead. Old servers with local sessions must first be restarted with `localSessionsEnabled=false`.
+//! - The move reads the files, so it needs no permission on the subtree. Closing the old copy takes one write per node,
+//!   while the new servers already serve the cell. Nodes stay open where it lacks READ or ADMIN.
+//! - If a run is killed, frozen or cut off before the commit, the cell reopens within about 6 s, or at the pause limit
+//!   if that is sooner. The next run empties the new servers. After the commit, the next run closes the old copy.
+//! - After the commit, no gateway with `may_move_to` confirms a write on the old copy. This does not depend on clocks.
+//! - In Kubernetes, the container of a new server must keep running while the server is stopped.
 //! - The new servers need `sh`, `flock` and the usual file tools, and their directories must exist. No file is deleted
 //!   there: `version-2` is moved into `zkcells-discarded.*`. A frozen run that resumes after a later one has begun
 //!   cannot stop or change them.
 //! - The plan waits up to 3 minutes for the session of a direct client that has exited. It detects cells with an
 //!   overlapping root only in its own configuration.
-//! - The expected gateways must respond both for the plan and just before the pause. If one fails during the pause, the
-//!   move continues. An election in the old ensemble, or a write to the paused subtree, aborts the move.
+//! - The expected gateways must respond both for the plan and just before the pause. If a gateway fails during the
+//!   pause, the move continues. An election in the old ensemble, or a write to the paused subtree, aborts the move.
 //! - Clients of the read port keep their sessions too, and `/readyz` stays at 200 during the pause.
 //! - A reload that adds or removes `may_move_to` disconnects a gateway's clients of that cell once, but their sessions
 //!   survive. Changing its servers disconnects nobody. A `MetaConn` keeps its session in both cases.
 //! - A revert needs READ on all nodes. A changed ACL prevents it, but an expired ephemeral node does not. A revert
 //!   without the new servers is refused while a proxy accepts connections for them.
-//! - After the forwarding address was changed, only the last move can be reverted. After such a revert, change the
+//! - `--forward-to` refuses while the forwarding address leads to another live copy. Delete that address with `--retire`
+//!   only when no configuration names the old servers.
+//! - Once the forwarding address has changed, only the last move can be reverted. After such a revert, change the
 //!   address back and restart the gateways that followed it.
 //! - With the new address, `zk undo` needs `--other-tree` for a change from before the move.
-//! - A later backup of the whole old ensemble keeps the forwarding address, but not the saved ACLs. A backup of a
-//!   parent node is partial until the old copy is deleted.
+//! - After a move, a backup of the whole old ensemble keeps the forwarding address, but not the saved ACLs. A backup of
+//!   a parent node is partial until the old copy is deleted.
 //! - A backup of the new servers lacks the record of the move. After restoring one, gateways and `MetaConn` need the
 //!   new address in their configuration, and `--delete-old` and `--forward-to` need `--restored`.
 

@@ -388,7 +388,7 @@ impl NewServer {
                 let real = real.map(|it| format!(", {},", it.escape_debug())).unwrap_or_default();
                 let why = format!(
                     "it writes no transaction log to {store}; name its dataLogDir{real} with --to-log-dir, and move \
-                     the version-2 there elsewhere, because this rehearsal's log would expire the cell's sessions"
+                     version-2 out of that directory, because this rehearsal's log would expire the cell's sessions"
                 );
                 return Err(refused(&self.address, why));
             }

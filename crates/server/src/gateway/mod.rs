@@ -82,8 +82,12 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 ///   `root` only if the gateway reports it as missing, and has never found it.
 /// - A gateway with a client certificate expands `auth` ACL entries to the client's `digest` and SASL identities.
 /// - If no cell is up, `/readyz` fails. `isro` then replies `ro` if a cell is read-only or has a stale cache, and only
-///   clients that allow read-only mode can connect. They read from read-only servers on either kind of port. Otherwise
-///   `isro` replies `null`, and nobody can connect.
+///   clients that allow read-only mode can connect. Otherwise `isro` replies `null`, and nobody can connect. `srvr` and
+///   `mntr` report the same states, and `conf` lists the cell ports.
+/// - If a cell's servers are in read-only mode, clients that allow this mode read from them, on either kind of port.
+/// - The read port rejects `reconfig`. A non-sequential create there fails like a read if the cell is down.
+/// - Each client and each connection to a cell needs a file descriptor. Writes and cache misses go to the cell, so its
+///   capacity bounds their throughput. A full cache evicts its oldest entries.
 /// - A cell counts as up for 2 s after its connection breaks, or about 5 s after its servers stop responding.
 /// - A client's unsent replies can exceed their limit by one reply and 128 KiB of cache hits, and its watches by one
 ///   `setWatches`. HTTP takes a quarter of the cache while it is in use.
@@ -240,6 +244,9 @@ impl Gateway {
     /// The [HTTP port](Self::bind_http) then has no `/metrics`.
     ///
     /// `metrics` returns the metrics of this process, in Prometheus format.
+    ///
+    /// Among the gateway's own metrics, `errors_total` counts requests without a reply as `ConnectionLoss`,
+    /// `cache_bytes` includes the caches of HTTP, and `certificate_expiry_seconds` is a Unix time, or 0 without TLS.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -141,6 +141,7 @@ impl GatewayBuilder {
     /// There is no `fsync`. A shutdown waits 2 s for the disk, and logs how many lines are missing. If the disk is full
     /// or 32 MiB are unwritten, lines are dropped, and counted in a line with the field `dropped`.
     ///
+    /// The fields are `time`, `client`, `identities`, `session`, `cell`, `op`, `path`, `multi` and `result`.
     /// Each part of a `multi` has a line with the result of the whole; a failed one logs only its first 100 parts.
     /// Identities are truncated at 256 bytes, and client certificates are not named. A SASL name is confirmed by the
     /// server; before ZooKeeper 3.7, the identity is just `sasl`. `session` is absent for HTTP, and `cell` if the read
@@ -268,7 +269,8 @@ impl GatewayBuilder {
     /// gives it no `x509` identity. `tls.server_name` has no effect.
     ///
     /// The files are checked for changes every second, and read by [`reload`](super::Gateway::reload). If they
-    /// are unusable, the old certificates stay in use. Open connections continue in any case.
+    /// are unusable, the old certificates stay in use. Open connections continue in any case. Symbolic links are
+    /// followed. Four-letter commands need TLS, too.
     ///
     /// ```
     /// # fn main() -> zkcells::Result<()> {

@@ -331,7 +331,7 @@ async fn accept(listener: std::net::TcpListener, server: SocketAddr, shared: Arc
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
         match listener.accept().await {
-            // The task exits with its sockets, and at the latest with the runtime.
+            // The task exits when its sockets close, or when the runtime shuts down.
             Ok((client, _)) => {
                 tokio::spawn(connection::serve(client, server, shared.clone()));
             }

@@ -207,7 +207,7 @@ async fn accept(
             sleep(Duration::from_millis(10)).await;
             continue;
         };
-        // The task exits with its streams, and at the latest with the runtime.
+        // The task exits when its streams close, or when the runtime shuts down.
         tokio::spawn(serve(relay.clone(), back, caller, shared.clone()));
     }
 }

@@ -494,7 +494,7 @@ impl Ensemble {
     ///
     /// If it takes more than 60 s.
     pub async fn until_ended(&self, id: i64) {
-        self.until(&format!("session {id:#x} did not expire"), || async {
+        self.until(&format!("session {id:#x} did not end"), || async {
             (!self.sessions().await?.contains(&id)).then_some(())
         })
         .await;

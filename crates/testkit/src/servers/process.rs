@@ -105,7 +105,7 @@ mod tests {
     }
 
     /// A server that is wrongly presumed dead is started twice, and two servers with one id can form
-    /// two ensembles.
+    /// two quorums.
     #[test]
     fn a_server_is_alive_during_an_exec() {
         let temp = std::env::temp_dir().canonicalize().unwrap();

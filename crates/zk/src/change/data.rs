@@ -148,7 +148,7 @@ pub(crate) struct Puts<'a> {
     rules: PutRules,
     unplanned: Vec<Put>,
     unplanned_bytes: usize,
-    /// The number of puts that are planned, and the ones whose nodes are missing and skipped.
+    /// The number of planned puts, and the paths of the puts that are skipped because their nodes are missing.
     planned: usize,
     missing: Vec<ZkPath>,
 }

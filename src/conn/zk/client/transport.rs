@@ -208,8 +208,8 @@ impl Transport {
 
     /// Ends the session. Returns whether a server has confirmed that.
     ///
-    /// The server closes the connection with the session, possibly before all requests are
-    /// acknowledged. Then the client crate connects again, and either learns that the session has ended, or
+    /// The server closes the connection with the session, possibly before it has replied to all
+    /// requests. Then the client crate connects again, and either learns that the session has ended, or
     /// ends it. If that connection hangs, the client crate gives it up after two fifths of the session
     /// timeout and tries once more. So the time limit allows for two attempts.
     ///

@@ -24,7 +24,7 @@ pub enum Foreign {
     Members(Vec<Holder>),
     /// The members of a group: one that this crate has created, or a party of Kazoo.
     Group(Vec<Holder>),
-    /// There is no holder. The text states that.
+    /// There is no holder. The text says so.
     Free(String),
     /// The layout is unknown. The text describes what was seen.
     Unknown(&'static str),

@@ -15,11 +15,12 @@
 //! | a new session, and another anchor or none | another | random |
 //!
 //! The anchor is a node whose `czxid` and `ctime` identify the tree: the cell's root, or one of the first children of
-//! `/`. A gateway's first link computes the tag from it, so that all gateways agree. A cell that enforces
-//! authentication has no tag.
+//! `/`. A gateway's first link computes the tag from it, so that all gateways agree. Without an anchor, the tag
+//! is random. A cell that enforces authentication has no tag.
 //!
-//! If the tree is the same, missed events arrive before any read is served. After an outage of more than 20 ticks, or
-//! for another tree, the cache is cleared and clients are disconnected instead.
+//! If the tree is the same, missed events arrive before any read is served. After an outage of more than 20 ticks, the
+//! cache is cleared and the watchers are disconnected instead. Another tree also clears the cache, and disconnects all
+//! clients of the cell.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

@@ -1,4 +1,4 @@
-// The frame of the web UI: picks the view for the address, and shows the cells, the user, and whether it is live.
+// The frame of the web UI: picks the view for the URL, and shows the cells, the user, and whether the view is live.
 //
 // A view is a function of the route and of a signal, which aborts when the user leaves. It returns its `element`, and
 // optionally `cells()` that it shows, `status()` in place of "live", and `onStatus()` for news about the cells.

@@ -19,7 +19,7 @@ use crate::tree::stats::is_large;
 
 /// The most bytes of the reads in a merged request. `Silence` is slower to give up a larger request.
 const MAX_MERGED_BYTES: usize = 4 * 1024;
-/// A reply with more bytes reveals little about the round-trip time.
+/// A larger reply is a poor sample of the round-trip time.
 const MAX_SAMPLE_BYTES: usize = 16 * 1024;
 
 /// The rules for the reads of one `ZkConn`.

@@ -20,7 +20,7 @@ pub(super) enum ReadOnly {
     Unknown,
     Refused,
     Allowed,
-    /// The handshake reply has notified it that the gateway is read-only.
+    /// The handshake reply has announced that the gateway is read-only.
     Announced,
 }
 

@@ -179,7 +179,7 @@ impl Dispatcher {
         }
     }
 
-    /// Serves the first step, which has reached no cell.
+    /// Replies to the first step, which has reached no cell.
     fn finish(&mut self, cx: &mut Context, result: &Result<Response, ErrorCode>) -> Next {
         let Some(QueuedRequest { xid, .. }) = self.queue.pop() else { return Next::Wait };
         cx.reply(xid, result);
