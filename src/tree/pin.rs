@@ -142,6 +142,9 @@ impl TreeIdentity {
 }
 
 /// The tree of one cell, and the session that is known to reach it. The default pin accepts any tree.
+///
+/// Writes to a replicated cell are bound to no session. Only [`sync`](Self::sync) notices if a new configuration has
+/// replaced that cell.
 #[derive(Clone, Debug, Default)]
 pub struct TreePin {
     identity: TreeIdentity,
@@ -205,10 +208,11 @@ impl TreePin {
     ///
     /// # Errors
     ///
-    /// `WrongEnsemble` if the new session shows none of the pinned nodes, and the errors of requests.
+    /// `WrongEnsemble` if the new session shows none of the pinned nodes or is in another replicated cell, and the
+    /// errors of requests.
     pub async fn sync(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         conn.sync(path).await?;
-        let Some(bound) = self.session() else { return Ok(()) };
+        let Some(bound) = self.session() else { return self.check_replicated(conn, path).await };
         let current = conn.session(path).await?;
         if current.id() == bound.id() {
             return Ok(());
@@ -221,6 +225,16 @@ impl TreePin {
             "the session has ended, and no node shows that the new one is on the same tree; \
              check where the address leads, and try again",
         ))
+    }
+
+    /// Fails if a replicated cell was pinned, and a new configuration has replaced it by another cell.
+    async fn check_replicated(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+        let Some((id, _)) = &self.identity.replicated else { return Ok(()) };
+        if conn.session(path).await?.replicated_id() == Some(id) {
+            return Ok(());
+        }
+        Err(Error::new("sync", path, ErrorKind::WrongEnsemble)
+            .with_detail("it is no longer the same replicated cell; check the configuration"))
     }
 }
 

@@ -503,3 +503,20 @@ mod real_time {
         );
     }
 }
+
+#[tokio::test]
+async fn a_pin_refuses_another_replicated_cell() {
+    let connect = async || {
+        let config = r#"{"global": {"replicas": ["memory:", "memory:"]}}"#;
+        let conn =
+            zkcells::MetaConn::new(zkcells::Cells::builder().config_json(config).build().unwrap());
+        tree::ensure_path(&conn, "/zk/global/app").await.unwrap();
+        conn
+    };
+    let pinned = connect().await;
+    let path = "/zk/global/app".parse().unwrap();
+    let pin = tree::plumbing::TreePin::take(&pinned, &path).await.unwrap();
+    pin.sync(&pinned, &path).await.unwrap();
+    let err = pin.sync(&connect().await, &path).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::WrongEnsemble);
+}
