@@ -10,6 +10,9 @@ use crate::fields::{self, FieldValues};
 use crate::plans::{Secrets, below_cell};
 use crate::rollout::cell_name;
 
+/// The name of the field that is reported if a node is JSON in only some cells.
+const FORMAT: &str = "(format)";
+
 /// Which nodes a [`Comparison`] gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
@@ -168,6 +171,9 @@ impl ComparedNode<'_> {
             (copy.cell.clone(), split(&path.unwrap_or_else(|_| ZkPath::root()), &copy.data))
         };
         let mut fields = fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>());
+        if !self.has_equal_data() {
+            fields.extend(self.formats().filter(|formats| formats.values.len() > 1));
+        }
         for FieldValues { name, values } in &mut fields {
             let values = values.iter_mut().flat_map(|(value, _)| value);
             values
@@ -175,5 +181,56 @@ impl ComparedNode<'_> {
                 .for_each(|value| *value = "***".into());
         }
         fields
+    }
+
+    /// Returns which copies are JSON. Returns `None` unless all are text, because unpacking data is costly.
+    fn formats(&self) -> Option<FieldValues> {
+        if self.copies.iter().any(|copy| str::from_utf8(&copy.data).is_err()) {
+            return None;
+        }
+        let of_copy = |copy: &CellNode| {
+            let format = if fields::is_json(&copy.data) { "JSON" } else { "not JSON" };
+            (copy.cell.clone(), vec![(FORMAT.into(), format.into())])
+        };
+        fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>()).pop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zkcells::Stat;
+
+    use super::*;
+
+    /// Returns the fields with drift of a node that has each of `copies` in one cell.
+    fn drift(copies: &[&'static str]) -> Vec<FieldValues> {
+        let mut comparison = Comparison::new(Extent::Matches, usize::MAX);
+        for (number, data) in copies.iter().enumerate() {
+            let path = ZkPath::new(format!("/zk/c{number}/app")).unwrap();
+            comparison.add(&Entry::new(path, Bytes::from(*data), Stat::default())).unwrap();
+        }
+        let node = comparison.nodes(&[]).next().unwrap();
+        let fields = node.fields(fields::fields_or_data, Secrets::Shown);
+        fields.into_iter().filter(FieldValues::is_drift).collect()
+    }
+
+    #[test]
+    fn a_missing_field_is_drift_even_if_each_cell_has_its_own_value() {
+        assert_eq!(drift(&[r#"{"site":1}"#, r#"{"site":2}"#, r#"{"site":3}"#]), []);
+        let fields = drift(&[r#"{"site":1}"#, r#"{"site":2}"#, "{}"]);
+        assert_eq!(fields[0].values[0], (None, vec!["c2".into()]));
+    }
+
+    #[test]
+    fn the_first_of_repeated_keys_is_compared_too() {
+        assert_eq!(drift(&["host=a\nhost=z", "host=b\nhost=z"])[0].name, "host");
+    }
+
+    #[test]
+    fn equal_fields_in_another_format_are_drift_but_another_layout_is_not() {
+        assert_eq!(drift(&[r#"{"a":1,"b":2}"#, "a=1\nb=2"])[0].name, "(format)");
+        let own_ids = [r#"{"id":1,"a":1}"#, r#"{"id":2,"a":1}"#, "id=3\na=1"];
+        assert_eq!(drift(&own_ids)[0].name, "(format)");
+        assert_eq!(drift(&[r#"{"a":1,"b":2}"#, r#"{"b": 2, "a": 1}"#]), []);
     }
 }

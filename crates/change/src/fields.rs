@@ -526,11 +526,19 @@ fn entries(value: &str) -> Option<Vec<(String, &str)>> {
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
     if let Some((old, new)) = line_fields(old).zip(line_fields(new)) {
         let name = |key: &str| FieldName::default().child(key);
-        let old_values: HashMap<_, _> = old.iter().map(|(key, value)| (key, value)).collect();
-        let new_keys: HashSet<_> = new.iter().map(|(key, _)| key).collect();
-        let changed = new.iter().filter(|(key, value)| old_values.get(key) != Some(&value));
+        let [old_values, new_values] = [&old, &new].map(|lines| values_by_key(lines));
+        let differs = |key: &str| old_values.get(key) != new_values.get(key);
+        // An edit cannot name one of several lines with the same key.
+        if old_values
+            .iter()
+            .chain(&new_values)
+            .any(|(key, values)| values.len() > 1 && differs(key))
+        {
+            return None;
+        }
+        let changed = new.iter().filter(|(key, _)| differs(key));
         let changed = changed.map(|(key, value)| FieldEdit::Assign(name(key), value.clone()));
-        let removed = old.iter().filter(|(key, _)| !new_keys.contains(key));
+        let removed = old.iter().filter(|(key, _)| !new_values.contains_key(key.as_str()));
         return Some(changed.chain(removed.map(|(key, _)| FieldEdit::Remove(name(key)))).collect());
     }
     let mut edits = Vec::new();
@@ -538,11 +546,24 @@ pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
     Some(edits)
 }
 
+fn values_by_key(lines: &[(String, String)]) -> HashMap<&str, Vec<&str>> {
+    let mut values: HashMap<&str, Vec<&str>> = HashMap::new();
+    for (key, value) in lines {
+        values.entry(key).or_default().push(value);
+    }
+    values
+}
+
 fn add_edits(name: &FieldName, old: &str, new: &str, edits: &mut Vec<FieldEdit>) -> Option<()> {
     let old = entries(old).filter(|_| name.keys.len() < MAX_DEPTH)?;
     let new = entries(new)?;
     let mut unmatched: HashMap<&str, &str> =
         old.iter().map(|(key, value)| (key.as_str(), *value)).collect();
+    // An edit cannot name one of several members with the same key.
+    let new_keys: HashSet<_> = new.iter().map(|(key, _)| key).collect();
+    if unmatched.len() < old.len() || new_keys.len() < new.len() {
+        return None;
+    }
     for (key, value) in &new {
         let name = name.child(key);
         let is_handled = unmatched.remove(key.as_str()).is_some_and(|old| {
@@ -586,14 +607,26 @@ pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
-/// The fields of nested objects are listed in their place. An array is one value. Returns `None` for other data, and if
-/// the names would take more than 16 MiB.
+/// The fields of nested objects are listed in their place. An array is one value. A repeated name gets a number, as in
+/// `host (2)`. Returns `None` for other data, and if the names would take more than 16 MiB.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
-    let Ok(text) = json_text(data) else { return line_fields(data) };
+    let Ok(text) = json_text(data) else { return line_fields(data).map(with_repeats_numbered) };
     let mut fields = Vec::new();
     let mut budget = MAX_NAME_BYTES;
     add_fields(&FieldName::default(), entries(&text)?, &mut fields, &mut budget)?;
-    Some(fields)
+    Some(with_repeats_numbered(fields))
+}
+
+fn with_repeats_numbered(mut fields: Vec<(String, String)>) -> Vec<(String, String)> {
+    let mut counts: HashMap<String, usize> = HashMap::new();
+    for (name, _) in &mut fields {
+        let count = counts.entry(name.clone()).or_default();
+        *count += 1;
+        if *count > 1 {
+            *name = format!("{name} ({count})");
+        }
+    }
+    fields
 }
 
 /// The most bytes of all field names of a node. Each name repeats the names of the objects around it.
@@ -689,9 +722,11 @@ impl FieldValues {
     }
 
     /// Whether the field differs. If each of three or more cells has its own value, that is assumed to be intentional.
+    /// A missing field is not such a value.
     pub fn is_drift(&self) -> bool {
-        let has_shared_value = self.values.iter().any(|(_, cells)| cells.len() > 1);
-        self.values.len() == 2 || (self.values.len() > 2 && has_shared_value)
+        let are_all_own =
+            self.values.iter().all(|(value, cells)| value.is_some() && cells.len() == 1);
+        self.values.len() == 2 || (self.values.len() > 2 && !are_all_own)
     }
 }
 
@@ -726,7 +761,11 @@ pub fn compare(cells: &[(String, Vec<(String, String)>)]) -> Vec<FieldValues> {
                 None => values.push((value.map(String::from), vec![cell.clone()])),
             }
         }
-        values.sort_by_key(|(_, cells)| std::cmp::Reverse(cells.len()));
+        // A long list is cut, which must not hide that the field is missing. A pair keeps its order: old, then new.
+        let is_pair = cells.len() == 2;
+        values.sort_by_key(|(value, cells)| {
+            (std::cmp::Reverse(cells.len()), !is_pair && value.is_some())
+        });
         FieldValues { name: name.clone(), values }
     };
     names.into_iter().map(row).collect()
@@ -814,6 +853,18 @@ mod tests {
             assert_eq!(merged.as_deref(), expected.map(str::as_bytes), "{current}");
         }
         assert_eq!(merge(b"a=1\nb=1", b"a=2\nb=1", b"a=1\nb=3").unwrap(), b"a=2\nb=3");
+    }
+
+    #[test]
+    fn an_object_with_a_repeated_key_has_no_edits() {
+        assert_eq!(edits_between(br#"{"a":1,"a":2,"b":1}"#, br#"{"a":1,"a":2,"b":2}"#), None);
+    }
+
+    #[test]
+    fn lines_are_merged_unless_a_repeated_key_changes() {
+        let merged = merge(b"a=1\na=2\nb=1\nc=1", b"a=1\na=2\nb=2\nc=1", b"a=1\na=2\nb=1\nc=3");
+        assert_eq!(merged.unwrap(), b"a=1\na=2\nb=2\nc=3");
+        assert_eq!(merge(b"a=1\na=2\nb=1", b"a=2\nb=1", b"a=1\na=2\nb=3"), None);
     }
 
     #[test]

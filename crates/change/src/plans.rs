@@ -5,18 +5,20 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use serde::Serialize;
-use similar::{ChangeTag, TextDiff};
+use similar::{DiffTag, TextDiff};
 use zkcells::{Acl, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
-use crate::fields::{compare, fields_of};
+use crate::fields::{FieldValues, compare, fields_of};
 use crate::rollout::{Edit, Page, Plan, key_of};
 
 /// The most lines that describe one change.
 const MAX_LINES: usize = 20;
 /// The most characters of one value.
 const MAX_VALUE_CHARS: usize = 100;
+/// How many characters of a long value are shown before its first difference.
+const CONTEXT_CHARS: usize = 20;
 /// Values are masked if they, their field or their path have one of these words.
 const SECRET_WORDS: [&str; 5] = ["password", "passwd", "secret", "token", "credential"];
 
@@ -50,12 +52,12 @@ impl Secrets {
         acl.iter().map(|it| decode::escaped(&entry(it))).collect()
     }
 
-    /// Returns the start of `value` in one line, or `***`.
-    fn value_text(self, path: &ZkPath, field: &str, value: &str) -> String {
+    /// Returns `value` in one line, or `***`. It is shown beside `other`, which may be empty.
+    fn value_text(self, path: &ZkPath, field: &str, value: &str, other: &str) -> String {
         if self.hides(path.as_str(), field, value) && !value.is_empty() {
             "***".into()
         } else {
-            one_line(value)
+            one_line_beside(value, other)
         }
     }
 }
@@ -225,7 +227,7 @@ fn limit_changes(old: &[u8], new: &[u8]) -> Vec<Line> {
 fn value_line(path: &ZkPath, data: &[u8], secrets: Secrets) -> Line {
     let decoded = Decoded::new(path, data);
     let text = decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
-    Line::new(secrets.value_text(path, "", text.trim_end()), data)
+    Line::new(secrets.value_text(path, "", text.trim_end(), ""), data)
 }
 
 /// Returns all lines that show how the data `old` of the node `path` differs from `new`.
@@ -237,28 +239,34 @@ fn data_changes(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<
     let mut lines = Vec::new();
     if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
         for field in compare(&[("old".into(), old), ("new".into(), new)]) {
-            let text = |value: &Option<String>| {
-                value
-                    .as_ref()
-                    .map_or("(none)".into(), |value| secrets.value_text(path, &field.name, value))
+            let text = |value: &Option<String>, other: &Option<String>| {
+                let other = other.as_deref().unwrap_or_default();
+                let text = |value| secrets.value_text(path, &field.name, value, other);
+                value.as_deref().map_or("(none)".into(), text)
             };
             if let [(old, _), (new, _)] = &field.values[..] {
-                let line = format!("{}: {} -> {}", one_line(&field.name), text(old), text(new));
+                let line =
+                    format!("{}: {} -> {}", one_line(&field.name), text(old, new), text(new, old));
                 lines.push(Line::new(line, (&field.name, old, new)));
             }
         }
     } else {
         let [old, new] = [old, new].map(|data| Decoded::new(path, data).text());
-        let text = |value: &str| secrets.value_text(path, "", value);
+        let text = |value: &str, other: &str| secrets.value_text(path, "", value, other);
         if old.lines().count() <= 1 && new.lines().count() <= 1 && old != new {
-            return vec![Line::new(format!("{} -> {}", text(&old), text(&new)), (&old, &new))];
+            let line = format!("{} -> {}", text(&old, &new), text(&new, &old));
+            return vec![Line::new(line, (&old, &new))];
         }
         let diff = TextDiff::configure().timeout(Duration::from_millis(200)).diff_lines(&old, &new);
-        for change in diff.iter_all_changes().filter(|change| change.tag() != ChangeTag::Equal) {
-            lines.push(Line::new(
-                format!("{} {}", change.tag(), text(change.value().trim_end())),
-                change.value(),
-            ));
+        for op in diff.ops().iter().filter(|op| op.tag() != DiffTag::Equal) {
+            let removed = diff.old_slices().get(op.old_range()).unwrap_or_default();
+            let added = diff.new_slices().get(op.new_range()).unwrap_or_default();
+            for (sign, side, other_side) in [('-', removed, added), ('+', added, removed)] {
+                for (index, line) in side.iter().enumerate() {
+                    let other = other_side.get(index).map_or("", |it| it.trim_end());
+                    lines.push(Line::new(format!("{sign} {}", text(line.trim_end(), other)), line));
+                }
+            }
         }
     }
     if lines.is_empty() {
@@ -268,6 +276,27 @@ fn data_changes(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<
         ));
     }
     lines
+}
+
+/// Returns the value of `field` at `index` as [`one_line`] does, or `None` if the field is missing there.
+///
+/// A long value is shown where it differs from the most common other value.
+pub fn one_line_of(field: &FieldValues, index: usize) -> Option<String> {
+    let value = |index: usize| field.values.get(index)?.0.as_deref();
+    let mut others = (0..field.values.len()).filter(|other| *other != index);
+    let other = others.find_map(value).unwrap_or_default();
+    value(index).map(|text| one_line_beside(text, other))
+}
+
+/// Like [`one_line`], but skips the start of `text` if its first difference from `other` would be cut off.
+fn one_line_beside(text: &str, other: &str) -> String {
+    let common = text.chars().zip(other.chars()).take_while(|(one, other)| one == other).count();
+    let is_cut = text.chars().nth(MAX_VALUE_CHARS).is_some();
+    if !is_cut || common + CONTEXT_CHARS <= MAX_VALUE_CHARS {
+        return one_line(text);
+    }
+    let rest: String = text.chars().skip(common - CONTEXT_CHARS).collect();
+    format!("…{}", one_line(&rest))
 }
 
 /// Returns the start of `text` without control characters.
@@ -305,6 +334,26 @@ mod tests {
             let text = details(&edit, Secrets::Masked).join("\n");
             assert!(details(&edit, Secrets::Shown).join("\n").contains("canary"));
             assert!(text.contains("***") && !text.contains("canary"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_plan_shows_each_of_repeated_keys() {
+        let lines = |old, new| details(&set("/a", old, new), Secrets::Shown);
+        assert_eq!(lines("host=a\nhost=z", "host=b\nhost=z"), ["host: a -> b"]);
+        assert_eq!(lines(r#"{"a":1,"a":2}"#, r#"{"a":1,"a":3}"#), ["a (2): 2 -> 3"]);
+    }
+
+    #[test]
+    fn long_values_are_shown_where_they_differ() {
+        let start = "é".repeat(2 * MAX_VALUE_CHARS);
+        let path = ZkPath::root();
+        for form in ["VALUE", "a=1\nb=VALUE", "a: 1\nb: VALUE"] {
+            let [old, new] =
+                ["one", "two"].map(|end| form.replace("VALUE", &(start.clone() + end)));
+            let lines = differences(&path, old.as_bytes(), new.as_bytes(), Secrets::Shown);
+            let text = lines.join("\n");
+            assert!(text.contains("éone") && text.ends_with("étwo"), "{text}");
         }
     }
 

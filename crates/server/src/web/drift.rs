@@ -22,7 +22,7 @@ use zkcells::tree::{ScanOptions, scan_all};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of, is_json};
-use zkcells_change::plans::{Secrets, one_line};
+use zkcells_change::plans::{Secrets, one_line, one_line_of};
 
 use super::extract::{Params, Source};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
@@ -262,8 +262,8 @@ fn is_drift(field: &FieldValues) -> bool {
 fn field(field: &FieldValues) -> Value {
     let limit = if is_drift(field) { usize::MAX } else { MAX_EXAMPLES };
     let has_majority = field.has_majority();
-    let values = field.values.iter().take(limit).enumerate().map(|(index, (value, cells))| {
-        let value = value.as_deref().map(one_line);
+    let values = field.values.iter().take(limit).enumerate().map(|(index, (_, cells))| {
+        let value = one_line_of(field, index);
         json!({ "value": value, "cells": cells, "outlier": index > 0 && has_majority })
     });
     json!({

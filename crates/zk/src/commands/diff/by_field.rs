@@ -8,7 +8,7 @@ use zkcells::tree::{self, Entry, ScanOptions, Source as _};
 use zkcells::{Error, ErrorKind};
 use zkcells_change::drift::{Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
-use zkcells_change::plans::one_line;
+use zkcells_change::plans::{one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
 
 use super::DiffArgs;
@@ -221,10 +221,10 @@ fn print_fields(
         } else {
             MAX_VALUES
         };
-        for (index, (value, cells)) in field.values.iter().take(limit).enumerate() {
+        for (index, (_, cells)) in field.values.iter().take(limit).enumerate() {
             let is_outlier = index > 0 && field.has_majority();
             let name = if index == 0 { one_line(&field.name) } else { String::new() };
-            let value = value.as_deref().map_or("(none)".into(), one_line);
+            let value = one_line_of(field, index).unwrap_or("(none)".into());
             let cells = if is_outlier || cells.len() <= MAX_NAMED_CELLS {
                 cells.join(" ")
             } else {
