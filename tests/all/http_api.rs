@@ -3,16 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use regex::Regex;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
-use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, tree};
+use zkcells::{
+    Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, null, tree,
+};
 use zkcells_server::{Gateway, Server};
 
 use crate::support::raw::ALICE;
@@ -24,7 +28,20 @@ struct Fleet {
     nyc: Server,
     admin: MemoryConn,
     sjc: Server,
-    _gateway: Gateway,
+    gateway: Gateway,
+    config: NamedTempFile,
+}
+
+/// Starts servers with `data` in `/app/config`. All such ensembles give their nodes the same zxids.
+async fn ensemble(members: usize, data: &str) -> Server {
+    let tree = json!({ "/app/config": data, "/old/child": "" }).to_string();
+    let builder = Server::memory().with_members(members).with_tree(tree).unwrap();
+    builder.bind("127.0.0.1:0").await.unwrap()
+}
+
+fn write_config(file: &NamedTempFile, nyc: &Server, sjc: &Server) {
+    let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
+    std::fs::write(file, json!({ "nyc": cell(nyc), "sjc": cell(sjc) }).to_string()).unwrap();
 }
 
 struct Reply {
@@ -35,20 +52,16 @@ struct Reply {
 
 impl Fleet {
     async fn new() -> Fleet {
-        let server = |members, data: &str| {
-            let tree = json!({ "/app/config": data, "/old/child": "" }).to_string();
-            Server::memory().with_members(members).with_tree(tree).unwrap().bind("127.0.0.1:0")
-        };
-        let nyc = server(3, "on").await.unwrap();
-        let sjc = server(1, "off").await.unwrap();
-        let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
-        let config = json!({ "nyc": cell(&nyc), "sjc": cell(&sjc) });
-        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+        let nyc = ensemble(3, "on").await;
+        let sjc = ensemble(1, "off").await;
+        let config = NamedTempFile::new().unwrap();
+        write_config(&config, &nyc, &sjc);
+        let cells = Cells::builder().config_file(config.path()).build().unwrap();
         let mut gateway =
             Gateway::builder(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
         let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
         let admin = nyc.ensemble().connect_as_superuser();
-        let fleet = Fleet { http, nyc, admin, sjc, _gateway: gateway };
+        let fleet = Fleet { http, nyc, admin, sjc, gateway, config };
         until("readiness", || async { fleet.get("/readyz").await.status == 200 }).await;
         fleet
     }
@@ -106,6 +119,12 @@ impl Fleet {
             self.act(rollout, credentials, json!({ "action": "undo" })).await.json().await;
         let action = json!({ "action": "undo", "plan": planned["plan"] });
         self.act(rollout, credentials, action).await.json().await["rollout"]["state"].take()
+    }
+
+    /// Lets the name `sjc` lead to `server`.
+    fn point_sjc_to(&self, server: &Server) {
+        write_config(&self.config, &self.nyc, server);
+        self.gateway.reload().unwrap();
     }
 
     /// Returns the data of `path` in `nyc` and in `sjc`.
@@ -384,6 +403,60 @@ async fn a_changed_cell_of_a_later_wave_leaves_the_rollout_paused_and_its_canary
     assert_eq!(fleet.data("/old").await, ["theirs", "new"]);
     assert_eq!(fleet.undo(&rollout, None).await, "undone");
     assert_eq!(fleet.data("/old").await, ["theirs", ""]);
+}
+
+#[tokio::test]
+async fn a_paused_rollout_does_not_continue_in_another_ensemble() {
+    let fleet = Fleet::new().await;
+    let edit =
+        json!({ "path": "/old", "from": "", "to": "new", "cells": ["nyc", "sjc"], "pause": true });
+    let rollout = fleet.roll_out(None, edit).await;
+    let next = json!({ "action": "continue", "written": 1 });
+    let other = ensemble(1, "off").await;
+    fleet.point_sjc_to(&other);
+    let refusal = fleet.act(&rollout, None, next.clone()).await.text().await;
+    assert!(refusal.contains("wrong ensemble"), "{refusal}");
+    assert_eq!(other.ensemble().connect().get("/old").await.unwrap().data, "");
+    fleet.point_sjc_to(&fleet.sjc);
+    assert_eq!(fleet.act(&rollout, None, next).await.status, 200);
+    assert_eq!(fleet.data("/old").await, ["new", "new"]);
+}
+
+#[tokio::test]
+async fn the_old_data_in_another_ensemble_does_not_count_as_an_undo() {
+    let fleet = Fleet::new().await;
+    let rollout = fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "new" })).await;
+    let other = ensemble(1, "off").await;
+    fleet.point_sjc_to(&other);
+    assert_eq!(fleet.undo(&rollout, None).await, "partly undone");
+    fleet.point_sjc_to(&fleet.sjc);
+    assert_eq!(fleet.undo(&rollout, None).await, "undone");
+    assert_eq!(fleet.data("/old").await, ["", ""]);
+}
+
+#[tokio::test]
+async fn an_undo_restores_null_data() {
+    let fleet = Fleet::new().await;
+    fleet.admin.create("/null", null::data(), Mode::Persistent).await.unwrap();
+    let rollout = fleet.roll_out(None, json!({ "path": "/null", "from": "", "to": "new" })).await;
+    assert_eq!(fleet.undo(&rollout, None).await, "undone");
+    assert!(null::is_null(&fleet.admin.get("/null").await.unwrap().data));
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_a_running_rollout() {
+    let fleet = Fleet::new().await;
+    let mut edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["nyc", "sjc"] });
+    let post = async |body: &Value| fleet.send("POST /v1/rollout", None, &body.to_string()).await;
+    edit["plan"] = post(&edit).await.json().await["plan"].take();
+    fleet.sjc.delay(Duration::from_millis(300));
+    let first_wave = until("the first wave", || async { fleet.data("/old").await[0] == "new" });
+    tokio::select! {
+        _ = post(&edit) => {}
+        () = first_wave => {}
+    }
+    fleet.gateway.shutdown().await;
+    assert_eq!(fleet.sjc.ensemble().connect().get("/old").await.unwrap().data, "new");
 }
 
 #[tokio::test]

@@ -226,6 +226,13 @@ impl Rollout {
         }
     }
 
+    /// Keeps the writes to each cell in the tree to which `original` is pinned, as its undo needs.
+    pub fn copy_pins(&mut self, original: &Rollout) {
+        for (plan, progress) in original.plan.cells().iter().zip(&original.progress) {
+            self.set_pin(&plan.cell, progress.pin.clone());
+        }
+    }
+
     /// Sets what shows that a node of `cell` may be rolled back.
     pub fn set_evidence(&mut self, cell: &str, evidence: Evidence) {
         if let Some(progress) = self.progress_of(cell) {

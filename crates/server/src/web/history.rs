@@ -1,10 +1,12 @@
 //! `History`: the recent rollouts of the web UI, kept in memory so that their authors can continue or undo them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
+use tokio::time::{Instant, timeout_at};
 use zkcells::{Error, Moment};
 use zkcells_change::executor::Execution;
 use zkcells_change::rollout::{CellOutcome, Edit, Plan, Receipt};
@@ -19,6 +21,10 @@ pub(super) const MAX_CLIENT_BYTES: usize = MAX_BYTES / 2;
 const MIN_ROLLOUT_BYTES: usize = 256 << 10;
 /// What a cell counts beside its data, for its ACL, progress and report.
 const BYTES_PER_CELL: usize = 2048;
+/// The depth of the deepest node by which a rollout recognizes a cell's tree. This bounds the paths that a pin stores.
+pub(super) const MAX_PINNED_DEPTH: usize = 8;
+/// How long a shutdown waits for running rollouts. A write and its rollback can each take until their deadline.
+const STOP_TIMEOUT: Duration = Duration::from_secs(22);
 /// How long a rollout is kept after its last use.
 const MAX_IDLE: Duration = Duration::from_secs(24 * 3600);
 
@@ -64,6 +70,18 @@ pub(super) struct StoredRollout {
     pub(super) failure: Option<Error>,
 }
 
+impl StoredRollout {
+    /// Describes the cells that have the change, or may have it, although the rollout is not done.
+    fn stranded_cells(&self) -> Vec<String> {
+        let cells = self.execution.change.rollout.plan().cells().iter().zip(&self.cells);
+        let stranded = cells.filter(|(_, status)| {
+            self.stage != Stage::Done
+                && matches!(status.outcome, CellOutcome::Changed | CellOutcome::Unknown)
+        });
+        stranded.map(|(plan, status)| format!("{}: {}", plan.cell, status.outcome.name())).collect()
+    }
+}
+
 /// The lock is held while a request works on the rollout.
 type SharedRollout = Arc<tokio::sync::Mutex<StoredRollout>>;
 pub(super) type LockedRollout = tokio::sync::OwnedMutexGuard<StoredRollout>;
@@ -97,16 +115,20 @@ impl Entry {
     }
 }
 
-/// The oldest rollout comes first.
 #[derive(Default)]
-pub(super) struct History(Mutex<Vec<Entry>>);
+pub(super) struct History {
+    /// The oldest rollout comes first.
+    entries: Mutex<Vec<Entry>>,
+    is_stopping: AtomicBool,
+}
 
 /// Returns how many bytes of the history a rollout of `plan` takes.
 pub(super) fn size_of_plan(plan: &Plan) -> usize {
     let size = |edit| match edit {
         Edit::Set { before, data } => {
             let acl: usize = before.acl.iter().map(|it| it.id.len() + size_of_val(it)).sum();
-            BYTES_PER_CELL + before.path.as_str().len() + acl + before.data.len() + data.len()
+            let paths = before.path.as_str().len() * (1 + MAX_PINNED_DEPTH);
+            BYTES_PER_CELL + paths + acl + before.data.len() + data.len()
         }
         _ => BYTES_PER_CELL,
     };
@@ -114,16 +136,50 @@ pub(super) fn size_of_plan(plan: &Plan) -> usize {
 }
 
 impl History {
+    /// Fails once the gateway is stopping. A request checks this while it has locked its rollout, and before it writes.
+    pub(super) fn check_open(&self) -> Result<(), String> {
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err("the gateway is stopping, so this request has written nothing".into());
+        }
+        Ok(())
+    }
+
+    /// Refuses further writes, and waits for the running rollouts. Passes a line to `warn` for each rollout that stays
+    /// unfinished, because the history is lost with the process.
+    pub(super) async fn stop(&self, warn: impl Fn(String)) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let rollouts: Vec<_> =
+            self.entries.lock().iter().map(|it| (it.path.clone(), it.rollout.clone())).collect();
+        for (path, rollout) in rollouts {
+            if rollout.try_lock().is_err() {
+                warn(format!("waiting up to {STOP_TIMEOUT:?} for the rollout of {path}"));
+            }
+            match timeout_at(deadline, rollout.lock()).await.map(|stored| stored.stranded_cells()) {
+                Ok(cells) if cells.is_empty() => {}
+                Ok(cells) => warn(format!(
+                    "the rollout of {path} stays unfinished ({}); finish or revert it with zk patch or zk set",
+                    cells.join(", ")
+                )),
+                Err(_) => warn(format!(
+                    "the rollout of {path} is interrupted, and its last writes are not in the audit log; \
+                     compare its cells with zk diff"
+                )),
+            }
+        }
+    }
+
     /// Adds a rollout, and returns it locked. To make room, forgets the oldest rollouts that have finished.
     ///
-    /// Fails if the key is in use, or if there is no room without forgetting a paused rollout.
+    /// Fails if the gateway is stopping, if the key is in use, or if there is no room without forgetting a paused rollout.
     pub(super) fn add(
         &self,
         key: RolloutKey,
         stored: StoredRollout,
     ) -> Result<LockedRollout, String> {
         let bytes = size_of_plan(stored.execution.change.rollout.plan());
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
+        self.check_open()?;
         if entries.iter().any(|it| it.has_key(&key)) {
             return Err("a rollout with this id has already begun".into());
         }
@@ -150,9 +206,9 @@ impl History {
 
     /// Returns the rollout of `key`, once no other request works on it.
     pub(super) async fn lock(&self, key: &RolloutKey) -> Option<LockedRollout> {
-        let rollout = self.0.lock().iter().find(|it| it.has_key(key))?.rollout.clone();
+        let rollout = self.entries.lock().iter().find(|it| it.has_key(key))?.rollout.clone();
         let mut stored = rollout.lock_owned().await;
-        if let Some(entry) = self.0.lock().iter_mut().find(|it| it.has_key(key)) {
+        if let Some(entry) = self.entries.lock().iter_mut().find(|it| it.has_key(key)) {
             stored.execution.change.rollout.accept(&std::mem::take(&mut entry.receipts));
             entry.used = Moment::now();
         }
@@ -163,7 +219,7 @@ impl History {
     ///
     /// They would otherwise mistake these for the writes of another client, and could not be undone.
     pub(super) fn note_reverted(&self, key: &RolloutKey, receipts: &[Receipt]) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         let position = entries.iter().position(|it| it.has_key(key)).unwrap_or(entries.len());
         let (earlier, [reverted, ..]) = entries.split_at_mut(position) else { return };
         for entry in earlier {
@@ -176,7 +232,7 @@ impl History {
     }
 
     pub(super) fn forget_old(&self) {
-        self.0.lock().retain(|entry| entry.used.elapsed() < MAX_IDLE);
+        self.entries.lock().retain(|entry| entry.used.elapsed() < MAX_IDLE);
     }
 }
 

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use zkcells::{Cells, Error, ErrorKind, MetaConn, Node, ScopedConn, ZkPath};
+use zkcells::tree::plumbing::TreePin;
+use zkcells::{CellName, Cells, Error, ErrorKind, MetaConn, Node, ScopedConn, ZkPath};
 use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::fields::{self, MissingFields};
 use zkcells_change::journal::Change;
@@ -31,7 +32,8 @@ use zkcells_wire::OpCode;
 use super::admission::HttpUser;
 use super::extract::Source;
 use super::history::{
-    Author, CellStatus, MAX_CLIENT_BYTES, RolloutKey, Stage, StoredRollout, size_of_plan,
+    Author, CellStatus, MAX_CLIENT_BYTES, MAX_PINNED_DEPTH, RolloutKey, Stage, StoredRollout,
+    size_of_plan,
 };
 use super::sources::{HttpClient, HttpSource};
 use super::writes::Writer;
@@ -91,6 +93,8 @@ pub(super) enum Action {
 #[derive(Default)]
 struct Planned {
     plan: Plan,
+    /// The tree that each cell of the plan led to.
+    pins: Vec<(String, TreePin)>,
     unchanged: Vec<String>,
     failures: Vec<Error>,
 }
@@ -134,7 +138,8 @@ async fn plan(
             .with_detail("the old text is JSON, and the new text is not")
     })?;
     let edits = fields::edits_between(request.from.as_bytes(), request.to.as_bytes());
-    let compute = |path: &ZkPath, node: Option<&Node>| match (node, &edits) {
+    let compute = |path: &ZkPath, node: Option<&Node>| {
+        match (node, &edits) {
         (None, _) => Ok(None),
         (Some(node), _) if node.data == request.from || node.data == request.to => {
             Ok(Some(Bytes::from(request.to.clone())))
@@ -144,8 +149,9 @@ async fn plan(
                 .map(|data| Some(data.into()))
         }
         (Some(_), _) => Err(Error::new("", path, ErrorKind::BadData).with_detail(
-            "it has other data, and only JSON objects and KEY=VALUE lines can be merged",
+            "it has other data, and only JSON objects and KEY=VALUE lines with unique keys can be merged",
         )),
+    }
     };
     let mut cells = app.site.cells().listed();
     if let Some(chosen) = &request.cells {
@@ -156,24 +162,37 @@ async fn plan(
         cells.retain(|cell| chosen.iter().any(|name| name == cell.as_str()));
         cells.sort_by_cached_key(|cell| chosen.iter().position(|name| name == cell.as_str()));
     }
-    let paths = cells
-        .iter()
-        .map(|cell| below.components().fold(Cells::path_of(cell), |path, name| path.child(name)));
-    let paths: Vec<_> = paths.collect();
-    let reads =
-        paths.iter().map(|path| plan_change(&*source.uncached, path, |node| compute(path, node)));
+    let conn = &*source.uncached;
+    let below = &below;
+    let compute = &compute;
+    let plan_cell = |cell: CellName| async move {
+        let path_to = |depth| {
+            below
+                .components()
+                .take(depth)
+                .fold(Cells::path_of(&cell), |path, name| path.child(name))
+        };
+        // The pin comes first, so that no write reaches a tree that has taken the place of the planned one.
+        let pin = TreePin::take(conn, &path_to(MAX_PINNED_DEPTH)).await?;
+        let path = path_to(usize::MAX);
+        Ok::<_, Error>((pin, plan_change(conn, &path, |node| compute(&path, node)).await?))
+    };
+    let reads: Vec<_> = cells.iter().cloned().map(plan_cell).collect();
     let mut planned = Planned::default();
-    for (cell, edits) in cells.iter().zip(join_all(reads.collect::<Vec<_>>()).await) {
-        match edits {
-            Ok(edits) if edits.is_empty() => planned.unchanged.push(cell.to_string()),
-            Ok(edits) => planned.plan.extend(edits),
+    for (cell, found) in cells.iter().zip(join_all(reads).await) {
+        match found {
+            Ok((_, edits)) if edits.is_empty() => planned.unchanged.push(cell.to_string()),
+            Ok((pin, edits)) => {
+                planned.plan.extend(edits);
+                planned.pins.push((cell.to_string(), pin));
+            }
             Err(err) => planned.failures.push(err),
         }
     }
     if size_of_plan(&planned.plan) > MAX_CLIENT_BYTES {
         let limit = MAX_CLIENT_BYTES >> 20;
         let why = format!("its undo would need more than {limit} MiB; choose fewer cells");
-        return Err(Error::new("rollout", &below, ErrorKind::TooLarge).with_detail(why));
+        return Err(Error::new("rollout", below, ErrorKind::TooLarge).with_detail(why));
     }
     Ok(planned)
 }
@@ -259,6 +278,9 @@ async fn start(operator: Operator, mut request: RolloutRequest) -> Reply<Json<Va
     let cells = vec![untouched; planned.plan.cells().len()];
     let mut change = Change::new("rollout".into(), planned.plan);
     change.header.schedule.waves = request.waves.clone();
+    for (cell, pin) in planned.pins {
+        change.rollout.set_pin(&cell, pin);
+    }
     let execution = begin(source, change).await?;
     let stage = Stage::Paused { written: 0 };
     let stored = StoredRollout { path, execution, stage, cells, failure: None };
@@ -405,6 +427,7 @@ impl Operator {
                 "{why}; nothing was written, and the rollout stays paused"
             )));
         }
+        self.app.site.history.check_open().map_err(|why| conflict(&why))?;
         self.advance(stored, written, Pace::OneWave).await;
         Ok(())
     }
@@ -456,9 +479,11 @@ impl Operator {
             json!({ "plan": digest(&plan), "groups": groups(&plan), "failures": texts(&left) });
         let Some(confirmed) = confirmed else { return Ok(reply) };
         check_digest(&plan, &confirmed)?;
+        self.app.site.history.check_open().map_err(|why| conflict(&why))?;
         let mut change = Change::new("undo".into(), plan);
         // Without a journal, the original has no number.
         change.header.undoes = Some(0);
+        change.rollout.copy_pins(original);
         let mut execution = begin(&self.source, change).await?;
         original.replay(&RolloutEvent::RollingBack);
         let gate = WaveGate { is_reverting: AtomicBool::new(true), ..WaveGate::default() };

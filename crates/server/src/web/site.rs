@@ -11,7 +11,7 @@ use zkcells::{Auth, CacheOptions, Cells, Error};
 use super::fleet::{Fleet, MonitoredCell};
 use super::history::History;
 use super::login::{Login, LoginOptions};
-use super::sources::{HttpClient, HttpSource, HttpSources};
+use super::sources::{HttpClient, HttpSource, HttpSources, SessionSettings};
 use crate::gateway::observe::audit::AuditLog;
 use crate::gateway::observe::metrics::Page;
 use crate::listener::log::{ClientLog, Warnings};
@@ -106,6 +106,11 @@ impl Site {
         self.history.forget_old();
     }
 
+    /// Lets the running rollouts finish, and logs those that stay unfinished.
+    pub(crate) async fn stop_rollouts(&self) {
+        self.history.stop(|line| self.warnings.emit(line)).await;
+    }
+
     /// Stops all polls of the cells.
     pub(crate) fn stop(&self) {
         self.fleet.stop();
@@ -114,7 +119,8 @@ impl Site {
     /// Returns the connection of requests with `auth`, or `None` if too many others are in use.
     pub(super) fn source(&self, auth: Option<Auth>, client: HttpClient) -> Option<Arc<HttpSource>> {
         let Resources { cache, cached_bytes, .. } = &self.resources;
-        self.sources.get_or_open(auth, client, self.cells(), (cache, cached_bytes))
+        let settings = SessionSettings { auth, null_data: self.options.allows_writes };
+        self.sources.get_or_open(settings, client, self.cells(), (cache, cached_bytes))
     }
 
     fn anonymous(&self) -> Option<Arc<HttpSource>> {

@@ -31,14 +31,26 @@ const MAX_BUFFERED_CHANGES: usize = 1024;
 
 /// Opens sessions with a user's credentials or none, instead of the configured credentials.
 #[derive(Debug)]
-struct UserDialer(Arc<dyn Dialer>, Option<Auth>);
+struct UserDialer {
+    inner: Arc<dyn Dialer>,
+    settings: SessionSettings,
+}
+
+/// How the sessions of a source differ from the configuration.
+#[derive(Clone, Debug)]
+pub(super) struct SessionSettings {
+    pub(super) auth: Option<Auth>,
+    /// Whether null data is kept, so that an undo can restore it. That costs a local port for each session.
+    pub(super) null_data: bool,
+}
 
 impl Dialer for UserDialer {
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
         let mut cell = cell.clone();
-        cell.auth = self.1.iter().cloned().collect();
+        cell.auth = self.settings.auth.iter().cloned().collect();
+        cell.null_data |= self.settings.null_data;
         if !matches!(cell.address, Address::Replicated(_)) {
-            return self.0.dial(&cell);
+            return self.inner.dial(&cell);
         }
         // A replicator without credentials could not copy private nodes.
         let dialled =
@@ -95,15 +107,15 @@ impl UsedSource {
 pub(crate) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
 
 impl HttpSources {
-    /// Returns the connection with `auth`. Returns `None` if too many are in use, in all or by `client`.
+    /// Returns the connection with the credentials of `settings`. Returns `None` if too many are in use, in all or by `client`.
     pub(super) fn get_or_open(
         &self,
-        auth: Option<Auth>,
+        settings: SessionSettings,
         client: HttpClient,
         cells: Cells,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> Option<Arc<HttpSource>> {
-        let key = auth.as_ref().map(hash);
+        let key = settings.auth.as_ref().map(hash);
         let mut all = self.0.lock();
         if key.is_some() && !all.contains_key(&key) {
             let users = || all.iter().filter(|(key, _)| key.is_some());
@@ -118,7 +130,7 @@ impl HttpSources {
             }
         }
         let entry = all.entry(key).or_insert_with(|| UsedSource {
-            source: Arc::new(HttpSource::new(cells, auth, (cache, cached_bytes))),
+            source: Arc::new(HttpSource::new(cells, settings, (cache, cached_bytes))),
             used: Moment::now(),
             opened_by: client,
         });
@@ -157,12 +169,14 @@ fn hash(auth: &Auth) -> Vec<u8> {
 impl HttpSource {
     fn new(
         cells: Cells,
-        auth: Option<Auth>,
+        settings: SessionSettings,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> HttpSource {
-        let of_user = |dialer| Arc::new(UserDialer(dialer, auth.clone())) as Arc<dyn Dialer>;
+        let of_user =
+            |inner| Arc::new(UserDialer { inner, settings: settings.clone() }) as Arc<dyn Dialer>;
         let dialers = default_dialers(None).into_iter().map(of_user).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
+        let auth = settings.auth;
         let credentials = auth.as_ref().map(hash);
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
