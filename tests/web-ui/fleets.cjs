@@ -43,7 +43,7 @@ module.exports = {
     await page.shows("5 paths compared in 12 cells, 2 with drift");
     assert.deepEqual(await rowsOf(page, "Groups of equal cells"),
       ["c03 outlier /app/limits is missing", "c07 c09 outlier /app/flags/beta: on is true", "9 cells no drift"]);
-    assert.deepEqual(await rowsOf(page, "Compared paths"), ["/app/config no drift site", "/app/flags drift below", "/app/flags/beta drift",
+    assert.deepEqual(await rowsOf(page, "Compared paths"), ['/app/config no drift site: "c00", "c01", "c02", …', "/app/flags drift below", "/app/flags/beta drift",
       "/app/limits drift", "/app/limits/rate no drift where it exists"]);
     await inspect(page, "drift-12");
     await page.getByLabel("Include descendants").click();

@@ -101,7 +101,7 @@ impl TrafficMeter {
             match prober.zip(row.status.address.clone()) {
                 _ if row.status.role == Some(Role::Gateway) => {
                     return Err(
-                        "the address belongs to a gateway; name its --http address with --gateway-url"
+                        "the address belongs to a gateway; pass its --http address to zk top --gateway-url"
                             .into(),
                     );
                 }
@@ -159,7 +159,7 @@ async fn read(prober: &Prober) -> Result<Sample, &'static str> {
     let (srvr, connections) = futures::try_join!(srvr, prober.connections().map(Ok::<_, &str>))?;
     let srvr = parse(&srvr);
     let connections = connections.ok_or(
-        "it does not list its connections; pass --admin-port, or add cons to 4lw.commands.whitelist and restart the server",
+        "it does not list its connections; add cons to 4lw.commands.whitelist and restart the server, or use zk top --admin-port",
     )?;
     Ok(Sample {
         time: Instant::now(),
@@ -182,7 +182,7 @@ fn add(traffic: &mut Traffic, server: &str, before: &Sample, now: &Sample) {
     // The two requests of this sample are connections, too.
     if let missing @ 1.. = now.open.saturating_sub(now.connections.len() as u64 + 2) {
         traffic.unchecked.push(format!(
-            "{server}: it does not list {}; they have no session yet, or use its other port, which only --admin-port shows",
+            "{server}: it does not list {}; they have no session yet, or use its other port, which only zk top --admin-port shows",
             counted(missing, "connection")
         ));
     }

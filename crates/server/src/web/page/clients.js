@@ -3,7 +3,7 @@
 import { request } from "./api.js";
 import { count, faint, link, make, size, table, update, visible, warning } from "./dom.js";
 import { POLL_INTERVAL, cellNamed, fleet, follow, repeat } from "./fleet.js";
-import { TOP, address, addressOfNode, cellOf, isIn } from "./paths.js";
+import { TOP, address, addressOfNode, cellOf, isIn, literal } from "./paths.js";
 
 const ORDERS = ["requests", "bytes", "watches", "latency"];
 const SERVER_ORDERS = ["requests", "latency"];
@@ -53,8 +53,8 @@ const gatewayTables = async (by, signal) => {
 
 const serverTables = async (pattern, by, signal) => {
   const cells = fleet.cells.size > 0 ? [...fleet.cells.values()] : (await request("cells", { signal })).cells;
-  const wanted = cellOf(pattern);
-  const { name } = cells.find((cell) => cell.name === wanted) ?? cellNamed("local") ?? cells[0];
+  const wanted = literal(cellOf(pattern) ?? "");
+  const name = wanted && wanted !== "local" ? wanted : (cellNamed("local") ?? cells[0]).name;
   const deadline = AbortSignal.any([signal, AbortSignal.timeout(SAMPLE_TIMEOUT)]);
   const { requests_per_second: rate, clients, connections, unchecked } = await request("traffic", { query: { cell: name, by }, signal: deadline });
   return [

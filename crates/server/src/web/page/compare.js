@@ -98,7 +98,13 @@ const driftView = (pattern, descendants, signal) => {
   const refresher = new Refresher({ load, cells, idle: 4 });
   signal.addEventListener("abort", () => refresher.stop());
   follow({ pattern });
-  return { element: make("div", {}, descendantsOption(pattern, descendants), content), cells, status: () => isRefused && "not live" };
+  let down = "";
+  const onStatus = () => {
+    const before = down;
+    down = cells().filter(isDown).join();
+    if (down !== before && !isRefused) update(content, driftReport(shown, top, descendants));
+  };
+  return { element: make("div", {}, descendantsOption(pattern, descendants), content), cells, onStatus, status: () => isRefused && "not live" };
 };
 
 const sideBySideView = ({ pattern, parameters }, below, signal) => {

@@ -2,7 +2,7 @@
 
 import { stream } from "./api.js";
 import { badge, counted, faint, link, make, table, visible, warning } from "./dom.js";
-import { isDown } from "./fleet.js";
+import { fleet, isDown } from "./fleet.js";
 import { TOP, address, addressOfNode, escape, isIn } from "./paths.js";
 
 /** With more cells than this, a list names only the first ones. */
@@ -55,11 +55,15 @@ const cellList = (cells, path) => {
 
 const hasMajority = ({ values }) => values.some(({ outlier }) => outlier);
 
+/** Whether a field has drift only because some cells lack it, while three or more others each have their own value. */
+const isOnlyMissing = ({ values }) => values.length > 3 && values.some(({ value }) => value === null)
+  && values.every(({ value, cells }) => value === null || cells.length === 1);
+
 /** The rows of one field: its outliers from the rarest value on, and then the value of most cells. */
 const fieldRows = (path, field) => {
   const values = hasMajority(field) ? field.values.toReversed() : field.values.slice(0, MAX_VALUES);
-  const verdict = ({ outlier }) => {
-    if (!field.drift) return badge("own value", "");
+  const verdict = ({ outlier, value }) => {
+    if (!field.drift || (!hasMajority(field) && isOnlyMissing(field) && value !== null)) return badge("own value", "");
     if (outlier) return badge("outlier", "degraded");
     return hasMajority(field) ? badge("majority", "") : badge("no majority", "degraded");
   };
@@ -81,7 +85,7 @@ export const fieldTable = ({ path, fields }) => fields.length > 0 && table("Fiel
 const groupsOf = (cells, drifts) => {
   const deviations = new Map(cells.map((cell) => [cell, []]));
   drifts.forEach(({ path, field }, number) => field.values.forEach(({ cells: holders, value, outlier }, index) => {
-    if (hasMajority(field) && !outlier) return;
+    if (hasMajority(field) ? !outlier : isOnlyMissing(field) && value !== null) return;
     for (const cell of holders) deviations.get(cell)?.push({ key: `${number}.${index}`, path, name: field.name, value, outlier });
   }));
   const groups = Map.groupBy(cells, (cell) => deviations.get(cell).map(({ key }) => key).join());
@@ -106,11 +110,14 @@ const cellTable = (result, drifts, top) => {
   const { cells, absent, errors } = result;
   const hasErrors = (cell) => errors.some((error) => error.cell === cell);
   const row = (members, verdict, details = "") => members.length > 0 && { cells: [cellList(members, top), verdict, details] };
-  const rows = groupsOf(cells, drifts).flatMap(({ members, deviations }) => {
+  // A cell that has gone down since it was read may have changed.
+  const live = cells.filter((cell) => !isDown(cell));
+  const isCertain = live.filter((cell) => !hasErrors(cell)).length > 1;
+  const rows = groupsOf(live, drifts).flatMap(({ members, deviations }) => {
     if (deviations.length === 0) {
       return [
         row(members.filter(hasErrors), badge("partly read", "degraded")),
-        row(members.filter((cell) => !hasErrors(cell)), noDrift(result, true)),
+        row(members.filter((cell) => !hasErrors(cell)), noDrift(result, isCertain)),
       ];
     }
     const more = deviations.length - MAX_NAMED_DIFFERENCES;
@@ -119,24 +126,28 @@ const cellTable = (result, drifts, top) => {
   });
   const reachable = absent.filter((cell) => !isDown(cell));
   return table("Groups of equal cells", ["Cells", "Verdict", "Differences"], [
-    row(absent.filter(isDown), badge("down", "down")),
+    row([...absent, ...cells].filter(isDown), badge("down", "down")),
     row(reachable.filter(hasErrors), badge("not compared", "degraded")),
     row(reachable.filter((cell) => !hasErrors(cell)), badge("loading", "")),
     ...rows,
   ].filter(Boolean));
 };
 
+/** Names a field in which each cell has its own value, with examples, so that the user can judge whether that is intended. */
+const ownValues = ({ name, values, distinct }) =>
+  `${name}: ${values.map(({ value }) => value).join(", ")}${values.length < distinct ? ", …" : ""}`;
+
 const pathTable = (result, hasDescendants) => {
-  const { nodes, absent, errors } = result;
+  const { cells, nodes, absent, errors } = result;
   const hasDrift = ({ fields }) => fields.some(({ drift }) => drift);
   const drifted = nodes.filter(hasDrift);
   const lacked = drifted.filter(({ fields }) => fields[0].name === "(node)");
   const row = (node) => {
-    const own = node.fields.filter(({ drift }) => !drift).map(({ name }) => name);
-    let verdict = noDrift(result, hasDescendants && absent.length === 0 && errors.length === 0);
+    const own = node.fields.filter(({ drift }) => !drift).map(ownValues);
+    let verdict = noDrift(result, hasDescendants && absent.length === 0 && errors.length === 0 && !cells.some(isDown));
     if (lacked.some(({ path }) => isIn(node.path, path))) verdict = badge("no drift where it exists", "");
     if (drifted.some(({ path }) => isIn(path, node.path))) verdict = badge(hasDrift(node) ? "drift" : "drift below", "degraded");
-    return { cells: [pathLink(node.path), verdict, make("code", {}, visible(own.join(", "), 200))] };
+    return { cells: [pathLink(node.path), verdict, make("code", {}, visible(own.join("; "), 200))] };
   };
   const sorted = nodes.toSorted((one, other) => (one.path < other.path ? -1 : 1));
   return table("Compared paths", ["Path", "Verdict", "Fields in which each cell has its own value"], sorted.map(row));
@@ -154,9 +165,12 @@ export const driftReport = (result, top, hasDescendants) => {
     [...messages].slice(0, MAX_ERRORS).map(warning),
     !complete && warning("Only the first differences are shown; be more specific."),
     drifts.some(({ field }) => field.name === "(hash)") && faint("Binary and large nodes are compared by their hashes. zk diff compares their fields."),
+    hasDescendants && faint("Ephemeral nodes are not compared."),
+    cells.includes("global") && faint("A node that is missing in global is not drift, because that cell normally has different nodes."),
     make("h2", {}, "Cells"),
     cellTable(result, drifts, top),
     rows.length > 0 && [make("h2", {}, "Drift"), table("Fields that differ", ["Path", "Field", "Value", "Verdict", "Cells"], rows)],
+    rows.length > 0 && fleet.writable && faint("To fix a field, click a cell that has the wrong value. Then choose Edit, Review changes, and Change several cells."),
     nodes.length > 0 && [make("h2", {}, "Paths"), pathTable(result, hasDescendants)],
     nodes.length < paths && faint(`${counted(paths - nodes.length, "more path")} not listed.`),
   ].flat();

@@ -129,7 +129,9 @@ export const overview = ({ parameters }, signal) => {
   const [details, summary, list] = [make("div", { className: "details" }), make("h2", {}), make("div", { className: "fleet" })];
   const filter = input({ id: "filter", type: "search", placeholder: "Filter", ariaLabel: "Filter the cells", oninput: () => cells && draw() });
   const element = make("div", {}, details, make("div", { className: "toolbar compact" }, summary, filter), list,
-    faint("Lag is in transactions. Members are checked every 30 s and after each change of a role, and replica lag every 15 s. Latency is a server's own average since its start."));
+    faint("Nodes, clients and watches count the whole ensemble. Lag is in transactions."
+      + " Members are checked every 30 s and after each change of a role, and replica lag every 15 s."
+      + (parameters.cell ? " Latency is a server's own average since its start." : "")));
   let [cells, problem, asked, shown, known] = [null, null, 0, 0, ""];
   const draw = () => {
     // The event stream is ahead of the polls.

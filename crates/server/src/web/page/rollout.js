@@ -119,8 +119,9 @@ const showProgress = (view, { rollout }) => {
     make("p", { className: "summary" }, summary),
     failure && warning(failure),
     outcomeTable(cells),
-    nextWave && [make("h3", {}, "The plan"), planTable(groups), make("p", {}, `The next wave is ${nextWave.join(" ")}.`)],
-    canUndo && faint("You can close this dialog. The Rollouts button at the top opens it again."),
+    [make("h3", {}, "The plan"), planTable(groups)],
+    nextWave && make("p", {}, `The next wave is ${nextWave.join(" ")}.`),
+    canUndo && faint("The Rollouts button at the top opens this dialog again. Once this tab is closed or the gateway restarts, you can no longer continue or undo the rollout."),
   ], nextWave && button(`Continue with ${counted(nextWave.length, "cell")}`, act(WRITING, { action: "continue", written }, showProgress), "primary"),
   canUndo && button("Undo", act("Reading the cells", { action: "undo" }, showUndo)), view.close());
 };
