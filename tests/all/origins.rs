@@ -300,6 +300,15 @@ fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
 }
 
 #[test]
+fn a_backup_of_all_cells_is_not_restored_below_one_of_its_nodes() {
+    let site = Site::new();
+    site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
+    site.zk("backup /zk -o all", 0);
+    assert!(site.zk("restore all /zk/nyc/kafka", 2).contains("--only /zk/nyc/kafka"));
+    site.zk("restore all --only /zk/nyc/kafka --yes", 0);
+}
+
+#[test]
 fn a_restore_does_not_need_an_excluded_cell() {
     let site = Site::new();
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));

@@ -42,6 +42,16 @@ const FOREIGN_COMMANDS: [(&str, &str); 11] = [
     ("setquota", "quota set"),
 ];
 
+/// Hints for users who type a flag of zkCli: the subcommand, the flag, and the equivalent.
+const FOREIGN_FLAGS: [(&str, &str, &str); 6] = [
+    ("cat", "-s", "stat"),
+    ("cat", "-w", "wait --change"),
+    ("ls", "-s", "stat"),
+    ("ls", "-w", "wait --children"),
+    ("set", "-v", "set --version"),
+    ("stat", "-w", "wait --change"),
+];
+
 /// Subcommands whose namesakes have another `-v`: grep inverts the match, and zkCli checks a version. If they
 /// took it for `--verbose`, they would silently do something else than the user expects.
 const WITHOUT_SHORT_VERBOSE: [&str; 3] = ["grep", "rm", "set"];
@@ -157,7 +167,7 @@ fn without_short_verbose(subcommand: Command) -> Command {
     subcommand.arg(verbose.help(help))
 }
 
-/// Adds a tip to `err` if the unknown subcommand is in `FOREIGN_COMMANDS`, and removes tips for what is hidden.
+/// Adds a tip to `err` for what is in `FOREIGN_COMMANDS` or `FOREIGN_FLAGS`, and removes tips for what is hidden.
 fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
     if let Some(ContextValue::String(flag)) = err.get(ContextKind::SuggestedArg)
         && is_hidden_flag(words, flag.trim_start_matches('-'))
@@ -172,7 +182,9 @@ fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
         }
     }
     let text = |kind| err.get(kind).map(ToString::to_string).unwrap_or_default();
-    let is_top_level = text(ContextKind::Usage).contains(&format!("{} [OPTIONS]", program()));
+    let usage = text(ContextKind::Usage);
+    let is_top_level = usage.contains(&format!("{} [OPTIONS]", program()));
+    let typed_flag = text(ContextKind::InvalidArg);
     let typed = text(ContextKind::InvalidSubcommand).to_lowercase();
     let zk = program();
     let tip = if matches!(&*typed, "serve" | "server") {
@@ -181,7 +193,11 @@ fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
         let foreign = FOREIGN_COMMANDS.iter().find(|(subcommand, _)| *subcommand == typed);
         foreign.map(|(_, ours)| format!("use '{zk} {ours}'"))
     };
-    if let Some(tip) = tip.filter(|_| is_top_level) {
+    let foreign_flag = FOREIGN_FLAGS.iter().find(|(subcommand, flag, _)| {
+        *flag == typed_flag && usage.contains(&format!("{zk} {subcommand} "))
+    });
+    let flag_tip = foreign_flag.map(|(.., ours)| format!("use '{zk} {ours}'"));
+    if let Some(tip) = tip.filter(|_| is_top_level).or(flag_tip) {
         err.remove(ContextKind::SuggestedSubcommand);
         err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }

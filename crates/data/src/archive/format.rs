@@ -373,7 +373,23 @@ fn read_line(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
 
 #[cfg(feature = "zstd")]
 fn decompress<'a>(packed: impl BufRead + Send + 'a) -> io::Result<Box<dyn BufRead + Send + 'a>> {
-    Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(packed)?)))
+    Ok(Box::new(BufReader::new(Unpacked(zstd::Decoder::with_buffer(packed)?))))
+}
+
+/// A decoder that reports a truncated file as such. zstd calls it an incomplete frame.
+#[cfg(feature = "zstd")]
+struct Unpacked<R>(R);
+
+#[cfg(feature = "zstd")]
+impl<R: io::Read> io::Read for Unpacked<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|err| match err.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::other("the backup is truncated; copy it again, or use an older one")
+            }
+            _ => err,
+        })
+    }
 }
 
 #[cfg(not(feature = "zstd"))]

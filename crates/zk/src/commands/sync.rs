@@ -512,6 +512,14 @@ async fn check_top(
         }
         return refuse(&to, &display_name(from), TOP_ADVICE);
     }
+    // A user who names a saved node most likely wants that node, and not all cells below it.
+    if context.subcommand() == "restore" && from == Cells::PREFIX && to != from && to.is_in(&from) {
+        let options = ScanOptions::default().with_max_depth(0);
+        if matches!(source.entries(vec![to.clone()], options).next().await, Some(Ok(_))) {
+            let advice = format!("to restore only this subtree, use --only {to}");
+            return refuse(&to, &display_name(from), &advice);
+        }
+    }
     let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
     ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
