@@ -223,7 +223,14 @@ async fn compare_after_restart(servers: &Ensemble) -> usize {
     let conn = ZkConn::connect(servers.addr(*leader), session).await.unwrap();
     conn.until_ready("/", Duration::from_secs(60)).await.unwrap();
     let conn = zkcells::ScopedConn::new(conn).with_timeout(Duration::from_secs(60));
-    assert_same(&read, &nodes(scan(&conn, "/", options())).await, "served");
+    let mut served = nodes(scan(&conn, "/", options())).await;
+    // ZooKeeper 3.4.14 skips a logged delete whose node a fuzzy snapshot lacks, so the parent's `pzxid` can stay too low.
+    if is_3_4(servers).await {
+        for ((_, _, served, _), (_, _, read, _)) in served.iter_mut().zip(&read) {
+            served.pzxid = served.pzxid.max(read.pzxid);
+        }
+    }
+    assert_same(&read, &served, "served");
     conn.close().await.unwrap();
     read.len()
 }
