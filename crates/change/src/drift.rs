@@ -171,14 +171,14 @@ impl ComparedNode<'_> {
             (copy.cell.clone(), split(&path.unwrap_or_else(|_| ZkPath::root()), &copy.data))
         };
         let mut fields = fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>());
-        if !self.has_equal_data() {
-            fields.extend(self.formats().filter(|formats| formats.values.len() > 1));
-        }
         for FieldValues { name, values } in &mut fields {
             let values = values.iter_mut().flat_map(|(value, _)| value);
             values
                 .filter(|value| secrets.hides(self.below, name, value))
                 .for_each(|value| *value = "***".into());
+        }
+        if !self.has_equal_data() {
+            fields.extend(self.formats().filter(|formats| formats.values.len() > 1));
         }
         fields
     }

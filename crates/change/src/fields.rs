@@ -541,9 +541,21 @@ pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
         let removed = old.iter().filter(|(key, _)| !new_values.contains_key(key.as_str()));
         return Some(changed.chain(removed.map(|(key, _)| FieldEdit::Remove(name(key)))).collect());
     }
+    let old = json_text(old).ok()?;
+    let new = json_text(new).ok()?;
+    // An edit cannot name one of several members with the same key.
+    if has_repeated_key(&old, 0) || has_repeated_key(&new, 0) {
+        return None;
+    }
     let mut edits = Vec::new();
-    add_edits(&FieldName::default(), &json_text(old).ok()?, &json_text(new).ok()?, &mut edits)?;
+    add_edits(&FieldName::default(), &old, &new, &mut edits)?;
     Some(edits)
+}
+
+fn has_repeated_key(value: &str, depth: usize) -> bool {
+    let members = entries(value).filter(|_| depth < MAX_DEPTH).unwrap_or_default();
+    let mut keys = HashSet::new();
+    members.iter().any(|(key, value)| !keys.insert(key) || has_repeated_key(value, depth + 1))
 }
 
 fn values_by_key(lines: &[(String, String)]) -> HashMap<&str, Vec<&str>> {
@@ -559,11 +571,6 @@ fn add_edits(name: &FieldName, old: &str, new: &str, edits: &mut Vec<FieldEdit>)
     let new = entries(new)?;
     let mut unmatched: HashMap<&str, &str> =
         old.iter().map(|(key, value)| (key.as_str(), *value)).collect();
-    // An edit cannot name one of several members with the same key.
-    let new_keys: HashSet<_> = new.iter().map(|(key, _)| key).collect();
-    if unmatched.len() < old.len() || new_keys.len() < new.len() {
-        return None;
-    }
     for (key, value) in &new {
         let name = name.child(key);
         let is_handled = unmatched.remove(key.as_str()).is_some_and(|old| {
@@ -858,6 +865,8 @@ mod tests {
     #[test]
     fn an_object_with_a_repeated_key_has_no_edits() {
         assert_eq!(edits_between(br#"{"a":1,"a":2,"b":1}"#, br#"{"a":1,"a":2,"b":2}"#), None);
+        let nested = |b| format!(r#"{{"db":{{"a":1,"a":2,"b":{b}}}}}"#).into_bytes();
+        assert_eq!(edits_between(&nested(1), &nested(2)), None);
     }
 
     #[test]
