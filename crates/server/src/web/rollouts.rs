@@ -138,8 +138,7 @@ async fn plan(
             .with_detail("the old text is JSON, and the new text is not")
     })?;
     let edits = fields::edits_between(request.from.as_bytes(), request.to.as_bytes());
-    let compute = |path: &ZkPath, node: Option<&Node>| {
-        match (node, &edits) {
+    let compute = |path: &ZkPath, node: Option<&Node>| match (node, &edits) {
         (None, _) => Ok(None),
         (Some(node), _) if node.data == request.from || node.data == request.to => {
             Ok(Some(Bytes::from(request.to.clone())))
@@ -149,9 +148,9 @@ async fn plan(
                 .map(|data| Some(data.into()))
         }
         (Some(_), _) => Err(Error::new("", path, ErrorKind::BadData).with_detail(
-            "it has other data, and only JSON objects and KEY=VALUE lines with unique keys can be merged",
+            "it has other data, and only JSON objects and KEY=VALUE lines with unique keys \
+             can be merged",
         )),
-    }
     };
     let mut cells = app.site.cells().listed();
     if let Some(chosen) = &request.cells {
