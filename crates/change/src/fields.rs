@@ -3,7 +3,7 @@
 //! Text is never parsed into values and printed again. So order, white space and the digits of numbers stay.
 
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
@@ -66,6 +66,13 @@ impl FieldName {
 
     fn child(&self, key: &str) -> FieldName {
         FieldName::exact(self.keys.iter().cloned().chain([key.to_owned()]).collect())
+    }
+
+    /// Like [`child`](Self::child), but subtracts the length of the name from `budget`. Returns `None` if it is too long.
+    fn child_within(&self, key: &str, budget: &mut usize) -> Option<FieldName> {
+        let parents: usize = self.keys.iter().map(|key| key.len() + 1).sum();
+        *budget = budget.checked_sub(parents + key.len())?;
+        Some(self.child(key))
     }
 
     /// Returns the name as a JSON Pointer.
@@ -522,72 +529,100 @@ fn entries(value: &str) -> Option<Vec<(String, &str)>> {
 
 /// Returns the edits that turn `old` into `new`, if both are JSON objects or both are `KEY=VALUE` lines.
 ///
-/// Arrays are replaced whole.
+/// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, or if their
+/// names would take more than 16 MiB.
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
+    let mut edits = Vec::new();
     if let Some((old, new)) = line_fields(old).zip(line_fields(new)) {
-        let name = |key: &str| FieldName::default().child(key);
-        let [old_values, new_values] = [&old, &new].map(|lines| values_by_key(lines));
-        let differs = |key: &str| old_values.get(key) != new_values.get(key);
-        // An edit cannot name one of several lines with the same key.
-        if old_values
-            .iter()
-            .chain(&new_values)
-            .any(|(key, values)| values.len() > 1 && differs(key))
-        {
+        for KeyChange { key, new, .. } in changed_keys(&old, &new, str::to_owned)? {
+            let name = FieldName::default().child(key);
+            edits.push(match new {
+                Some(value) => FieldEdit::Assign(name, value.into()),
+                None => FieldEdit::Remove(name),
+            });
+        }
+    } else {
+        let old = json_text(old).ok()?;
+        let new = json_text(new).ok()?;
+        let mut budget = MAX_NAME_BYTES;
+        add_edits(
+            &FieldName::default(),
+            &entries(&old)?,
+            &entries(&new)?,
+            &mut edits,
+            &mut budget,
+        )?;
+    }
+    Some(edits).filter(|edits| edits.len() <= MAX_EDITS)
+}
+
+/// The most edits between two texts. [`patch`] scans the text once for each edit.
+const MAX_EDITS: usize = 1000;
+
+/// A key whose value differs between two lists of members. `None` means that the key is missing.
+struct KeyChange<'a> {
+    key: &'a str,
+    old: Option<&'a str>,
+    new: Option<&'a str>,
+}
+
+/// Returns the keys whose values differ after `normalize`: first in the order of `new`, then the removed keys.
+///
+/// Returns `None` if such a key is repeated, because an edit cannot name one of its occurrences.
+fn changed_keys<'a, V: AsRef<str>>(
+    old: &'a [(String, V)],
+    new: &'a [(String, V)],
+    normalize: fn(&str) -> String,
+) -> Option<Vec<KeyChange<'a>>> {
+    let mut old_values = values_by_key(old);
+    let mut new_values = values_by_key(new);
+    let mut changes = Vec::new();
+    for (key, _) in new.iter().chain(old) {
+        // Both are empty when a key comes up again.
+        let old = old_values.remove(key.as_str()).unwrap_or_default();
+        let new = new_values.remove(key.as_str()).unwrap_or_default();
+        if old.iter().copied().map(normalize).eq(new.iter().copied().map(normalize)) {
+            continue;
+        }
+        if old.len() > 1 || new.len() > 1 {
             return None;
         }
-        let changed = new.iter().filter(|(key, _)| differs(key));
-        let changed = changed.map(|(key, value)| FieldEdit::Assign(name(key), value.clone()));
-        let removed = old.iter().filter(|(key, _)| !new_values.contains_key(key.as_str()));
-        return Some(changed.chain(removed.map(|(key, _)| FieldEdit::Remove(name(key)))).collect());
+        changes.push(KeyChange { key, old: old.first().copied(), new: new.first().copied() });
     }
-    let old = json_text(old).ok()?;
-    let new = json_text(new).ok()?;
-    // An edit cannot name one of several members with the same key.
-    if has_repeated_key(&old, 0) || has_repeated_key(&new, 0) {
-        return None;
-    }
-    let mut edits = Vec::new();
-    add_edits(&FieldName::default(), &old, &new, &mut edits)?;
-    Some(edits)
+    Some(changes)
 }
 
-fn has_repeated_key(value: &str, depth: usize) -> bool {
-    let members = entries(value).filter(|_| depth < MAX_DEPTH).unwrap_or_default();
-    let mut keys = HashSet::new();
-    members.iter().any(|(key, value)| !keys.insert(key) || has_repeated_key(value, depth + 1))
-}
-
-fn values_by_key(lines: &[(String, String)]) -> HashMap<&str, Vec<&str>> {
+fn values_by_key<V: AsRef<str>>(members: &[(String, V)]) -> HashMap<&str, Vec<&str>> {
     let mut values: HashMap<&str, Vec<&str>> = HashMap::new();
-    for (key, value) in lines {
-        values.entry(key).or_default().push(value);
+    for (key, value) in members {
+        values.entry(key).or_default().push(value.as_ref());
     }
     values
 }
 
-fn add_edits(name: &FieldName, old: &str, new: &str, edits: &mut Vec<FieldEdit>) -> Option<()> {
-    let old = entries(old).filter(|_| name.keys.len() < MAX_DEPTH)?;
-    let new = entries(new)?;
-    let mut unmatched: HashMap<&str, &str> =
-        old.iter().map(|(key, value)| (key.as_str(), *value)).collect();
-    for (key, value) in &new {
-        let name = name.child(key);
-        let is_handled = unmatched.remove(key.as_str()).is_some_and(|old| {
-            compact(old) == compact(value) || add_edits(&name, old, value, edits).is_some()
-        });
-        if !is_handled {
-            edits.push(FieldEdit::Replace(name, (*value).into()));
+/// Returns `None` if a repeated key changes, or if the names take more bytes than are left in `budget`.
+fn add_edits(
+    parent: &FieldName,
+    old: &[(String, &str)],
+    new: &[(String, &str)],
+    edits: &mut Vec<FieldEdit>,
+    budget: &mut usize,
+) -> Option<()> {
+    for KeyChange { key, old, new } in changed_keys(old, new, compact)? {
+        let name = parent.child_within(key, budget)?;
+        let objects = old.and_then(entries).zip(new.and_then(entries));
+        match (objects.filter(|_| name.keys.len() < MAX_DEPTH), new) {
+            (Some((old, new)), _) => add_edits(&name, &old, &new, edits, budget)?,
+            (None, Some(value)) => edits.push(FieldEdit::Replace(name, value.into())),
+            (None, None) => edits.push(FieldEdit::Remove(name)),
         }
     }
-    let removed = old.iter().filter(|(key, _)| unmatched.contains_key(key.as_str()));
-    edits.extend(removed.map(|(key, _)| FieldEdit::Remove(name.child(key))));
     Some(())
 }
 
 /// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
 ///
-/// Returns `None` if the data has no fields, or if one of these fields has a third value in `current`.
+/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] cannot express a change.
 ///
 /// ```
 /// use zkcells_change::fields::merge;
@@ -647,14 +682,10 @@ fn add_fields(
     budget: &mut usize,
 ) -> Option<()> {
     for (key, value) in members {
-        let name = name.child(&key);
+        let name = name.child_within(&key, budget)?;
         match entries(value).filter(|nested| !nested.is_empty() && name.keys.len() < MAX_DEPTH) {
             Some(nested) => add_fields(&name, nested, fields, budget)?,
-            None => {
-                let name = name.to_string();
-                *budget = budget.checked_sub(name.len())?;
-                fields.push((name, compact(value)));
-            }
+            None => fields.push((name.to_string(), compact(value))),
         }
     }
     Some(())
@@ -863,10 +894,31 @@ mod tests {
     }
 
     #[test]
-    fn an_object_with_a_repeated_key_has_no_edits() {
-        assert_eq!(edits_between(br#"{"a":1,"a":2,"b":1}"#, br#"{"a":1,"a":2,"b":2}"#), None);
-        let nested = |b| format!(r#"{{"db":{{"a":1,"a":2,"b":{b}}}}}"#).into_bytes();
-        assert_eq!(edits_between(&nested(1), &nested(2)), None);
+    fn objects_are_merged_unless_a_repeated_key_changes() {
+        for form in ["OBJECT", r#"{"db":OBJECT}"#] {
+            let text = |a, b, c| {
+                let object = format!(r#"{{"a":1,"a":{a},"b":{b},"c":{c}}}"#);
+                form.replace("OBJECT", &object).into_bytes()
+            };
+            assert_eq!(merge(&text(2, 1, 1), &text(2, 2, 1), &text(2, 1, 3)), Some(text(2, 2, 3)));
+            assert_eq!(edits_between(&text(2, 1, 1), &text(3, 1, 1)), None);
+        }
+    }
+
+    #[test]
+    fn edits_are_limited_in_number_and_in_the_size_of_their_names() {
+        let count = |key: &str, fields: usize| {
+            let members: Vec<_> = (0..fields).map(|index| format!(r#""{index}":0"#)).collect();
+            let old = format!(r#"{{"{key}":{{}}}}"#);
+            let new = format!(r#"{{"{key}":{{{}}}}}"#, members.join(","));
+            edits_between(old.as_bytes(), new.as_bytes()).map(|edits| edits.len())
+        };
+        assert_eq!(count("db", 1000), Some(1000));
+        assert_eq!(count("db", 1001), None);
+        assert_eq!(count(&"k".repeat(MAX_NAME_BYTES / 100), 101), None);
+
+        let lines = |value| (0..1001).map(|key| format!("{key}={value}\n")).collect::<String>();
+        assert!(edits_between(lines(1).as_bytes(), lines(2).as_bytes()).is_none());
     }
 
     #[test]
