@@ -493,7 +493,7 @@ async fn check_top(
     target: &Location,
     flags: &SyncFlags,
 ) -> Result<(), Stop> {
-    if flags.keep || flags.force_top {
+    if flags.force_top {
         return Ok(());
     }
     let refuse = |to: &ZkPath, what: &str, advice: &str| {
@@ -502,7 +502,7 @@ async fn check_top(
     let from = source.scope().top();
     let to = target.scope().top();
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
-    if is_top(&to) && !is_same_level {
+    if is_top(&to) && !is_same_level && !flags.keep {
         let is_saved = selected_places(source).iter().any(|place| place.path == to);
         if context.subcommand() == "restore"
             && (is_saved || from == Cells::PREFIX && to.is_in(&from))
@@ -516,9 +516,14 @@ async fn check_top(
     if context.subcommand() == "restore" && from == Cells::PREFIX && to != from && to.is_in(&from) {
         let options = ScanOptions::default().with_max_depth(0);
         if matches!(source.entries(vec![to.clone()], options).next().await, Some(Ok(_))) {
-            let advice = format!("to restore only this subtree, use --only {to}");
-            return refuse(&to, &display_name(from), &advice);
+            let why = format!(
+                "all cells of the backup would be put below it; to restore only this subtree, use --only {to}"
+            );
+            return Err(refusal(&to, why));
         }
+    }
+    if flags.keep {
+        return Ok(());
     }
     let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
