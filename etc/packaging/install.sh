@@ -60,6 +60,9 @@ main() {
     if [ -e "$directory/zk" ] && ! "$directory/zk" --help 2>/dev/null </dev/null | grep -q ZooKeeper; then
         fail "$directory/zk is another program; name another directory"
     fi
+    if [ -z "$variant" ] && grep -qs libgssapi_krb5.so "$directory/zk"; then
+        fail "$directory/zk supports Kerberos, so it was not replaced; add --kerberos, or delete it first"
+    fi
     tar -xzf "$work/$archive" -C "$work" zk
     mkdir -p "$directory"
     directory=$(cd "$directory" && pwd)
