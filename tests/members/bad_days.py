@@ -161,7 +161,7 @@ def five_voters_with_two_dead_are_repaired_and_shrink_to_one():
     change = lambda *words, code=0: zk(leader.address, superuser(), "member", *words, "--yes", code=code)
     one.kill()
     other.kill()
-    assert "only 2 are healthy" in change("remove", last.id, "--allow-degraded", code=5)
+    assert "only 2 are known to be healthy" in change("remove", last.id, "--allow-degraded", code=5)
     change("remove", one.id)
     change("remove", other.id)
     assert "3 of 3 voters ok" in zk(leader.address, "status")

@@ -82,7 +82,7 @@ def the_gate_refuses_a_second_member():
     zk(ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
     other.kill()
     zk(ensemble.address, "member", "release", other.id)
-    assert "only 2 would remain" in zk(ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)
+    assert "only 2 would be certain to remain" in zk(ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)
     zk(ensemble.address, "member", "can-stop", one.id)
     zk(ensemble.address, "--timeout", "1s", "member", "wait", one.id, code=5)
     one.start()
