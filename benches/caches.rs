@@ -239,10 +239,10 @@ async fn restart() -> Result<(), Failure> {
     let view = TreeView::new(conn, "/nodes", ViewOptions::default())?;
     view.ready().await?;
     let mut changes = view.changes();
-    let mut is_away = false;
+    let mut is_down = false;
     ensemble.kill(1);
-    while !is_away {
-        is_away = matches!(changes.next().await, Some(Change::State(_, State::Away(_))));
+    while !is_down {
+        is_down = matches!(changes.next().await, Some(Change::State(_, State::Down(_))));
     }
     ensemble.restart(1);
     ensemble.until_serving(1).await;

@@ -21,7 +21,7 @@
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
-//! `generation`, `timeout_ms`, `away_ms`, `server`, `reason`, `outcome`, `paths`, `quorum` (its number in a
+//! `generation`, `timeout_ms`, `outage_ms`, `server`, `reason`, `outcome`, `paths`, `quorum` (its number in a
 //! replicated cell).
 //!
 //! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its

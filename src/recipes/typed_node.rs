@@ -171,7 +171,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
             }
             let node = match view.state() {
                 State::Reading => continue,
-                State::Away(err) => Err(err.unwrap_or_else(|| error(ErrorKind::ConnectionLoss))),
+                State::Down(err) => Err(err.unwrap_or_else(|| error(ErrorKind::ConnectionLoss))),
                 State::Ended(err) => Err(err),
                 State::Live if !view.unreadable().is_empty() => Err(error(ErrorKind::NoAuth)),
                 State::Live => view.get(&path).ok_or_else(|| error(ErrorKind::NoNode)),

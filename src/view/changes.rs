@@ -63,7 +63,7 @@ pub enum State {
     Live,
     /// No server is reachable or accepts the session, and the view keeps trying. The nodes are as of the last
     /// contact. Contains the reason, if it is known.
-    Away(Option<Error>),
+    Down(Option<Error>),
     /// The view has ended, and will not change again.
     Ended(Error),
 }
@@ -72,7 +72,7 @@ impl State {
     /// Returns the error that an operator must see: the view has ended, or cannot authenticate.
     pub fn failure(&self) -> Option<&Error> {
         match self {
-            State::Away(Some(err))
+            State::Down(Some(err))
                 if matches!(err.kind(), ErrorKind::AuthFailed | ErrorKind::NoCellRoot) =>
             {
                 Some(err)
@@ -87,7 +87,7 @@ impl State {
         match self {
             State::Reading => "reading",
             State::Live => "live",
-            State::Away(_) => "away",
+            State::Down(_) => "down",
             State::Ended(_) => "ended",
         }
     }

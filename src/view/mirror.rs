@@ -160,7 +160,7 @@ impl Mirror {
             tokio::select! {
                 () = pending.arrived.notified() => {}
                 () = session.disconnected() => {
-                    self.set_state(State::Away(None));
+                    self.set_state(State::Down(None));
                     // The watch reports a gap after the reconnect.
                     tokio::select! {
                         () = pending.arrived.notified() => {}
@@ -182,13 +182,13 @@ impl Mirror {
         Ok(self.options.reread_every.map(Moment::after))
     }
 
-    /// Awaits `read`, and sets the state to `Away` as soon as `session` is disconnected.
+    /// Awaits `read`, and sets the state to `Down` as soon as `session` is disconnected.
     async fn report_outage_during<T>(&self, session: &Session, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
         tokio::select! {
             biased;
             done = &mut read => return done,
-            () = session.disconnected() => self.set_state(State::Away(None)),
+            () = session.disconnected() => self.set_state(State::Down(None)),
         }
         read.await
     }
@@ -246,7 +246,7 @@ impl WatchConsumer for MirrorUpdater<'_> {
     async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
         let (state, rewatch) = match err {
             Some(err) if is_final(err.kind()) => (State::Ended(err), Rewatch::Never),
-            err => (State::Away(err), Rewatch::AfterBackoff),
+            err => (State::Down(err), Rewatch::AfterBackoff),
         };
         self.0.set_state(state);
         rewatch

@@ -51,7 +51,7 @@
 //!
 //! # Faults
 //!
-//! - While its cell is unreachable, or a certificate is unreadable or rejected, a view reports `Away` and keeps trying.
+//! - While its cell is unreachable, or a certificate is unreadable or rejected, a view reports `Down` and keeps trying.
 //!   Other cells are not affected.
 //! - After a session expiry, all nodes are read again in the new session.
 //! - A consumer that is too slow gets a `Reset`, and then all nodes again.

@@ -414,7 +414,7 @@ mod tests {
         });
         ensemble.connect().set("/a", "", Version::Any).await.unwrap();
         soon(async {
-            while !matches!(changes.next().await, Some(Change::State(_, State::Away(_)))) {}
+            while !matches!(changes.next().await, Some(Change::State(_, State::Down(_)))) {}
         })
         .await;
     }

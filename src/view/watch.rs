@@ -192,8 +192,8 @@ fn failure(root: &ZkPath, state: &State) -> Option<Failed> {
         State::Reading => {
             Error::new("watch", root, ErrorKind::Timeout).with_detail("it is still being read")
         }
-        State::Away(None) => Error::new("watch", root, ErrorKind::ConnectionLoss),
-        State::Away(Some(err)) | State::Ended(err) => err.clone(),
+        State::Down(None) => Error::new("watch", root, ErrorKind::ConnectionLoss),
+        State::Down(Some(err)) | State::Ended(err) => err.clone(),
     };
     Some(Failed { prefix: root.clone(), error })
 }

@@ -84,7 +84,7 @@ async fn a_view_and_a_zone_that_start_without_the_certificate_file_recover() {
     let err = soon("the error", view.ready()).await.unwrap_err();
     assert!(err.to_string().contains("ca.pem cannot be read"), "{err}");
     soon("the end of the wait", zone.ready()).await;
-    assert!(matches!(view.state(), State::Away(Some(_))), "{view:?}");
+    assert!(matches!(view.state(), State::Down(Some(_))), "{view:?}");
     site.rename("away.pem", "ca.pem");
     until("the nodes", || async { view.get("/ns/web").is_some() }).await;
     until("the name", || async { matches!(zone.answer("web.zk", Kind::A), Answer::Records(_)) })

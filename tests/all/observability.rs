@@ -462,7 +462,7 @@ mod real_time {
             assert!(lost.get("reason").ends_with("connection refused"), "{lost:?}");
             server.restart(1);
             let back = event("outage", "cell back").await;
-            assert!(back.get("away_ms").parse::<u64>().unwrap() >= 2000, "{back:?}");
+            assert!(back.get("outage_ms").parse::<u64>().unwrap() >= 2000, "{back:?}");
             conn.close().await.unwrap();
             event("outage", "session closed").await;
             let mut lines = lines("outage");

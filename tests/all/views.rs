@@ -246,7 +246,7 @@ async fn a_pattern_follows_cells_that_come_fail_and_go() {
 
     // A cell that cannot be reached keeps its nodes.
     proxy.down();
-    until(&mut changes, &mut nodes, in_cell("sjc", |state| matches!(state, State::Away(_)))).await;
+    until(&mut changes, &mut nodes, in_cell("sjc", |state| matches!(state, State::Down(_)))).await;
     assert_eq!(nodes.keys().cloned().collect::<Vec<_>>(), [path("nyc"), path("sjc")]);
     proxy.accept();
     until(&mut changes, &mut nodes, in_cell("sjc", is_live)).await;

@@ -252,7 +252,7 @@ impl SessionReporter {
     /// Ends the current outage, because a server responds. Logs the end if the start was logged.
     fn end_outage(&mut self) {
         let Some(outage) = self.outage.take().filter(|outage| outage.is_reported) else { return };
-        report!(self, INFO, "cell back", away_ms = millis(outage.since.elapsed()));
+        report!(self, INFO, "cell back", outage_ms = millis(outage.since.elapsed()));
     }
 
     fn send(&self, level: Level, event: impl FnOnce(&str) + Send + 'static) -> bool {

@@ -5,10 +5,10 @@
 //! ```
 //!
 //! ```text
-//!   held ──▶ away    the session is lost, or the node is deleted
-//!   away ──▶ held    the node is created again
-//!   away ──▶ lost    creating it fails permanently, or another process has the path
-//!                    (`PidPolicy::Wait` stays away until that node is deleted)
+//!   held      ──▶ suspended   the session is lost, or the node is deleted
+//!   suspended ──▶ held        the node is created again
+//!   suspended ──▶ lost        creating it fails permanently, or another process has the path
+//!                             (`PidPolicy::Wait` stays suspended until that node is deleted)
 //! ```
 //!
 //! A node left by an earlier session of this process is recognized by its session id or its contents. The
@@ -59,7 +59,7 @@ pub enum PidState {
     Held,
     /// The node may not exist. It is being created again, or the guard waits for the deletion of another node
     /// at the path.
-    Away,
+    Suspended,
     /// The node is given up; [`PidGuard::lost`] returns the reason. Final.
     Lost,
 }
@@ -80,7 +80,7 @@ pub enum PidLoss {
 #[derive(Clone, Debug)]
 enum TaskState {
     Held(Arc<Grant>),
-    Away,
+    Suspended,
     /// Why it ended, and whether the node was held until then.
     Ended(PidLoss, Released),
 }
@@ -244,7 +244,7 @@ impl PidGuard {
         }
     }
 
-    /// Sets the contents of this node and of later ones. Retries transient errors, and waits while away.
+    /// Sets the contents of this node and of later ones. Retries transient errors, and waits while suspended.
     pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<()> {
         let mut may_have_written = false;
         loop {
@@ -316,7 +316,7 @@ fn state_of(task_state: &TaskState) -> PidState {
     match task_state {
         TaskState::Held(held) if held.loss().is_none() => PidState::Held,
         TaskState::Ended(..) => PidState::Lost,
-        TaskState::Held(_) | TaskState::Away => PidState::Away,
+        TaskState::Held(_) | TaskState::Suspended => PidState::Suspended,
     }
 }
 

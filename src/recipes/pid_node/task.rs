@@ -109,7 +109,7 @@ impl PidTask {
                 loss = held.lost() => loss,
                 never = self.follow_contents(&held, &mut writes) => match never {},
             };
-            task_state.send_replace(TaskState::Away);
+            task_state.send_replace(TaskState::Suspended);
             // The node may still exist: a renewal was late, or an event was about an earlier node.
             if !matches!(loss, Loss::Unproven | Loss::Deleted) {
                 self.guard = None;

@@ -358,5 +358,5 @@ async fn the_log_has_lost_cells_refusals_and_slow_requests() {
     proxy.down();
     assert_eq!(next("cell lost").await["cell"], "server");
     proxy.accept();
-    assert!(next("cell back").await["away_ms"].is_u64());
+    assert!(next("cell back").await["outage_ms"].is_u64());
 }

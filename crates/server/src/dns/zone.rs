@@ -69,7 +69,7 @@ impl CellFollower {
 
 impl Drop for CellFollower {
     fn drop(&mut self) {
-        self.apply(Change::State(self.root.clone(), State::Away(None)));
+        self.apply(Change::State(self.root.clone(), State::Down(None)));
     }
 }
 

@@ -163,10 +163,10 @@ impl OutageLog {
     pub(crate) fn reached(&mut self) {
         if let Some(since) = self.lost.take() {
             let cell = self.cell.clone();
-            let away_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let outage_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
             telemetry::send(
                 Level::INFO,
-                move || info!(target: "zkcells::gateway", cell, away_ms, "cell back"),
+                move || info!(target: "zkcells::gateway", cell, outage_ms, "cell back"),
             );
         }
     }

@@ -36,7 +36,7 @@ Each line shows an event and a path:
   exists    the node existed at the start
   created, updated, deleted
   live      all nodes at and below this path have been printed; changes follow
-  away      the cell is unreachable, so its nodes may have changed. After 2 s, the
+  down      the cell is unreachable, so its nodes may have changed. After 2 s, the
             reason is printed on stderr
   reset     forget the nodes at and below this path; the existing nodes follow
 With --json, each line is an object that includes the node's data.
@@ -134,7 +134,7 @@ fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<C
         Change::State(root, State::Live) => {
             ("live", None, subtrees.insert(root, false) != Some(false))
         }
-        Change::State(_, State::Away(_)) => ("away", None, false),
+        Change::State(_, State::Down(_)) => ("down", None, false),
         _ => return None,
     };
     Some(Ok(ChangeLine { change, path, node, triggers_command }))

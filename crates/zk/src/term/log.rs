@@ -146,7 +146,7 @@ impl<S: Subscriber> Layer<S> for Log {
                 is_warning && metadata.target() == zkcells::cells::LOG_TARGET
             }
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
-            (None, _) => is_warning || has_field(metadata, "away_ms"),
+            (None, _) => is_warning || has_field(metadata, "outage_ms"),
         };
         is_wanted && !metadata.is_span() && metadata.target().starts_with(TARGET)
     }
