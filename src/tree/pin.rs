@@ -227,7 +227,7 @@ impl TreePin {
         ))
     }
 
-    /// Fails if a replicated cell was pinned, and a new configuration has replaced it by another cell.
+    /// Fails if a replicated cell was pinned, and a new configuration has replaced it with another cell.
     async fn check_replicated(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         let Some((id, _)) = &self.identity.replicated else { return Ok(()) };
         if conn.session(path).await?.replicated_id() == Some(id) {

@@ -158,11 +158,11 @@ impl History {
             match timeout_at(deadline, rollout.lock()).await.map(|stored| stored.stranded_cells()) {
                 Ok(cells) if cells.is_empty() => {}
                 Ok(cells) => warn(format!(
-                    "the rollout of {path} stays unfinished ({}); finish or revert it with zk patch or zk set",
+                    "the rollout of {path} is unfinished ({}); finish or revert it with zk patch or zk set",
                     cells.join(", ")
                 )),
                 Err(_) => warn(format!(
-                    "the rollout of {path} is interrupted, and its last writes are not in the audit log; \
+                    "the rollout of {path} was interrupted, and its last writes are not in the audit log; \
                      compare its cells with zk diff"
                 )),
             }

@@ -41,8 +41,8 @@ Examples:
 With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
 cells. If most cells agree on a field, the others are outliers, marked with !. The exit
 code is then 3 for missing nodes and for fields that differ, unless each of three or
-more cells has its own value. A node that the cell global lacks does not count. ACLs and
-counters are not compared, and -r leaves out ephemeral nodes.
+more cells has its own value. A node that is missing in the global cell is not drift.
+ACLs and counters are not compared, and -r leaves out ephemeral nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
 counters. --versions compares all versions. Ephemeral nodes, zxids and times are not
