@@ -68,10 +68,10 @@ impl FieldName {
         FieldName::exact(self.keys.iter().cloned().chain([key.to_owned()]).collect())
     }
 
-    /// Like [`child`](Self::child), but subtracts the length of the name from `budget`. Returns `None` if it is too long.
+    /// Like [`child`](Self::child), but subtracts the name's memory from `budget`. Returns `None` if it exceeds `budget`.
     fn child_within(&self, key: &str, budget: &mut usize) -> Option<FieldName> {
-        let parents: usize = self.keys.iter().map(|key| key.len() + 1).sum();
-        *budget = budget.checked_sub(parents + key.len())?;
+        let keys = self.keys.iter().map(String::as_str).chain([key]);
+        *budget = budget.checked_sub(keys.map(|key| size_of::<String>() + key.len()).sum())?;
         Some(self.child(key))
     }
 
@@ -532,6 +532,11 @@ fn entries(value: &str) -> Option<Vec<(String, &str)>> {
 /// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, or if their
 /// names would take more than 16 MiB.
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
+    all_edits_between(old, new).filter(|edits| edits.len() <= MAX_EDITS)
+}
+
+/// Like [`edits_between`], but without the limit on their number, for edits that are not applied.
+fn all_edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
     let mut edits = Vec::new();
     if let Some((old, new)) = line_fields(old).zip(line_fields(new)) {
         for KeyChange { key, new, .. } in changed_keys(&old, &new, str::to_owned)? {
@@ -553,7 +558,7 @@ pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
             &mut budget,
         )?;
     }
-    Some(edits).filter(|edits| edits.len() <= MAX_EDITS)
+    Some(edits)
 }
 
 /// The most edits between two texts. [`patch`] scans the text once for each edit.
@@ -622,7 +627,8 @@ fn add_edits(
 
 /// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
 ///
-/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] cannot express a change.
+/// Returns `None` if one of these fields has a third value in `current`, if a repeated key changes, or if
+/// [`edits_between`] has no edits from `base` to `changed`.
 ///
 /// ```
 /// use zkcells_change::fields::merge;
@@ -631,7 +637,7 @@ fn add_edits(
 /// ```
 pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
     let ours = edits_between(base, changed)?;
-    let theirs = edits_between(base, current)?;
+    let theirs = all_edits_between(base, current)?;
     let mut pending = Vec::new();
     for edit in ours {
         let keys = &edit.name().keys;
@@ -919,6 +925,10 @@ mod tests {
 
         let lines = |value| (0..1001).map(|key| format!("{key}={value}\n")).collect::<String>();
         assert!(edits_between(lines(1).as_bytes(), lines(2).as_bytes()).is_none());
+        // The limit does not apply to the changes of another client.
+        let [base, changed, current] = [lines(1) + "a=1", lines(1) + "a=2", lines(2) + "a=1"];
+        let merged = merge(base.as_bytes(), changed.as_bytes(), current.as_bytes());
+        assert_eq!(merged, Some((lines(2) + "a=2").into_bytes()));
     }
 
     #[test]

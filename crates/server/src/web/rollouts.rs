@@ -148,8 +148,8 @@ async fn plan(
                 .map(|data| Some(data.into()))
         }
         (Some(_), _) => Err(Error::new("", path, ErrorKind::BadData).with_detail(
-            "it has other data, and only changes to at most 1,000 unique keys of JSON objects or \
-             KEY=VALUE lines can be merged",
+            "it has other data, and a merge needs JSON objects or KEY=VALUE lines with at most \
+             1,000 changed keys, none of them repeated",
         )),
     };
     let mut cells = app.site.cells().listed();

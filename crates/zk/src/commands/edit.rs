@@ -119,7 +119,7 @@ async fn first_node(
 
 fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
     let why = format!(
-        "it differs from {edited}, and only changes to at most 1,000 unique keys of JSON objects or KEY=VALUE lines can be merged; use zk set"
+        "it differs from {edited}, and a merge needs JSON objects or KEY=VALUE lines with at most 1,000 changed keys, none of them repeated; use zk set"
     );
     Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
