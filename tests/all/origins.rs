@@ -304,8 +304,9 @@ fn a_backup_of_all_cells_is_not_restored_below_one_of_its_nodes() {
     let site = Site::new();
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
     site.zk("backup /zk -o all", 0);
-    for command in ["restore all /zk/nyc/kafka", "restore all /zk/nyc/kafka --keep"] {
-        assert!(site.zk(command, 2).contains("--only /zk/nyc/kafka"), "{command}");
+    for target in ["/zk/nyc/kafka", "/zk/nyc/kafka --keep", "/zk/nyc/kaf*"] {
+        let refusal = site.zk(&format!("restore all {target}"), 2);
+        assert!(refusal.contains("--only /zk/nyc/kafka"), "{target}: {refusal}");
     }
     site.zk("restore all --only /zk/nyc/kafka --yes", 0);
 }

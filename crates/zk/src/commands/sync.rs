@@ -225,6 +225,9 @@ async fn apply(
         let from = display_name(copy.source.scope().top());
         return Err(refusal(top, format!("{from} would replace all of it; {TOP_ADVICE}")));
     }
+    if context.subcommand() == "restore" && !flags.force_top {
+        check_saved_nodes(copy.source, &paths).await?;
+    }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
@@ -493,7 +496,7 @@ async fn check_top(
     target: &Location,
     flags: &SyncFlags,
 ) -> Result<(), Stop> {
-    if flags.force_top {
+    if flags.keep || flags.force_top {
         return Ok(());
     }
     let refuse = |to: &ZkPath, what: &str, advice: &str| {
@@ -502,7 +505,7 @@ async fn check_top(
     let from = source.scope().top();
     let to = target.scope().top();
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
-    if is_top(&to) && !is_same_level && !flags.keep {
+    if is_top(&to) && !is_same_level {
         let is_saved = selected_places(source).iter().any(|place| place.path == to);
         if context.subcommand() == "restore"
             && (is_saved || from == Cells::PREFIX && to.is_in(&from))
@@ -511,19 +514,6 @@ async fn check_top(
             return refuse(&to, &display_name(from), &advice);
         }
         return refuse(&to, &display_name(from), TOP_ADVICE);
-    }
-    // A user who names a saved node most likely wants that node, and not all cells below it.
-    if context.subcommand() == "restore" && from == Cells::PREFIX && to != from && to.is_in(&from) {
-        let options = ScanOptions::default().with_max_depth(0);
-        if matches!(source.entries(vec![to.clone()], options).next().await, Some(Ok(_))) {
-            let why = format!(
-                "all cells of the backup would be put below it; to restore only this subtree, use --only {to}"
-            );
-            return Err(refusal(&to, why));
-        }
-    }
-    if flags.keep {
-        return Ok(());
     }
     let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
@@ -540,6 +530,28 @@ async fn check_top(
             let what = "it is a whole ensemble, and a source that is not known to be one";
             return refuse(top, what, TOP_ADVICE);
         }
+    }
+    Ok(())
+}
+
+/// Fails if a backup of all cells would be restored below one of its own nodes.
+///
+/// A user who names a saved node most likely wants that node back, and not all cells below it.
+async fn check_saved_nodes(backup: &Location, targets: &[ZkPath]) -> Result<(), Stop> {
+    let from = backup.scope().top();
+    let inside: Vec<ZkPath> =
+        targets.iter().filter(|to| **to != from && to.is_in(&from)).cloned().collect();
+    if from != Cells::PREFIX || inside.is_empty() {
+        return Ok(());
+    }
+    let mut entries = backup.entries(inside, ScanOptions::default().with_max_depth(0));
+    while let Some(entry) = entries.next().await {
+        let Ok(saved) = entry else { continue };
+        let why = format!(
+            "all cells of the backup would be put below it; to restore only this subtree, use --only {}",
+            saved.path
+        );
+        return Err(refusal(&saved.path, why));
     }
     Ok(())
 }
