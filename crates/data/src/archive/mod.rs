@@ -113,7 +113,8 @@ pub struct BackupOptions {
 /// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
 /// or a cell that is unreachable from the start or has no root node.
 ///
-/// The file records only the name of the connection, not its servers.
+/// Unless `source` has its own places, the file records the `Display` text of its connection. For a `ZkConn`, that
+/// includes the connect string.
 ///
 /// # Errors
 ///

@@ -94,8 +94,8 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// - A TLS handshake may take 10 s. Refusals are logged, except for connections that send nothing.
 /// - HTTP has 1,024 connections, each idle for at most 75 s; further ones wait. The metrics port has 32 of its own.
 ///   Pages of other sites cannot write with a browser's stored password.
-/// - `/v1/top` keeps a table's 1,792 largest rows, and truncates paths at 256 bytes. A figure can be too low, but never
-///   too high.
+/// - When a table of `/v1/top` reaches 1,792 rows, it keeps only the 100 largest by each measure, so a rate can be too
+///   low. Paths are truncated at 256 bytes.
 ///
 /// # Examples
 ///
