@@ -304,7 +304,7 @@ fn a_backup_of_all_cells_is_not_restored_below_one_of_its_nodes() {
     let site = Site::new();
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
     site.zk("backup /zk -o all", 0);
-    for target in ["/zk/nyc/kafka", "/zk/nyc/kafka --keep", "/zk/nyc/kaf*"] {
+    for target in ["/zk/nyc/kafka", "/zk/nyc/kafka --keep", "/zk/nyc/kaf*", "/zk/local/kafka"] {
         let refusal = site.zk(&format!("restore all {target}"), 2);
         assert!(refusal.contains("--only /zk/nyc/kafka"), "{target}: {refusal}");
     }

@@ -226,7 +226,7 @@ async fn apply(
         return Err(refusal(top, format!("{from} would replace all of it; {TOP_ADVICE}")));
     }
     if context.subcommand() == "restore" && !flags.force_top {
-        check_saved_nodes(copy.source, &paths).await?;
+        check_saved_nodes(context, copy.source, &paths).await?;
     }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
@@ -510,7 +510,8 @@ async fn check_top(
         if context.subcommand() == "restore"
             && (is_saved || from == Cells::PREFIX && to.is_in(&from))
         {
-            let advice = format!("to restore only this cell, use --only {to}");
+            let advice =
+                format!("to restore only this cell, use --only {}", resolve_local(context, &to));
             return refuse(&to, &display_name(from), &advice);
         }
         return refuse(&to, &display_name(from), TOP_ADVICE);
@@ -537,10 +538,14 @@ async fn check_top(
 /// Fails if a backup of all cells would be restored below one of its own nodes.
 ///
 /// A user who names a saved node most likely wants that node back, and not all cells below it.
-async fn check_saved_nodes(backup: &Location, targets: &[ZkPath]) -> Result<(), Stop> {
+async fn check_saved_nodes(
+    context: &Context,
+    backup: &Location,
+    targets: &[ZkPath],
+) -> Result<(), Stop> {
     let from = backup.scope().top();
-    let inside: Vec<ZkPath> =
-        targets.iter().filter(|to| **to != from && to.is_in(&from)).cloned().collect();
+    let targets = targets.iter().map(|to| resolve_local(context, to));
+    let inside: Vec<ZkPath> = targets.filter(|to| *to != from && to.is_in(&from)).collect();
     if from != Cells::PREFIX || inside.is_empty() {
         return Ok(());
     }
@@ -554,6 +559,15 @@ async fn check_saved_nodes(backup: &Location, targets: &[ZkPath]) -> Result<(), 
         return Err(refusal(&saved.path, why));
     }
     Ok(())
+}
+
+/// Returns `path` with the name of the local cell instead of `local`, as a backup of all cells has it.
+fn resolve_local(context: &Context, path: &ZkPath) -> ZkPath {
+    let resolved = Cells::cell_of(path).ok().and_then(|cell| {
+        let name = context.cells.resolve(&cell).ok()?;
+        Rebase::new(Cells::path_of(&cell), Cells::path_of(&name)).apply(path)
+    });
+    resolved.unwrap_or_else(|| path.clone())
 }
 
 /// Whether `top` has the nodes of ZooKeeper itself. Their zxids may not show that after a rewritten snapshot.
