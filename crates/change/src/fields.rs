@@ -627,8 +627,8 @@ fn add_edits(
 
 /// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
 ///
-/// Returns `None` if one of these fields has a third value in `current`, if a repeated key changes, or if
-/// [`edits_between`] has no edits from `base` to `changed`.
+/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] returns `None` for
+/// either change. Its limit on the number of fields does not apply to `current`.
 ///
 /// ```
 /// use zkcells_change::fields::merge;
