@@ -627,8 +627,8 @@ fn add_edits(
 
 /// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
 ///
-/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] returns `None` for
-/// either change. Its limit on the number of fields does not apply to `current`.
+/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] cannot compare `base`
+/// with `changed` or with `current`. The limit of 1,000 fields applies only to `changed`.
 ///
 /// ```
 /// use zkcells_change::fields::merge;

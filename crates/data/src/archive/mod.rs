@@ -113,7 +113,7 @@ pub struct BackupOptions {
 /// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
 /// or a cell that is unreachable from the start or has no root node.
 ///
-/// Unless `source.origin()` names its servers, the file records the `Display` text of its connection. For a
+/// If `source.origin().places` is empty, the file records the `Display` text of the source's connection. For a
 /// `ZkConn`, that includes the connect string.
 ///
 /// # Errors

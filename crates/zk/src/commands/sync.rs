@@ -561,7 +561,7 @@ async fn check_saved_nodes(
     Ok(())
 }
 
-/// Returns `path` with the name of the local cell instead of `local`, as a backup of all cells has it.
+/// Replaces `local` in `path` with the local cell's name, because a backup of all cells stores real cell names.
 fn resolve_local(context: &Context, path: &ZkPath) -> ZkPath {
     let resolved = Cells::cell_of(path).ok().and_then(|cell| {
         let name = context.cells.resolve(&cell).ok()?;
