@@ -9,6 +9,7 @@ pub(crate) mod deleted;
 pub(crate) mod guards;
 pub(crate) mod identity;
 mod planner;
+pub(crate) mod quotas;
 pub(crate) mod report;
 pub(crate) mod routes;
 mod supervisor;

@@ -5,22 +5,21 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use zkcells::tree::{self, Entry};
+use zkcells::tree::Entry;
 use zkcells::{
     Address, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath,
     if_exists,
 };
 use zkcells_change::Depth;
-use zkcells_change::journal::Change;
 use zkcells_change::rollout::{Edit, plan_create, read_with_acl};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::enforces_quotas;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
-use crate::change::routes::{Route, Routes, quota_root};
-use crate::change::{PlanArgs, Planner, identity};
+use crate::change::quotas::{check_not_nested, node_of, related};
+use crate::change::routes::{Route, Routes};
+use crate::change::{PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -182,51 +181,6 @@ async fn rows_of(nodes: &dyn Conn, routes: &Routes, path: &ZkPath) -> Result<Vec
 
 async fn check_exists(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
     conn.exists(path).await?.map(drop).ok_or(ErrorKind::NoNode.into())
-}
-
-/// Returns the node whose quota is in `directory`. A quota above the cell maps to the top of the cell.
-fn node_of(route: &Route, directory: &ZkPath) -> ZkPath {
-    route.rebase.inverse().apply(directory).unwrap_or_else(|| route.rebase.from().clone())
-}
-
-/// Returns the directories of the quotas at, above and below `path`.
-async fn related(route: &Route, path: &ZkPath) -> Result<Vec<ZkPath>, Error> {
-    let own = route.rebase.apply(path).ok_or(ErrorKind::BadPath)?;
-    let above = std::iter::successors(own.parent(), ZkPath::parent);
-    let above = above.take_while(|directory| directory.is_in(&quota_root()));
-    let mut limits: Vec<_> = above.map(|directory| directory.child(LIMITS_NODE)).collect();
-    let stats: Vec<_> = limits.iter().map(|path| route.conn.exists(path)).collect();
-    let below = if_exists(tree::walk(&*route.conn, &own).await)?.unwrap_or_default();
-    let mut stats = try_join_all(stats).await?.into_iter();
-    limits.retain(|_| stats.next().flatten().is_some());
-    limits.extend(below.into_iter().filter(|node| node.name() == LIMITS_NODE));
-    Ok(limits.iter().filter_map(ZkPath::parent).collect())
-}
-
-/// Fails if there is a quota above or below `path`.
-async fn check_not_nested(route: &Route, path: &ZkPath) -> Result<(), Error> {
-    let own = route.rebase.apply(path);
-    let related = related(route, path).await?;
-    let Some(other) = related.iter().find(|it| Some(*it) != own.as_ref()) else { return Ok(()) };
-    let other = display_name(node_of(route, other));
-    let why = format!("quotas cannot be nested; remove the quota on {other} first");
-    Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
-}
-
-/// Fails if the undo or the saved plan `change` would nest quotas.
-pub(super) async fn check_plan(context: &Context, change: &Change) -> Result<(), Error> {
-    if !change.header.is_for_quotas {
-        return Ok(());
-    }
-    let routes = identity::quota_routes(context, change).await;
-    for edit in change.rollout.plan().edits() {
-        if let Edit::Create(Entry { path, .. }) = edit?
-            && let Some(node) = path.parent().filter(|_| path.name() == LIMITS_NODE)
-        {
-            check_not_nested(routes.of(&node)?, &node).await?;
-        }
-    }
-    Ok(())
 }
 
 async fn row(route: &Route, directory: &ZkPath) -> Result<Row, Error> {

@@ -12,11 +12,10 @@ use zkcells_change::rollout::{
 };
 use zkcells_data::inspect::item::Item;
 
-use super::quota;
 use crate::change::identity::{self, Pins};
 use crate::change::report::{self, View};
 use crate::change::terminal::{self, Executed};
-use crate::change::{ConfirmArgs, PlanArgs};
+use crate::change::{ConfirmArgs, PlanArgs, quotas};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::describe::{counted, printable, time};
@@ -304,7 +303,7 @@ async fn roll_back(
     if !plan.is_empty() || args.confirm.dry_run {
         let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
         let change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
-        quota::check_plan(context, &change).await?;
+        quotas::check_plan(context, &change).await?;
         let mut proposal = Proposal::new(change, plan_args.recording());
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
@@ -431,7 +430,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     let stale = |err| cancelled(context, err, "make the plan again");
     check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
-    quota::check_plan(context, &change).await?;
+    quotas::check_plan(context, &change).await?;
     let Header { title, kind, schedule, is_for_quotas, .. } = change.header;
     change.header = Header::new(title, kind);
     change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
