@@ -263,6 +263,17 @@ async fn a_change_is_not_used_on_another_tree_at_the_same_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn undo_reports_a_removed_comment_that_it_cannot_restore() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/dir '#\na=1\n#\nb=1'; zk set /zk/a/app/dir '#\na=1\nb=1'");
+    fleet.ok("zk patch /zk/a/app/dir b=2");
+    let (code, _, stderr) = fleet.sh("zk undo 2 --yes");
+    assert!(code != Some(0) && stderr.contains("version conflict"), "{stderr}");
+    fleet.ok("zk undo 3 --yes; zk undo 2 --yes");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir"), "#\na=1\n#\nb=1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn undo_knows_its_tree_after_other_undos_and_suspects_another_address() {
     let fleet = Fleet::start().await;
     fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes");

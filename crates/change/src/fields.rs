@@ -653,6 +653,16 @@ pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
     patch(&ZkPath::root(), current, &pending, MissingFields::ALLOWED).ok()
 }
 
+/// Whether `new` lacks one of the comment lines of `old`, or changes their order. [`merge`] cannot revert that.
+pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
+    fn comments(data: &[u8]) -> impl Iterator<Item = &str> {
+        let lines = str::from_utf8(data).unwrap_or_default().lines();
+        lines.map(str::trim).filter(|line| line.starts_with('#'))
+    }
+    let mut remaining = comments(new);
+    !comments(old).all(|comment| remaining.any(|it| it == comment))
+}
+
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
 /// The fields of nested objects are listed in their place. An array is one value. A repeated name gets a number, as in

@@ -19,7 +19,7 @@ use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
     PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
-use crate::fields::merge;
+use crate::fields::{drops_comments, merge};
 use crate::openness::is_open;
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
@@ -325,9 +325,12 @@ impl CellReversal {
                 let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
                 // If another client has written the node since, only the fields that this edit has changed are
                 // reverted.
-                let merged = || merge(data, &before.data, &node.data).filter(|_| may_merge);
+                let merged = || {
+                    merge(data, &before.data, &node.data)
+                        .filter(|_| may_merge && !drops_comments(&before.data, data))
+                };
                 match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
-                    // Nothing of this edit is left in the node.
+                    // No field of this edit is left in the node.
                     Some(data) if data == node.data && !is_own => {}
                     Some(_) if !has_old_acl => self.leave(edit, state, CHANGED_ACL),
                     Some(data) => {

@@ -29,7 +29,8 @@ use crate::term::prompt;
 Each write prints the number of its change. Deleted nodes are restored with their data,
 ACLs and sequence counters. Nodes that another client has written since stay as they
 are, and the exit code is then 3; if it has only changed other fields, yours are
-reverted. An undo is a change, too, and can be undone.
+reverted, unless you removed or edited a comment. An undo is a change, too, and can be
+undone.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
