@@ -152,8 +152,8 @@ impl FromStr for FieldEdit {
 
 /// A member of an object or an element of an array, by its place in the text.
 struct Member {
-    /// The key, or the index in an array.
-    key: String,
+    /// The key, or the index in an array. It is `None` for a key with an unpaired surrogate, which has no name.
+    key: Option<String>,
     /// The key with its quotes. It is empty in an array.
     key_span: Range<usize>,
     value: Range<usize>,
@@ -203,8 +203,11 @@ fn members(text: &str, span: &Range<usize>) -> Vec<Member> {
     let mut start = next_token(text, span.start + 1);
     while start + 1 < span.end {
         let key_span = start..if is_object { end_of_value(text, start) } else { start };
-        let key = serde_json::from_str(part(text, key_span.clone()))
-            .unwrap_or_else(|_| members.len().to_string());
+        let key = if is_object {
+            serde_json::from_str(part(text, key_span.clone())).ok()
+        } else {
+            Some(members.len().to_string())
+        };
         let value_start = next_token(text, key_span.end);
         let value = value_start..end_of_value(text, value_start);
         start = next_token(text, value.end);
@@ -326,7 +329,8 @@ impl FieldEdit {
                 };
             }
             let members = members(text, &span);
-            let mut found = members.iter().enumerate().filter(|(_, member)| member.key == *key);
+            let mut found =
+                members.iter().enumerate().filter(|(_, member)| member.key.as_ref() == Some(key));
             let Some((index, member)) = found.next() else {
                 let is_last = keys.len() == 0;
                 let appends = is_last && key == "-" && container.starts_with('[');
@@ -422,7 +426,10 @@ fn readings<'a>(text: &str, span: &Range<usize>, parts: &'a [String]) -> Vec<Rea
         for length in 1..=parts.len() {
             let (first, rest) = parts.split_at(length);
             let key = first.join(".");
-            let Some(member) = members.iter().find(|member| member.key == key) else { continue };
+            let Some(member) = members.iter().find(|member| member.key.as_ref() == Some(&key))
+            else {
+                continue;
+            };
             for mut reading in readings(text, &member.value, rest) {
                 reading.found.insert(0, key.clone());
                 all.push(reading);
@@ -520,17 +527,17 @@ fn compact(value: &str) -> String {
     text
 }
 
-/// Returns the keys and values of `value`, if it is an object.
+/// Returns the keys and values of `value`, if it is an object whose keys all have names.
 fn entries(value: &str) -> Option<Vec<(String, &str)>> {
     let span = whole_value(value);
     let members = part(value, span.clone()).starts_with('{').then(|| members(value, &span))?;
-    Some(members.into_iter().map(|member| (member.key, part(value, member.value))).collect())
+    members.into_iter().map(|member| Some((member.key?, part(value, member.value)))).collect()
 }
 
 /// Returns the edits that turn `old` into `new`, if both are JSON objects or both are `KEY=VALUE` lines.
 ///
-/// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, or if their
-/// names would take more than 16 MiB.
+/// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, if their
+/// names would take more than 16 MiB, or if a top-level key has an unpaired surrogate.
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
     all_edits_between(old, new).filter(|edits| edits.len() <= MAX_EDITS)
 }
@@ -627,8 +634,8 @@ fn add_edits(
 
 /// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
 ///
-/// Returns `None` if one of these fields has a third value in `current`, or if [`edits_between`] cannot compare `base`
-/// with `changed` or with `current`. The limit of 1,000 fields applies only to `changed`.
+/// Returns `None` if a changed field has a third value in `current`, or if [`edits_between`] cannot compare `base`
+/// with both other texts. The limit of 1,000 fields applies only to the changes from `base` to `changed`.
 ///
 /// ```
 /// use zkcells_change::fields::merge;
@@ -666,16 +673,17 @@ pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
 /// The fields of nested objects are listed in their place. An array is one value. A repeated name gets a number, as in
-/// `host (2)`. Returns `None` for other data, and if the names would take more than 16 MiB.
+/// `host (2)`. Returns `None` for other data, if the names would take more than 16 MiB, or if a top-level key has an
+/// unpaired surrogate.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
     let Ok(text) = json_text(data) else { return line_fields(data).map(with_repeats_numbered) };
     let mut fields = Vec::new();
     let mut budget = MAX_NAME_BYTES;
     add_fields(&FieldName::default(), entries(&text)?, &mut fields, &mut budget)?;
-    Some(with_repeats_numbered(fields))
+    Some(fields)
 }
 
-fn with_repeats_numbered(mut fields: Vec<(String, String)>) -> Vec<(String, String)> {
+fn with_repeats_numbered<V>(mut fields: Vec<(String, V)>) -> Vec<(String, V)> {
     let mut counts: HashMap<String, usize> = HashMap::new();
     for (name, _) in &mut fields {
         let count = counts.entry(name.clone()).or_default();
@@ -697,7 +705,7 @@ fn add_fields(
     fields: &mut Vec<(String, String)>,
     budget: &mut usize,
 ) -> Option<()> {
-    for (key, value) in members {
+    for (key, value) in with_repeats_numbered(members) {
         let name = name.child_within(&key, budget)?;
         match entries(value).filter(|nested| !nested.is_empty() && name.keys.len() < MAX_DEPTH) {
             Some(nested) => add_fields(&name, nested, fields, budget)?,
@@ -919,6 +927,21 @@ mod tests {
             assert_eq!(merge(&text(2, 1, 1), &text(2, 2, 1), &text(2, 1, 3)), Some(text(2, 2, 3)));
             assert_eq!(edits_between(&text(2, 1, 1), &text(3, 1, 1)), None);
         }
+    }
+
+    #[test]
+    fn a_key_with_an_unpaired_surrogate_is_not_mistaken_for_an_index() {
+        let text = br#"{"\ud800":1,"b":1}"#;
+        assert_eq!(merge(br#"{"b":1}"#, text, br#"{"b":2}"#), None);
+        assert_eq!(patched(r#"{"\ud800":1}"#, "0=2").unwrap(), r#"{"\ud800":1,"0":2}"#);
+    }
+
+    #[test]
+    fn a_repeated_object_differs_from_one_with_all_its_fields() {
+        assert_ne!(
+            fields_of(br#"{"db":{"a":1},"db":{"b":2}}"#),
+            fields_of(br#"{"db":{"a":1,"b":2}}"#)
+        );
     }
 
     #[test]

@@ -243,7 +243,7 @@ fn split(data: &[u8]) -> Vec<(String, String)> {
         || is_json(data) && text.trim_start_matches('\u{feff}').trim_start().starts_with('{');
     match fields_of(data) {
         Some(fields) => fields,
-        // The names of its fields are too long.
+        // The names of its fields are too long, or not valid Unicode.
         None if is_object() => hashed(data),
         None => vec![(WHOLE_DATA.into(), text.into())],
     }
