@@ -4,7 +4,7 @@ use zkcells::tree::plumbing::{CellList, Reserved, looks_virtual};
 use zkcells::tree::{Entry, Scope, Source};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
 
-/// Whether `entry` is a saved virtual node above the cells. Its stat and its read-only ACL do not fit a real node.
+/// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.
 pub fn is_above_cells(entry: &Entry) -> bool {
     (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
 }

@@ -43,7 +43,8 @@ impl CellList {
                 Reply::Children(Children { names, stat }, self.watch_children(path, *leave))
             }
             Op::Exists(leave) => Reply::Exists(Some(stat), self.watch(path, *leave)),
-            Op::Acl => Reply::Acl(vec![Acl::world(Perms::READ)], stat),
+            // Copies and backups take this ACL along. Without `ADMIN`, it would lock the real node that gets it.
+            Op::Acl => Reply::Acl(vec![Acl::world(Perms::ALL)], stat),
             op if op.is_write() => {
                 let err = request.error(ErrorKind::ReadOnly);
                 return Err(err.with_detail(

@@ -68,8 +68,9 @@ impl Above {
             Request::Exists { .. } => Response::Exists { stat },
             Request::GetChildren { .. } => Response::GetChildren { children },
             Request::GetChildren2 { .. } => Response::GetChildren2 { children, stat },
+            // As on a `MetaConn`, the ACL is open although writes fail, so that a copy of the node is not locked.
             Request::GetAcl { .. } => {
-                Response::GetAcl { acl: vec![Acl::world(Perms::READ).into()], stat }
+                Response::GetAcl { acl: vec![Acl::world(Perms::ALL).into()], stat }
             }
             // `getAllChildrenNumber` would have to count the nodes of all cells.
             _ => return Err(ErrorCode::UNIMPLEMENTED),
