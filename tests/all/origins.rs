@@ -312,6 +312,60 @@ fn a_backup_of_all_cells_is_not_restored_below_one_of_its_nodes() {
 }
 
 #[test]
+fn a_backup_is_not_restored_below_a_node_that_it_could_not_read() {
+    let site = Site::new();
+    site.configure_a(json!("127.0.0.1:1"));
+    site.zk("backup /zk -o part", 3);
+    site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
+    assert!(site.zk("restore part /zk/a/a --partial --yes", 2).contains("--only /zk/a/a"));
+}
+
+#[test]
+fn no_backup_replaces_one_of_its_parts_without_force() {
+    let site = Site::new();
+    site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
+    for (saved, target, only) in [
+        ("/zk", "/zk/nyc/new", "/zk/nyc/new"),
+        ("/zk/nyc", "/zk/nyc/kafka", "/zk/nyc/kafka"),
+        ("/zk/local", "/zk/nyc/kafka", "/zk/local/kafka"),
+        ("/zk/nyc/{kafka,zkcells}", "/zk/nyc/kafka", "/zk/nyc/kafka"),
+        ("/zk/nyc/*/hosts", "/zk/nyc/kafka", "/zk/nyc/kafka/hosts and use /zk/nyc/kafka/hosts"),
+        ("zk://HOST/", "/zk/nyc/kafka", "/cfg/kafka and use /zk/nyc/kafka"),
+        ("--server HOST/cfg /", "/zk/nyc/kafka", "/kafka and use /zk/nyc/kafka"),
+        ("zk://HOST/", "zk://HOST/cfg/kafka", "/cfg/kafka"),
+    ] {
+        site.zk(&format!("backup {saved} -o saved"), 0);
+        let refusal = site.zk(&format!("restore saved {target} --yes"), 2);
+        assert!(refusal.contains(&format!("--only {only}")), "{saved}: {refusal}");
+    }
+    site.zk("restore saved zk://memory:/chroot --yes", 0);
+    site.zk("restore saved zk://memory:/cfg --yes --force-top", 0);
+}
+
+#[test]
+fn a_copy_of_the_list_of_cells_does_not_lock_its_target() {
+    let site = Site::new();
+    site.fill_sjc();
+    site.configure(json!({"nyc": {"addrs": "HOST", "root": "/cfg"}}));
+    site.zk("backup /zk -o cells", 0);
+    site.zk("--server GATEWAY backup / -o gateway", 0);
+    site.zk("--server HOST backup /foreign -o before", 0);
+    for backup in ["cells", "gateway"] {
+        site.zk(&format!("--server HOST restore {backup} /foreign --yes --exclude zk/all"), 0);
+        site.zk("--server HOST restore before --yes", 0);
+        site.zk("--server HOST diff before /foreign", 0);
+    }
+}
+
+#[test]
+fn a_whole_ensemble_is_restored_to_its_cell_although_it_has_a_node_called_zk() {
+    let site = Site::new();
+    site.zk("--server HOST create /zk", 0);
+    site.zk("backup zk://HOST/ -o whole", 0);
+    site.zk("restore whole /zk/all --keep --yes", 0);
+}
+
+#[test]
 fn a_restore_does_not_need_an_excluded_cell() {
     let site = Site::new();
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));

@@ -145,7 +145,7 @@ struct SyncFlags {
     /// Create nodes as containers if their new path matches, such as '**/locks/*'
     #[arg(long, value_name = "GLOB", value_parser = parse_glob)]
     container: Vec<PathFilter>,
-    /// Allow a subtree or a chroot to replace a whole cell or ensemble
+    /// Allow replacing a whole cell or ensemble, or restoring a backup inside itself
     #[arg(long)]
     force_top: bool,
     /// Without credentials: leave protected nodes open to all clients while they are written
@@ -217,16 +217,20 @@ async fn apply(
     planner.consent.always_asks = true;
     planner.consent.accepts_tops = flags.force_top;
     let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(target.scope().top())));
+    if context.subcommand() == "restore" && !flags.force_top {
+        for path in &paths {
+            let place = place_of(context, path).filter(|_| !address::is_address(text));
+            let on_servers = place.and_then(|place| place.server_path);
+            check_not_inside(context, copy.source, path, on_servers).await?;
+        }
+    }
     if is_one_tree {
-        check_top(context, copy.source, target, flags).await?;
+        check_top(copy.source, target, flags).await?;
     } else if let Some(top) =
         paths.iter().find(|path| is_top(path) && !flags.keep && !flags.force_top)
     {
         let from = display_name(copy.source.scope().top());
         return Err(refusal(top, format!("{from} would replace all of it; {TOP_ADVICE}")));
-    }
-    if context.subcommand() == "restore" && !flags.force_top {
-        check_saved_nodes(context, copy.source, &paths).await?;
     }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
@@ -490,31 +494,18 @@ fn current_path(context: &Context, source: &Location) -> Option<ZkPath> {
 }
 
 /// Fails if a subtree or a chroot would replace a whole cell or ensemble, whose other nodes it never had.
-async fn check_top(
-    context: &Context,
-    source: &Location,
-    target: &Location,
-    flags: &SyncFlags,
-) -> Result<(), Stop> {
+async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> Result<(), Stop> {
     if flags.keep || flags.force_top {
         return Ok(());
     }
-    let refuse = |to: &ZkPath, what: &str, advice: &str| {
-        Err(refusal(to, format!("{what} would replace all of it; {advice}")))
+    let refuse = |to: &ZkPath, what: &str| {
+        Err(refusal(to, format!("{what} would replace all of it; {TOP_ADVICE}")))
     };
     let from = source.scope().top();
     let to = target.scope().top();
     let is_same_level = is_top(&from) && from.components().count() == to.components().count();
     if is_top(&to) && !is_same_level {
-        let is_saved = selected_places(source).iter().any(|place| place.path == to);
-        if context.subcommand() == "restore"
-            && (is_saved || from == Cells::PREFIX && to.is_in(&from))
-        {
-            let advice =
-                format!("to restore only this cell, use --only {}", resolve_local(context, &to));
-            return refuse(&to, &display_name(from), &advice);
-        }
-        return refuse(&to, &display_name(from), TOP_ADVICE);
+        return refuse(&to, &display_name(from));
     }
     let to_source = Rebase::new(to, from);
     let mut ensembles = source.origin().ensembles;
@@ -529,39 +520,69 @@ async fn check_top(
             || (has_nodes? && !has_server_nodes(source, &from).await?)
         {
             let what = "it is a whole ensemble, and a source that is not known to be one";
-            return refuse(top, what, TOP_ADVICE);
+            return refuse(top, what);
         }
     }
     Ok(())
 }
 
-/// Fails if a backup of all cells would be restored below one of its own nodes.
+/// Fails if `target` is a part of `backup`. The user most likely wants that part back, and not the whole backup there.
 ///
-/// A user who names a saved node most likely wants that node back, and not all cells below it.
-async fn check_saved_nodes(
+/// `on_servers` is the path of `target` on its servers, if that is known.
+async fn check_not_inside(
     context: &Context,
     backup: &Location,
-    targets: &[ZkPath],
+    target: &ZkPath,
+    on_servers: Option<ZkPath>,
 ) -> Result<(), Stop> {
-    let from = backup.scope().top();
-    let targets = targets.iter().map(|to| resolve_local(context, to));
-    let inside: Vec<ZkPath> = targets.filter(|to| *to != from && to.is_in(&from)).collect();
-    if from != Cells::PREFIX || inside.is_empty() {
+    let top = backup.scope().top();
+    let refuse = |saved: &ZkPath, path: &ZkPath| {
+        let why = format!(
+            "all of {top} in the backup would be restored there; to restore one subtree, add --only {saved} and use \
+             {path} as the target's path; to restore all of it, add --force-top"
+        );
+        Err(refusal(target, why))
+    };
+    let from = resolve_local(context, &top);
+    let to = resolve_local(context, target);
+    if to == from || !to.is_in(&from) {
         return Ok(());
     }
-    let mut entries = backup.entries(inside, ScanOptions::default().with_max_depth(0));
-    while let Some(entry) = entries.next().await {
-        let Ok(saved) = entry else { continue };
-        let why = format!(
-            "all cells of the backup would be put below it; to restore only this subtree, use --only {}",
-            saved.path
-        );
-        return Err(refusal(&saved.path, why));
+    for root in &backup.scope().roots {
+        let resolved = resolve_local(context, root);
+        if root.is_root() {
+            // Every path is below `/`, but a whole ensemble may well go into a chroot with a new name.
+            let rebase = top_on_servers(backup).map(|it| Rebase::new(it, top.clone()));
+            let same_node = rebase.zip(on_servers.as_ref()).and_then(|(it, path)| it.apply(path));
+            if same_node.as_ref() == Some(root) {
+                return Ok(());
+            }
+            for saved in same_node.iter().chain([&to]) {
+                if has_top_level_node(backup, saved).await {
+                    return refuse(saved, target);
+                }
+            }
+        } else if let Some(saved) = Rebase::new(resolved.clone(), root.clone()).apply(&to) {
+            return refuse(&saved, target);
+        } else if resolved.is_in(&to) {
+            return refuse(root, root);
+        }
     }
     Ok(())
 }
 
-/// Replaces `local` in `path` with the local cell's name, because a backup of all cells stores real cell names.
+/// Whether `backup` contains the top-level ancestor of `path`, or records that it could not be read.
+async fn has_top_level_node(backup: &Location, path: &ZkPath) -> bool {
+    let Some(name) = path.components().next() else { return false };
+    let options = ScanOptions::default().with_max_depth(0);
+    match backup.entries(vec![ZkPath::root().child(name)], options).next().await {
+        Some(Ok(_)) => true,
+        Some(Err(err)) => err.kind() != ErrorKind::NoNode,
+        None => false,
+    }
+}
+
+/// Replaces `local` in `path` with the local cell's name, because a backup and its target may each use either.
 fn resolve_local(context: &Context, path: &ZkPath) -> ZkPath {
     let resolved = Cells::cell_of(path).ok().and_then(|cell| {
         let name = context.cells.resolve(&cell).ok()?;
