@@ -113,8 +113,8 @@ pub struct BackupOptions {
 /// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
 /// or a cell that is unreachable from the start or has no root node.
 ///
-/// If `source.origin().places` is empty, the file records the `Display` text of the source's connection. For a
-/// `ZkConn`, that includes the connect string.
+/// If `source` is live and `source.origin().places` is empty, the file records the `Display` text of its connection.
+/// For a `ZkConn`, that includes the connect string.
 ///
 /// # Errors
 ///
