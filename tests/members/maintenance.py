@@ -5,7 +5,7 @@ import subprocess
 import threading
 import time
 
-from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port, until
 from support import SYNC_LIMIT, Load, background, client, command, main, restarter, superuser, test, zk
 
 
@@ -141,7 +141,12 @@ def clients_outlive_the_replacement_of_all_members():
     epoch = ensemble.epoch()
     for number, old in enumerate([*ensemble.followers(), ensemble.leader()], start=4):
         new = ensemble.newcomer(number)
-        zk(ensemble.address, superuser(), "member", "replace", old.id, new.line(), "--yes")
+        replace = ensemble.address, superuser(), "member", "replace", old.id, new.line()
+        # During writes, a new server of ZooKeeper 3.8.0 can need several attempts to sync (ZOOKEEPER-4394). Each is an
+        # election, and after the fourth election `zk` refuses for a minute.
+        unsettled = f"frequent-elections: server {number} "
+        until("the new server has settled", lambda: unsettled not in zk(*replace, "--dry-run", code=None), seconds=120)
+        zk(*replace, "--yes")
         old.kill()
         ensemble.servers = [new if server is old else server for server in ensemble.servers]
     assert "healthy" in zk(ensemble.address, "status") and ensemble.epoch() == epoch + 1
