@@ -366,6 +366,42 @@ fn a_whole_ensemble_is_restored_to_its_cell_although_it_has_a_node_called_zk() {
 }
 
 #[test]
+fn a_cell_that_the_source_lacks_is_not_deleted_without_force() {
+    let site = Site::new();
+    site.configure(json!({"nyc": {"addrs": "HOST", "root": "/cfg"}}));
+    site.zk("backup /zk -o older", 0);
+    site.zk("--server HOST create -p /zk/nyc/hosts", 0);
+    site.zk("backup zk://HOST/zk -o real", 0);
+    site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
+    for line in ["restore older", "restore real", "sync older /zk", "sync zk://HOST/zk /zk"] {
+        let refusal = site.zk(&format!("{line} --yes"), 2);
+        assert!(refusal.contains("the source lacks this cell"), "{line}: {refusal}");
+        assert!(refusal.contains("add --exclude a to"), "{line}: {refusal}");
+    }
+    site.zk("restore older --exclude a --yes", 0);
+    site.zk("restore older --keep --yes", 0);
+    site.zk("stat /zk/a/a", 0);
+    assert!(site.zk("restore older --force-top", 1).contains("delete  /zk/a"));
+
+    site.configure_a(json!("127.0.0.1:1"));
+    assert!(site.zk("restore older --yes", 2).contains("--exclude a"), "it needs no connection");
+    let refusal = site.zk("sync /zk zk://GATEWAY/zk --exclude a --dry-run", 2);
+    assert!(refusal.contains("--exclude all --exclude sjc"), "{refusal}");
+}
+
+#[test]
+fn a_gateway_root_cannot_replace_a_whole_ensemble() {
+    let site = Site::new();
+    site.fill_sjc();
+    site.zk("backup zk://GATEWAY/ --exclude zk/all -o gateway", 0);
+    for line in ["restore gateway zk://HOST/", "sync zk://GATEWAY/ zk://HOST/ --exclude zk/all"] {
+        assert!(site.zk(&format!("{line} --yes"), 2).contains("it is a whole ensemble"), "{line}");
+    }
+    site.zk("--server HOST stat /foreign/a", 0);
+    site.zk("restore gateway zk://GATEWAY/ --dry-run", 0);
+}
+
+#[test]
 fn a_restore_does_not_need_an_excluded_cell() {
     let site = Site::new();
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));

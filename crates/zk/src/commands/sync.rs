@@ -6,12 +6,13 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::plumbing::{Reserved, common_scope, compared_scope, some_of};
+use zkcells::tree::plumbing::{CellList, Reserved, common_scope, compared_scope, some_of};
 use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::PathFilter;
 use zkcells_data::archive::SnapshotOptions;
+use zkcells_data::sources::is_above_cells;
 
 use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
@@ -145,7 +146,7 @@ struct SyncFlags {
     /// Create nodes as containers if their new path matches, such as '**/locks/*'
     #[arg(long, value_name = "GLOB", value_parser = parse_glob)]
     container: Vec<PathFilter>,
-    /// Allow replacing a whole cell or ensemble, or restoring a backup inside itself
+    /// Allow replacing or deleting a whole cell or ensemble, or restoring a backup inside itself
     #[arg(long)]
     force_top: bool,
     /// Without credentials: leave protected nodes open to all clients while they are written
@@ -507,10 +508,19 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
     if is_top(&to) && !is_same_level {
         return refuse(&to, &display_name(from));
     }
+    let scope = compared_scope(source, target.scope());
     let to_source = Rebase::new(to, from);
+    check_cells(source, target, &scope, &to_source).await?;
     let mut ensembles = source.origin().ensembles;
     ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
-    let reserved = Reserved::find(target.conn(), &compared_scope(source, target.scope())).await?;
+    // A gateway has /zookeeper too, but its / is virtual, so it can stand only for the / of another gateway.
+    if ensembles.contains(&ZkPath::root())
+        && lists_cells(source).await?
+        && !lists_cells(target).await?
+    {
+        ensembles.retain(|it| !it.is_root());
+    }
+    let reserved = Reserved::find(target.conn(), &scope).await?;
     let checks = reserved.mounts.iter().map(|top| has_server_nodes(target, top));
     for (top, has_nodes) in reserved.mounts.iter().zip(join_all(checks).await) {
         let Some(from) = to_source.apply(top).filter(|from| !ensembles.contains(from)) else {
@@ -524,6 +534,55 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
         }
     }
     Ok(())
+}
+
+/// Fails if `scope` of `target` contains a whole cell that `source` lacks, such as a cell that is newer than a backup.
+async fn check_cells(
+    source: &Location,
+    target: &Location,
+    scope: &Scope,
+    to_source: &Rebase,
+) -> Result<(), Stop> {
+    let list = ZkPath::new(Cells::PREFIX)?;
+    let Some(conn) = target.conn().filter(|_| scope.contains(&list)) else { return Ok(()) };
+    let cells = CellList::find(conn).await?.cells(conn).await?;
+    let mut lacking: BTreeMap<_, _> = cells
+        .iter()
+        .filter(|cell| scope.contains(cell))
+        .filter_map(|cell| Some((to_source.apply(cell)?, cell)))
+        .collect();
+    let options = ScanOptions::default().with_max_depth(0);
+    let mut entries = source.entries(lacking.keys().cloned().collect(), options);
+    while !lacking.is_empty()
+        && let Some(entry) = entries.next().await
+    {
+        match entry {
+            Ok(entry) => lacking.retain(|from, _| *from != entry.path),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::UnknownCell) => {}
+            // The plan reports a cell that cannot be read, and then deletes nothing.
+            Err(err) => lacking.retain(|from, _| from.as_str() != err.path()),
+        }
+    }
+    let Some(first) = lacking.values().next() else { return Ok(()) };
+    let depth = target.scope().top().components().count();
+    let excludes = lacking.values().map(|cell| {
+        format!("--exclude {}", Vec::from_iter(cell.components().skip(depth)).join("/"))
+    });
+    let why = format!(
+        "the source lacks this cell; add {} to keep each such cell, or --force-top to allow deleting it",
+        Vec::from_iter(excludes).join(" ")
+    );
+    Err(refusal(first, why))
+}
+
+/// Whether the `/zk` of `tree` is the virtual list of cells. Unlike [`CellList::find`], this also works on a backup.
+async fn lists_cells(tree: &Location) -> Result<bool, Error> {
+    let options = ScanOptions::default().with_max_depth(0);
+    match tree.entries(vec![ZkPath::new(Cells::PREFIX)?], options).next().await {
+        Some(Ok(entry)) => Ok(is_above_cells(&entry)),
+        Some(Err(err)) if err.is_unavailable() => Err(err),
+        _ => Ok(false),
+    }
 }
 
 /// Fails if `target` is a part of `backup`. The user most likely wants that part back, and not the whole backup there.
