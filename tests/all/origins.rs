@@ -394,7 +394,12 @@ fn a_gateway_root_cannot_replace_a_whole_ensemble() {
     let site = Site::new();
     site.fill_sjc();
     site.zk("backup zk://GATEWAY/ --exclude zk/all -o gateway", 0);
-    for line in ["restore gateway zk://HOST/", "sync zk://GATEWAY/ zk://HOST/ --exclude zk/all"] {
+    site.zk("backup zk://GATEWAY/ --exclude zk -o empty", 0);
+    for line in [
+        "restore gateway zk://HOST/",
+        "restore empty zk://HOST/",
+        "sync zk://GATEWAY/ zk://HOST/ --exclude zk/all",
+    ] {
         assert!(site.zk(&format!("{line} --yes"), 2).contains("it is a whole ensemble"), "{line}");
     }
     site.zk("--server HOST stat /foreign/a", 0);

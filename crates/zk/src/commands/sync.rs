@@ -513,10 +513,10 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
     check_cells(source, target, &scope, &to_source).await?;
     let mut ensembles = source.origin().ensembles;
     ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
-    // A gateway has /zookeeper too, but its / is virtual, so it can stand only for the / of another gateway.
+    // A gateway has /zookeeper too, but its / is virtual, so it may replace only another gateway's /.
     if ensembles.contains(&ZkPath::root())
-        && lists_cells(source).await?
-        && !lists_cells(target).await?
+        && is_virtual(source).await?
+        && !is_virtual(target).await?
     {
         ensembles.retain(|it| !it.is_root());
     }
@@ -569,16 +569,18 @@ async fn check_cells(
         format!("--exclude {}", Vec::from_iter(cell.components().skip(depth)).join("/"))
     });
     let why = format!(
-        "the source lacks this cell; add {} to keep each such cell, or --force-top to allow deleting it",
+        "the source lacks this cell; add {} to keep the cells that it lacks, or --force-top to delete them",
         Vec::from_iter(excludes).join(" ")
     );
     Err(refusal(first, why))
 }
 
-/// Whether the `/zk` of `tree` is the virtual list of cells. Unlike [`CellList::find`], this also works on a backup.
-async fn lists_cells(tree: &Location) -> Result<bool, Error> {
-    let options = ScanOptions::default().with_max_depth(0);
-    match tree.entries(vec![ZkPath::new(Cells::PREFIX)?], options).next().await {
+/// Whether the nodes above the cells are virtual in `tree`. Unlike [`CellList::find`], this also works on a backup.
+async fn is_virtual(tree: &Location) -> Result<bool, Error> {
+    let list = ZkPath::new(Cells::PREFIX)?;
+    // The root is weaker evidence, because a new server's root also has a blank stat.
+    let path = if tree.scope().contains(&list) { list } else { ZkPath::root() };
+    match tree.entries(vec![path], ScanOptions::default().with_max_depth(0)).next().await {
         Some(Ok(entry)) => Ok(is_above_cells(&entry)),
         Some(Err(err)) if err.is_unavailable() => Err(err),
         _ => Ok(false),
