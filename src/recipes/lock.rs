@@ -1,15 +1,13 @@
 //! An exclusive lock: one holder at a time, in arrival order.
 //!
 //! ```text
-//! <path>                     a container; persistent with `Layout::Kazoo` or `with_delay`
+//! <path>                     a container; persistent with `Layout::Kazoo`
 //! <path>/lock-0000000007     one per contender: ephemeral sequential, its owner as JSON
 //! ```
 //!
 //! The contender with the lowest number holds the lock. Each other contender waits for its predecessor, so a
 //! release wakes only one waiter. A node is deleted when its wait is abandoned, or its guard or session ends.
 //! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock: see `Lock::with_layout`.
-
-use std::time::Duration;
 
 use super::common::{
     Contender, ContenderQueue, Guard, LOCK_LAYOUTS, Layout, LockRole, NameChoice, Wait, contenders,
@@ -100,16 +98,6 @@ impl Lock {
     #[must_use]
     pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
         self.queue.acl = acl;
-        self
-    }
-
-    /// Waits for `delay` before taking over from a holder that died or was cut off.
-    ///
-    /// This is for resources that cannot check tokens: the dead holder's outstanding requests finish during the
-    /// delay. All users of the lock must set a delay. It costs two more writes.
-    #[must_use]
-    pub fn with_delay(mut self, delay: Duration) -> Self {
-        self.queue.delay = Some(delay);
         self
     }
 
@@ -341,33 +329,6 @@ mod tests {
         assert!(err.to_string().contains("numbers are used up"), "{err}");
     }
 
-    #[tokio::test]
-    async fn a_delay_applies_only_after_a_dead_holder() {
-        const DELAY: Duration = Duration::from_millis(300);
-        let ensemble = MemoryEnsemble::new();
-        let of = |conn: &Arc<MemoryConn>| Lock::new(conn.clone(), "/app/lock").with_delay(DELAY);
-        let conns: Vec<Arc<MemoryConn>> = (0..4).map(|_| Arc::new(ensemble.connect())).collect();
-        let [a, b, c, d] = &conns[..] else { panic!() };
-        // After a release there is no delay.
-        of(a).acquire().await.unwrap().release().await;
-        let guard = of(b).try_acquire().await.unwrap().unwrap();
-        // After the death of a holder, the next one waits for the delay.
-        let start = std::time::Instant::now();
-        ensemble.expire(guard.session().id());
-        let guard = of(c).acquire().await.unwrap();
-        assert!(start.elapsed() >= DELAY, "{:?}", start.elapsed());
-        assert!(guard.is_valid());
-        // Dropping a guard is a release, too.
-        drop(guard);
-        let long = |conn| of(conn).with_delay(Duration::from_secs(600));
-        let guard = long(d).acquire().within(Duration::from_secs(60)).await.unwrap();
-        // A deletion by an operator is not a release. The deadline applies to the delay, too.
-        a.delete(guard.path(), Version::Any).await.unwrap();
-        let err = long(b).acquire().within(DELAY / 10).await.unwrap_err();
-        assert_eq!(err.kind(), ErrorKind::Timeout);
-        assert_eq!(of(b).acquire().await.unwrap().release().await, Released::Released);
-    }
-
     #[test]
     fn guards_and_their_futures_are_send_and_sync() {
         fn send<T: Send + 'static>(_: &T) {}
@@ -409,41 +370,6 @@ mod tests {
             "another client's node is gone"
         );
         assert!(theirs.is_valid());
-    }
-
-    #[tokio::test]
-    async fn a_delay_outlives_an_empty_directory() {
-        let delay = Duration::from_secs(300);
-        let ensemble = MemoryEnsemble::new();
-        let of = |conn: MemoryConn| Lock::new(conn, "/app/lock").with_delay(delay);
-        let guard = of(ensemble.connect()).acquire().await.unwrap();
-        ensemble.expire(guard.session().id());
-        // Servers look for empty containers once a minute.
-        ensemble.advance(Duration::from_secs(130));
-        let next = of(ensemble.connect());
-        assert!(next.try_acquire().await.unwrap().is_none(), "the delay has not passed");
-        let err = next.acquire().within(Duration::from_millis(50)).await.unwrap_err();
-        assert_eq!(err.kind(), ErrorKind::Timeout);
-    }
-
-    #[tokio::test]
-    async fn a_lost_guard_does_not_record_a_release() {
-        let delay = Duration::from_secs(300);
-        let ensemble = MemoryEnsemble::new();
-        let conn = Arc::new(ensemble.connect());
-        let guard = Lock::new(conn.clone(), "/app/lock").with_delay(delay).acquire().await.unwrap();
-        let path = guard.path().clone();
-        conn.lose_connection();
-        ensemble.advance(guard.session().timeout() / 2 + Duration::from_millis(1));
-        assert_eq!(guard.lost().await, Loss::Unproven);
-        assert_eq!(guard.release().await, Released::WasLost);
-        conn.accept();
-        let (there, gone) = ensemble.connect().exists_watch(&path).await.unwrap();
-        if there.is_some() {
-            gone.await;
-        }
-        let next = Lock::new(ensemble.connect(), "/app/lock").with_delay(delay);
-        assert!(next.try_acquire().await.unwrap().is_none());
     }
 
     #[tokio::test]

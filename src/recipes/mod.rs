@@ -61,12 +61,11 @@
 //! [`Lease::valid_until`](crate::Lease::valid_until) no other client is granted the same thing, whatever the
 //! network and the servers do. Without a committed renewal in time, the guard is lost; once lost it stays lost.
 //! With default settings, guards survive an outage of 8 s. A guard cannot detect a pause of this process
-//! between a check of the guard and the next step. There are three defenses, the strongest first:
+//! between a check of the guard and the next step. There are two defenses, the stronger first:
 //!
 //! 1. [`Grant::multi`], for writes in the same cell: the servers check the lock.
 //! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one. Any
 //!    other resource only has to compare tokens.
-//! 3. [`Lock::with_delay`], for other resources.
 //!
 //! # What it costs
 //!
@@ -94,8 +93,7 @@
 //!   paths of native semaphores. If another client deletes this client's node, the guard reports it.
 //! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. A grant then waits until enough
 //!   replicas have shown that it is still the primary; a release waits for none. Replicas confirm the writes on which
-//!   a promise rests: the caller's writes through a guard, barriers, limits of semaphores, and the record of a lock
-//!   with a delay.
+//!   a promise rests: the caller's writes through a guard, barriers, and limits of semaphores.
 
 mod barrier;
 mod barrier_state;

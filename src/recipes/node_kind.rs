@@ -29,7 +29,7 @@ pub enum NodeKind {
     ShardGroup,
     /// A [`Barrier`](super::Barrier) that is closed.
     ClosedBarrier,
-    /// A lock whose data names its last holder.
+    /// A [`QueueLock`](super::QueueLock), whose data names its last holder.
     LastHolder,
 }
 

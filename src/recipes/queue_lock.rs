@@ -292,7 +292,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
     if !names.iter().any(|name| name == own) {
         return Ok(LockPosition::Missing);
     }
-    let record = GrantRecord::from_json(&node.data).filter(|record| !record.released);
+    let record = GrantRecord::from_json(&node.data);
     if let Some(record) = record.as_ref().filter(|record| record.belongs_to(waiter)) {
         if record.czxid != waiter.stat.czxid {
             // The record is from before a promotion, and may be about an earlier node with this name. A write decides.

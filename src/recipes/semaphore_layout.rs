@@ -100,7 +100,7 @@ impl Layout {
             )),
             Some(layout) => (layout != self).then(|| layout.refusal()),
             None if GrantRecord::from_json(data).is_some() => {
-                Some("it is a queue lock or a lock with a delay; choose another path".into())
+                Some("it is a queue lock; choose another path".into())
             }
             None if data == directory::GROUP_MARKER.as_bytes() => {
                 Some("it is a group; choose another path".into())

@@ -337,8 +337,6 @@ async fn locks_and_semaphores_refuse_each_other() {
     assert_refused(lock.acquire().await, "it is a semaphore");
     permit.release().await;
     assert_refused(RwLock::new(conn.clone(), "/s").read().await, "it is a semaphore");
-    // This lock would overwrite the limit.
-    assert_refused(lock.with_delay(HOUR).acquire().await, "it is a semaphore");
     assert!(conn.children("/s").await.unwrap().names.is_empty());
     assert_eq!(client(&ensemble, 9).limit().await.unwrap(), 2);
 }

@@ -6,7 +6,7 @@
 //!   create own node ◀─────────────── QueueAgain   others cannot see its name
 //!         │                              ▲
 //!         ▼                              │
-//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: other names? ─▶ lock delay ─▶ lease ─▶ guard
+//!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: other names? ─▶ lease ─▶ guard
 //!         │ yes                     ▲  │   │
 //!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
 //!      an error                    WaitFor        the nearest contender ahead
@@ -25,7 +25,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::blocking_call::{Wait, WaitLimit};
-use super::delay;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
@@ -67,8 +66,6 @@ pub(crate) struct ContenderQueue {
     /// Replaces the `Owner` as the data of this client's node. Not used with Vitess's names, which have no
     /// id.
     pub(crate) info: Option<String>,
-    /// How long to wait after a holder that did not release.
-    pub(crate) delay: Option<Duration>,
     /// The operation name in error messages.
     pub(crate) op: &'static str,
     /// The session of the previous attempt, cached to save a request.
@@ -92,7 +89,6 @@ impl ContenderQueue {
             role,
             acl: Vec::new(),
             info: None,
-            delay: None,
             op,
             session: Arc::default(),
         }
@@ -274,8 +270,6 @@ impl ContenderQueue {
     async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<()> {
         let mode = match self.names.current() {
             Layout::Kazoo => Mode::Persistent,
-            // Its data records the last grant.
-            _ if self.delay.is_some() => Mode::Persistent,
             _ => Mode::Container,
         };
         directory::make(conn, dir, "", &self.acl, mode).await
@@ -414,13 +408,6 @@ impl Place<'_> {
     /// Turns the first place into a guard.
     async fn take_turn(self) -> Result<Guard> {
         let Place { queue, mut waiter, early_lease } = self;
-        if let Some(delay) = queue.delay {
-            let dir = waiter.limit.path.clone();
-            if !delay::take_over(&mut waiter, &dir, delay).await? {
-                return Err(queue.leave(waiter).await);
-            }
-        }
-        // The lease is checked last, because it can be lost during the steps above.
         let lease = match early_lease.into_valid() {
             Some(lease) => lease,
             None => waiter.lease().await?,

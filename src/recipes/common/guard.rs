@@ -165,7 +165,7 @@ impl Drop for Guard {
         }
         match self.held.loss() {
             Some(Loss::Deleted) => self.own_node.confirm_gone(),
-            // The holder's work may still be running, so no clean release may be recorded.
+            // The holder's work may still be running, so a shard must not be acknowledged as handed over.
             Some(Loss::SessionEnded | Loss::Unproven) => self.own_node.forget_release_write(),
             Some(Loss::Released) | None => {}
         }

@@ -3,7 +3,6 @@
 mod blocking_call;
 mod contender_queue;
 mod contenders;
-mod delay;
 pub(super) mod directory;
 mod grant;
 mod guard;

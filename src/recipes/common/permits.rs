@@ -8,7 +8,7 @@ use super::waiter::Waiter;
 use crate::conn::ConnExt;
 use crate::model::{Children, ErrorKind, Result};
 
-/// A `LimitRecord` has at most this size, even with spaces. A `GrantRecord` is larger.
+/// A `LimitRecord` has at most this size, even with spaces.
 const MAX_RECORD_BYTES: i32 = 40;
 
 /// The data of the semaphore's directory.

@@ -1,5 +1,4 @@
-//! `GrantRecord`: the last holder of a lock, stored in the lock's directory by `QueueLock` and
-//! `Lock::with_delay`.
+//! `GrantRecord`: the last holder of a `QueueLock`, stored in the lock's directory.
 //!
 //! If grants do not follow the arrival order, a list of names does not show the holder. So a grant is a write
 //! of this record, at the version at which it was read.
@@ -20,9 +19,6 @@ pub(crate) struct GrantRecord {
     /// The epoch of a replicated cell to which `czxid` belongs; otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) epoch: u64,
-    /// Whether the holder has released.
-    #[serde(default)]
-    pub(crate) released: bool,
 }
 
 fn is_zero(epoch: &u64) -> bool {
@@ -31,12 +27,11 @@ fn is_zero(epoch: &u64) -> bool {
 
 impl GrantRecord {
     /// The record of a grant to `waiter`.
-    pub(crate) fn new(waiter: &Waiter) -> Self {
+    fn new(waiter: &Waiter) -> Self {
         GrantRecord {
             holder: waiter.path.name().to_owned(),
             czxid: waiter.stat.czxid,
             epoch: waiter.session.epoch(),
-            released: false,
         }
     }
 

@@ -12,13 +12,9 @@ use super::*;
 /// Uses each recipe once, below `top`.
 async fn all_recipes(conn: Arc<dyn Conn>, top: &str, primary: &MemoryEnsemble) {
     let at = |path: &str| format!("{top}{path}");
-    for lock in [
-        Lock::new(conn.clone(), at("/locks/one")),
-        Lock::new(conn.clone(), at("/locks/two")).with_delay(Duration::from_millis(1)),
-    ] {
-        let guard = soon("the lock", lock.acquire()).await.unwrap();
-        assert_eq!(guard.release().await, Released::Released);
-    }
+    let lock = Lock::new(conn.clone(), at("/locks/one"));
+    let guard = soon("the lock", lock.acquire()).await.unwrap();
+    assert_eq!(guard.release().await, Released::Released);
 
     let lock = RwLock::new(conn.clone(), at("/rw/lock"));
     let guard = soon("to read", lock.read()).await.unwrap();
@@ -110,14 +106,12 @@ async fn promises_that_rest_on_persistent_nodes_wait_for_a_replicator() {
     let conn = Arc::new(zkcells::CachedConn::new(conn, Default::default()));
     let barrier = Barrier::new(conn.clone(), "/barrier");
     let cyclic = CyclicBarrier::new(conn.clone(), "/cyclic", 1);
-    let delayed = Lock::new(conn.clone(), "/lock").with_delay(Duration::from_secs(1));
     for result in [
         barrier.set().await,
         barrier.unset().await,
         cyclic.wait().await.map(drop),
         cyclic.reset().await,
         Semaphore::new(conn.clone(), "/semaphore", 1).set_limit(2).await,
-        delayed.acquire().await.map(drop),
     ] {
         assert_fails(result, ErrorKind::NotReplicated, "has not caught up");
     }

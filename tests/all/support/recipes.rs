@@ -154,7 +154,6 @@ pub fn boxed(guard: impl AnyGuard + 'static) -> Box<dyn AnyGuard> {
 pub fn all() -> Vec<Arc<dyn Recipe>> {
     vec![
         Arc::new(TheLock),
-        Arc::new(TheLockWithDelay),
         Arc::new(TheWriter),
         Arc::new(TheSemaphore(zkcells::recipes::Layout::Native)),
         Arc::new(TheQueue),
@@ -188,28 +187,6 @@ impl Recipe for TheLock {
             ("within", async move { within.acquire().within(long).await.map(once) }.boxed()),
             ("try", async move { Ok(tries.try_acquire().await?.map(boxed)) }.boxed()),
         ]
-    }
-}
-
-/// [`Lock`] with a delay after holders that expired. Its guard writes its owner into the node.
-pub struct TheLockWithDelay;
-
-impl Recipe for TheLockWithDelay {
-    fn name(&self) -> &'static str {
-        "lock-with-delay"
-    }
-
-    fn acquire(&self, conn: Arc<dyn Conn>, path: &str) -> Acquire {
-        let lock = Lock::new(conn, path).with_delay(Duration::from_millis(200));
-        async move { lock.acquire().await.map(boxed) }.boxed()
-    }
-
-    fn proof_op(&self) -> OpKind {
-        OpKind::Multi
-    }
-
-    fn release_op(&self) -> OpKind {
-        OpKind::Multi
     }
 }
 

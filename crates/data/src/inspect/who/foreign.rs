@@ -47,7 +47,7 @@ impl Foreign {
         }
         if names.is_empty() {
             let node = conn.get(path).await?;
-            // A free lock with a delay stores its last holder.
+            // A free queue lock stores its last holder.
             let is_blank =
                 node.data.is_empty() || NodeKind::of_data(&node.data) == Some(NodeKind::LastHolder);
             return Ok(if node.stat.is_ephemeral() || systems::is_hive_lock(path) {
