@@ -173,9 +173,9 @@ pub use conn::{
 pub use model::{
     Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
-    Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Remedy, Result, Secret,
-    Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch,
-    ZkPath, fault, if_exists, is_directory, null,
+    Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session,
+    SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath,
+    fault, if_exists, is_directory, null,
 };
 
 /// The examples of the README.

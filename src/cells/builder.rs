@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{Auth, Error, ErrorKind, Remedy, Result, Tls};
+use crate::model::{Auth, Error, ErrorKind, Result, Tls};
 
 use super::address::Address;
 use super::embedded::Embedded;
@@ -274,10 +274,7 @@ impl CellsBuilder {
                 None => format!("{system_file} does not exist"),
             };
             let why = format!(
-                "{FILE_VARIABLE} is not set, and {missing}; either add a cell with \
-                 {}, or name one ensemble with {}",
-                Remedy::AddCell,
-                Remedy::OneEnsemble
+                "{FILE_VARIABLE} is not set, and {missing}; configure a cell, or connect to one ensemble by its address"
             );
             return Err(config_error("", why));
         }
@@ -296,10 +293,7 @@ impl CellsBuilder {
         let no_home = || {
             config_error(
                 "",
-                format!(
-                    "this user has no home directory; name a file with {remedy}",
-                    remedy = Remedy::ConfigFile
-                ),
+                format!("this user has no home directory; name a file in {FILE_VARIABLE}"),
             )
         };
         let target = named.or_else(|| self.environment.user_file()).ok_or_else(no_home)?;

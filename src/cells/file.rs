@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::model::{
-    Acl, Auth, CellName, Perms, Remedy, Result, Secret, StorePassword, Tls, ZkPath,
-    without_password,
+    Acl, Auth, CellName, Perms, Result, Secret, StorePassword, Tls, ZkPath, without_password,
 };
 
 use super::CellConfig;
@@ -127,9 +126,7 @@ fn check_name(name: &str) -> Result<CellName, String> {
     let site = name.strip_suffix("-global").unwrap_or(name);
     if site == "local" {
         return Err(format!(
-            "local is not a cell; use the cell's own name, and set the local cell with \
-             {remedy} or {LOCAL_CELL_VARIABLE}",
-            remedy = Remedy::LocalCell
+            "local is not a cell; use the cell's own name, and set the local cell with {LOCAL_CELL_VARIABLE}"
         ));
     }
     if site == "global" && site != name {

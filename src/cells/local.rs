@@ -1,6 +1,6 @@
 //! Finds the local cell: from a setting, the environment, or the host name.
 
-use crate::model::{CellName, Error, ErrorKind, Remedy, Result};
+use crate::model::{CellName, Error, ErrorKind, Result};
 
 use super::environment::Environment;
 use super::file::FileEntries;
@@ -9,7 +9,7 @@ pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
 
 /// Returns the advice for a local cell that is unknown or was guessed.
 pub(super) fn how_to_set() -> String {
-    format!("set the local cell ({}, or {LOCAL_CELL_VARIABLE})", Remedy::LocalCell)
+    format!("set the local cell with {LOCAL_CELL_VARIABLE}")
 }
 
 /// The local cell, and where its name came from.
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn a_host_name_without_a_cell_is_an_error() {
         let line = |host: &str| cell_of_host(host, |_| false).unwrap_err().to_string();
-        let how = "set the local cell (`CellsBuilder::local_cell`, or ZK_CLIENT_LOCAL_CELL)";
+        let how = "set the local cell with ZK_CLIENT_LOCAL_CELL";
         for host in ["", "x", "-foo", ".nyc-1"] {
             assert_eq!(
                 line(host),

@@ -1,7 +1,7 @@
 //! Decides whether a cell without its root node is new, or configured wrongly.
 
 use super::{Address, CellConfig, Cells};
-use crate::model::{Children, ErrorKind, Remedy, Result, Stat};
+use crate::model::{Children, ErrorKind, Result, Stat};
 
 /// The top-level nodes that ZooKeeper, ClickHouse Keeper and zkcells create for themselves.
 const RESERVED: [&str; 3] = ["zookeeper", "keeper", "zkcells"];
@@ -73,8 +73,8 @@ impl CellConfig {
     /// Explains why the root of this cell should not be missing. Returns `None` if the cell is just new.
     pub fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
         let create = format!(
-            "or start a new tree with {remedy} directly, not through a gateway",
-            remedy = Remedy::CreateNode(Cells::path_of(&self.name).as_str())
+            "or start a new tree by creating {} directly, not through a gateway",
+            Cells::path_of(&self.name)
         );
         if let (TopLevel::NoChroot, Address::Zk(hosts)) = (top, &self.address) {
             let chroot = hosts.chroot();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use zkcells_wire::properties::parse;
 
-use crate::model::{Error, ErrorKind, Remedy, Result, Secret, StorePassword, Tls};
+use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 
 /// A larger file is not a configuration.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -95,11 +95,10 @@ fn apply(tls: &mut Tls, name: &str, value: &str) -> Result<(), &'static str> {
         "protocol" => expect(&["TLS", "TLSv1.2", "TLSv1.3"], "expected TLSv1.2 or TLSv1.3")?,
         "hostnameverification" | "endpoint.identification.algorithm" => {
             if !["true", "HTTPS"].iter().any(|on| on.eq_ignore_ascii_case(value)) {
-                super::warn_once(&format!(
+                super::warn_once(
                     "a properties file turns off host name verification, but names are verified anyway; \
-                     set tls.server_name or {remedy} if the certificates have another name",
-                    remedy = Remedy::TlsServerName
-                ));
+                     set tls.server_name if the certificates have another name",
+                );
             }
         }
         "crl" | "ocsp" | "crl.enable" | "ocsp.enable" => {

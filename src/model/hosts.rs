@@ -5,11 +5,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
+use super::error::{Error, ErrorKind, Result};
 use super::path::ZkPath;
-use super::{
-    Remedy,
-    error::{Error, ErrorKind, Result},
-};
 
 /// A ZooKeeper connect string: the servers of one ensemble, and a chroot.
 ///
@@ -181,14 +178,7 @@ impl fmt::Display for SrvName {
 
 /// Returns `why` the address `text` is bad, or another reason if `why` may quote a password.
 pub(crate) fn safe_reason(text: &str, why: String) -> String {
-    if text.contains('@') {
-        format!(
-            "credentials (see {remedy} and \"auth\") are not allowed",
-            remedy = Remedy::Authenticate
-        )
-    } else {
-        why
-    }
+    if text.contains('@') { "credentials (see \"auth\") are not allowed".into() } else { why }
 }
 
 /// Returns `text` without Pulsar's `zk:`. In `zk:2181`, that is the name of a host.

@@ -4,13 +4,10 @@
 
 use bytes::Bytes;
 
+use super::error::{Error, ErrorKind, Result};
 use super::node::{Acl, CreateOptions, Mode, Version};
 use super::path::ZkPath;
 use super::request::{MultiOp, Op, Read, Request};
-use super::{
-    Remedy,
-    error::{Error, ErrorKind, Result},
-};
 
 /// The largest request in bytes that servers accept with their default `jute.maxbuffer`. They close the
 /// connection on a larger request.
@@ -71,10 +68,7 @@ impl Request {
             Op::Multi(ops) => {
                 for (index, op) in ops.iter().enumerate() {
                     if let MultiOp::Check { path, version: Version::MINUS_ONE } = op {
-                        let why = format!(
-                            "ZooKeeper cannot check version -1; write the node once, for example with {remedy}",
-                            remedy = Remedy::WriteNode
-                        );
+                        let why = "ZooKeeper cannot check version -1; write the node once to change its version";
                         return Err(Error::new("multi", path, ErrorKind::BadArguments)
                             .with_detail(why)
                             .with_index(index));
@@ -96,8 +90,7 @@ impl Request {
         if size > largest && !matches!(self.op, Op::ReadMany(_)) {
             let why = format!(
                 "the request has {size} bytes and servers accept {largest}; store less in one node, or \
-                 raise their jute.maxbuffer and \"max_request\" of the cell ({})",
-                Remedy::MaxRequest
+                 raise their jute.maxbuffer and \"max_request\" of the cell"
             );
             return Err(self.error(ErrorKind::TooLarge).with_detail(why));
         }

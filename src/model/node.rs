@@ -13,10 +13,7 @@ use sha1::{Digest as _, Sha1};
 
 pub use zkcells_wire::Stat;
 
-use super::{
-    Remedy,
-    error::{Error, ErrorKind, Result},
-};
+use super::error::{Error, ErrorKind, Result};
 
 /// A node's data together with its [`Stat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -260,11 +257,8 @@ impl FromStr for Acl {
                 if let Some(hash) = hash.strip_prefix(HASH_PREFIX) {
                     return Ok(Acl::new(entry.perms, "digest", format!("{user}:{hash}")));
                 }
-                &format!(
-                    "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
-                 not the password; get the hash with {remedy}",
-                    remedy = Remedy::HashPassword
-                )
+                "expected the SHA-1 of user:password in Base64 (or hash=BASE64 for another algorithm), \
+                 not the password"
             }
         };
         Err(Error::new("acl", without_password(text), ErrorKind::InvalidAcl).with_detail(why))

@@ -21,8 +21,8 @@ use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Remedy, Result,
-    Version, ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Version,
+    ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -93,10 +93,9 @@ impl Layout {
     /// Explains why this layout cannot be used in a directory with this `data`.
     pub(super) fn data_conflict(self, data: &[u8]) -> Option<String> {
         match Self::of_limit(data) {
-            Some(Self::Kazoo) if self == Self::Native => Some(format!(
-                "its data is a number, as in the kazoo layout; set it to {{\"permits\":N}}, or join Kazoo's \
-                 clients with {remedy}",
-                remedy = Remedy::Layout(Some("kazoo"))
+            Some(Self::Kazoo) if self == Self::Native => Some(String::from(
+                "its data is a number, as in the kazoo layout; set it to {\"permits\":N}, or join Kazoo's \
+                 clients by choosing that layout",
             )),
             Some(layout) => (layout != self).then(|| layout.refusal()),
             None if GrantRecord::from_json(data).is_some() => {
@@ -115,13 +114,8 @@ impl Layout {
 
     /// The message for a client that finds this layout instead of its own.
     fn refusal(self) -> String {
-        let advice = match self {
-            Layout::Native => {
-                format!("omit {remedy}", remedy = Remedy::Layout(None))
-            }
-            _ => format!("join it with {remedy}", remedy = Remedy::Layout(Some(&self.to_string()))),
-        };
-        format!("it has the {self} layout of a semaphore; {advice}, or choose another path")
+        let which = if self == Layout::Native { "the default" } else { "that" };
+        format!("it has the {self} layout of a semaphore; choose {which} layout, or another path")
     }
 }
 

@@ -15,7 +15,7 @@ use super::scan::{Entries, Entry, ScanOptions, scan_all};
 use super::versions::Versions;
 use super::walk::depth_first;
 use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Remedy, Result, Stat, ZkPath, null};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, Stat, ZkPath, null};
 
 /// Which nodes belong to a [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -312,22 +312,18 @@ pub fn pairs<'a>(
 
 /// Returns the error for a copy or a comparison that needs the ACL of `path`, which a backup lacks.
 pub fn no_acls(path: &ZkPath) -> Error {
-    Error::new("diff", path, ErrorKind::InvalidAcl).with_detail(format!(
+    Error::new("diff", path, ErrorKind::InvalidAcl).with_detail(
         "the backup has no ACLs, so they cannot be compared, and a copy may be open to all \
-         clients; add {remedy} to accept that",
-        remedy = Remedy::IgnoreAcls
-    ))
+         clients; leave ACLs out to accept that",
+    )
 }
 
 /// Replaces the nodes at the paths that the other tree has `reserved` with errors, so that none is dropped silently.
 fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
-    let why = format!(
-        "the other ensemble reserves this name; choose another path, or use {remedy}",
-        remedy = Remedy::ExcludePath
-    );
+    let why = "the other ensemble reserves this name; choose another path, or exclude this node";
     let check = move |entry: Result<Entry>| match entry {
         Ok(entry) if reserved.contains(&entry.path) => {
-            Err(Error::new("diff", entry.path, ErrorKind::NoAuth).with_detail(&why))
+            Err(Error::new("diff", entry.path, ErrorKind::NoAuth).with_detail(why))
         }
         entry => entry,
     };

@@ -8,7 +8,7 @@ use super::diff::{Pair, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
-use crate::model::{CellName, Error, ErrorKind, Remedy, Result, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Result, ZkPath};
 
 /// Whether `path` of `tree` is on Keeper. If no server is reachable, the reads of the tree report that.
 async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {
@@ -43,11 +43,8 @@ impl<'a> Counters<'a> {
         if !is_keeper {
             return Ok(());
         }
-        Err(Error::new("diff", &entry.path, ErrorKind::Unsupported).with_detail(format!(
-            "ClickHouse Keeper does not show sequence counters; leave them out with \
-             {remedy}",
-            remedy = Remedy::IgnoreCounters
-        )))
+        Err(Error::new("diff", &entry.path, ErrorKind::Unsupported)
+            .with_detail("ClickHouse Keeper does not show sequence counters; leave them out"))
     }
 }
 

@@ -12,9 +12,7 @@ use super::diff::Scope;
 use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{
-    CellName, Error, ErrorKind, Read, ReadReply, Remedy, Result, Session, Stat, ZkPath,
-};
+use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
 
 /// Where and when a saved tree was read.
 ///
@@ -103,10 +101,8 @@ impl CellList {
     /// Connections take such a cell for a new one, but its nodes may have been lost.
     pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
-            let why = format!(
-                "the cell is new, or its nodes were deleted; if it is new, run {remedy}",
-                remedy = Remedy::CreateNode(path.as_str())
-            );
+            let why =
+                format!("the cell is new, or its nodes were deleted; if it is new, create {path}");
             return Err(Error::new("exists", path, ErrorKind::NoCellRoot).with_detail(why));
         }
         Ok(())

@@ -156,7 +156,7 @@ fn a_missing_chroot_is_reported_and_created_with_the_cells_own_node_only() {
     let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}/{root}/a/b"}}"#));
     let why = format!(
         "the cell's root is missing: the chroot /{root}/a/b is not on its servers; check the \
-         address, or start a new tree with `zk touch /zk/nyc` directly, not through a gateway"
+         address, or start a new tree by creating /zk/nyc directly, not through a gateway (zk touch creates a node)"
     );
     for subcommand in ["cat", "ls"] {
         let line = format!("{subcommand} /zk/nyc/x: {why}");

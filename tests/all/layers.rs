@@ -322,13 +322,3 @@ fn no_message_of_the_library_names_a_subcommand_or_flag() {
         assert_eq!(advice.find(&code).map(|it| it.as_str()), None, "{:?}", module.file);
     }
 }
-
-#[test]
-fn zk_words_every_remedy() {
-    let read = |file| fs::read_to_string(Path::new(env!("ZKCELLS_REPOSITORY")).join(file)).unwrap();
-    let arm = Regex::new(r"Remedy::[A-Z]\w+").unwrap();
-    let remedies = |code: String| -> BTreeSet<String> {
-        arm.find_iter(&code).map(|it| it.as_str().into()).collect()
-    };
-    assert_eq!(remedies(read("crates/zk/src/remedies.rs")), remedies(read("src/model/remedy.rs")));
-}

@@ -42,12 +42,12 @@ for options, recipe in [([], client.Lock), (["--write"], client.Lock), (["--shar
     assert job.stdout.readline() == "held\n"
     assert not recipe(path).acquire(blocking=False), f"Kazoo holds beside zk lock {options}"
     _, errors = job.communicate(timeout=60)
-    assert job.returncode == 0 and errors.count("--names kazoo") == 1, errors
+    assert job.returncode == 0 and errors.count("using the names of kazoo") == 1, errors
 
 
 def lead():
     output, errors = zk("elect", f"{root}/election", "--", "echo", "led").communicate(timeout=60)
-    assert output == "" and "--names kazoo" in errors, f"zk elect leads beside Kazoo: {errors}"
+    assert output == "" and "the kazoo layout" in errors, f"zk elect leads beside Kazoo: {errors}"
 
 
 client.Election(f"{root}/election").run(lead)

@@ -35,7 +35,6 @@ mod lifecycle;
 mod options;
 mod parser;
 mod read_port;
-mod remedies;
 mod sys;
 mod term;
 
@@ -49,7 +48,6 @@ fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
-    zkcells::Remedy::set_wording(remedies::wording);
     // Exits with code 2 on a usage error.
     let args = parser::parse(std::env::args_os()).unwrap_or_else(|err| err.exit());
     let code = lifecycle::run(args).unwrap_or_else(|err| {

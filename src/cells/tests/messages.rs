@@ -52,7 +52,7 @@ fn bad_keys_are_errors() {
             message(&format!("{{\"{key}\": \"a:1\"}}")),
             format!(
                 "key \"{key}\": local is not a cell; use the cell's own name, and set the local \
-                 cell with `CellsBuilder::local_cell` or ZK_CLIENT_LOCAL_CELL"
+                 cell with ZK_CLIENT_LOCAL_CELL"
             )
         );
     }
@@ -280,8 +280,7 @@ fn without_a_file_the_error_names_the_variable_and_the_default() {
     assert_eq!(
         build(&[("ZK_CLIENT_CONFIG", "")]).build().unwrap_err().to_string(),
         "config: bad configuration: ZK_CLIENT_CONFIG is not set, and /nonexistent/zk_client.json \
-         does not exist; either add a cell with \
-                 `CellsBuilder::cell`, or name one ensemble with `ZkConn`"
+         does not exist; configure a cell, or connect to one ensemble by its address"
     );
     let with_home = build(&[("HOME", "/nonexistent")]).build().unwrap_err().to_string();
     assert!(
@@ -320,7 +319,7 @@ fn bad_settings_fail_the_build() {
     assert_eq!(
         line(Cells::builder().cell("local", "a")),
         "config: bad configuration: key \"local\": local is not a cell; use the cell's own name, \
-         and set the local cell with `CellsBuilder::local_cell` or ZK_CLIENT_LOCAL_CELL"
+         and set the local cell with ZK_CLIENT_LOCAL_CELL"
     );
 }
 
@@ -335,7 +334,7 @@ fn an_unknown_local_cell_is_an_error_only_when_it_is_used() {
     assert!(cells.address_of(&path("/zk/nyc/x")).is_ok());
     assert_eq!(names(&cells.known()), ["nyc"]);
     let why = "unknown cell: the host name \"x\" is too short to contain a cell; set the local \
-               cell (`CellsBuilder::local_cell`, or ZK_CLIENT_LOCAL_CELL)";
+               cell with ZK_CLIENT_LOCAL_CELL";
     for name in ["/zk/local/x", "/zk/global/x"] {
         let line = cells.address_of(&path(name)).unwrap_err().to_string();
         assert_eq!(line, format!("cell {name}: {why}"));
@@ -367,6 +366,6 @@ fn the_error_for_an_unknown_cell_lists_the_known_ones() {
         line(&many, "local"),
         "cell local: unknown cell: the local cell is ams, from the host name ams-1; the configuration has no \
          \"ams\"; known: c10, c11, c12, c13, c14, c15, c16, c17, c18, c19 and 5 more; \
-         set the local cell (`CellsBuilder::local_cell`, or ZK_CLIENT_LOCAL_CELL)"
+         set the local cell with ZK_CLIENT_LOCAL_CELL"
     );
 }

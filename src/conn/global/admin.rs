@@ -10,9 +10,7 @@ use super::topology::MemberSurvey;
 use super::{GlobalConn, ReplicatedCell};
 use crate::cells::Replicas;
 use crate::conn::ConnExt as _;
-use crate::model::{
-    Error, ErrorKind, Mode, Moment, Multi, Op, Remedy, Request, Result, Version, ZkPath,
-};
+use crate::model::{Error, ErrorKind, Mode, Moment, Multi, Op, Request, Result, Version, ZkPath};
 use crate::runtime::background::sleep;
 use crate::tree::{self, ScanOptions};
 
@@ -303,11 +301,8 @@ impl ReplicatedCell {
         if has_all(heard) {
             return Ok(());
         }
-        let why = format!(
-            "an ensemble was removed or replaced, or has lost its data; if it still exists elsewhere, it could be a \
-             second primary, so make sure that it was not promoted and stays off, and add {}",
-            Remedy::RemovedAreOff
-        );
+        let why = "an ensemble was removed or replaced, or has lost its data; if it still exists elsewhere, it could be a \
+             second primary, so make sure that it was not promoted and stays off, and declare that removed ensembles are off";
         Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 
@@ -357,12 +352,8 @@ impl ReplicatedCell {
                 break node;
             }
         };
-        let name = self.name();
-        let advice = &format!(
-            "check the order of the ensembles, \
-                      or overwrite it with {remedy}",
-            remedy = Remedy::TakeOver(name)
-        );
+        let advice = "check the order of the ensembles, \
+                      or take it over, which overwrites it";
         Err(self.wrong_ensemble(index, &format!("has nodes, such as {}; {advice}", node.path)))
     }
 

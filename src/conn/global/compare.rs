@@ -11,7 +11,7 @@ use super::pairs::{CHUNK_SIZE, children_only_in, read_pairs};
 use super::route::Route;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, IntoPath, Op, Remedy, Request, Result, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, IntoPath, Op, Request, Result, ZkPath, if_exists};
 use crate::runtime::background::sleep;
 use crate::tree::{self, Aspects, Entry, Pair, Subtree};
 
@@ -225,12 +225,7 @@ impl ReplicatedCell {
         else {
             return Ok(());
         };
-        let name = self.name();
-        let why = format!(
-            "ensemble {} differs at {path}; see {remedy}",
-            index + 1,
-            remedy = Remedy::CompareReplicas(name)
-        );
+        let why = format!("ensemble {} differs at {path}; compare the ensembles", index + 1);
         Err(self.error(ErrorKind::Diverged, why))
     }
 

@@ -16,7 +16,7 @@ use super::nodes::{Applied, Position, Term, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Moment, Remedy, Result, ZkPath};
+use crate::model::{ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
 /// How long `close` waits for replicas to get the last write.
@@ -121,17 +121,12 @@ impl ReplicatedCell {
         let lacking = (0..)
             .zip(replicas)
             .filter(|(index, _)| *index != primary.index && !seen.get(index).is_some_and(has));
-        let name = self.name();
         let reasons =
             lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
                 (Err(err), _) => reason(&err),
                 (_, Some(path)) => self.skipped_message(index, &[path]),
                 _ => {
-                    format!(
-                        "ensemble {} has not caught up; see {remedy}",
-                        index + 1,
-                        remedy = Remedy::ReplicationStatus(name)
-                    )
+                    format!("ensemble {} has not caught up; see the replication status", index + 1)
                 }
             });
         Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
@@ -144,13 +139,11 @@ impl ReplicatedCell {
     }
 
     pub(super) fn skipped_message(&self, index: usize, paths: &[ZkPath]) -> String {
-        let name = self.name();
         let paths = super::nodes::list(paths);
         format!(
             "the replicator cannot copy {paths} to ensemble {}; \
-             run {remedy} with all permissions",
-            index + 1,
-            remedy = Remedy::Replicate(name)
+             run a replicator with all permissions",
+            index + 1
         )
     }
 

@@ -33,8 +33,8 @@ use super::{ReplicatedCell, THREAD, reason, until};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Error, ErrorKind, LeaseLimit, Loss, Mode, Moment, Multi, Op, Remedy, Reply, Request, Result,
-    Version, ZkPath,
+    Error, ErrorKind, LeaseLimit, Loss, Mode, Moment, Multi, Op, Reply, Request, Result, Version,
+    ZkPath,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::reports;
@@ -155,9 +155,8 @@ impl ReplicatedCell {
                 "the ensembles have not confirmed the primary in time".into()
             }
             None => format!(
-                "no lock is granted for up to {} after a promotion; if this lasts, run {}",
-                humantime::format_duration(route.identity.grace),
-                Remedy::Replicate(self.name())
+                "no lock is granted for up to {} after a promotion; if this lasts, run a replicator",
+                humantime::format_duration(route.identity.grace)
             ),
         };
         self.error(ErrorKind::NotSent, why)

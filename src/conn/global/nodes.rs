@@ -24,9 +24,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::GlobalOptions;
-use crate::model::{
-    Error, ErrorKind, MultiOp, Remedy, Result, Session, Stat, Version, ZkPath, wall_clock,
-};
+use crate::model::{Error, ErrorKind, MultiOp, Result, Session, Stat, Version, ZkPath, wall_clock};
 use crate::tree::Scope;
 
 /// The name prefix of `follower-<session>` nodes.
@@ -309,8 +307,7 @@ pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
 pub(super) fn parse<T: DeserializeOwned>(path: &ZkPath, data: &[u8]) -> Result<T> {
     serde_json::from_slice(data).map_err(|err| {
         let why = format!(
-            "{path} is damaged ({err}); delete that subtree, then see {}",
-            Remedy::ReplicationStatus(path.components().nth(1).unwrap_or_default())
+            "{path} is damaged ({err}); delete that subtree, then see the replication status"
         );
         Error::new("get", path, ErrorKind::WrongEnsemble).with_detail(why)
     })

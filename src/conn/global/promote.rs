@@ -24,7 +24,7 @@ use super::round::Copier;
 use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::{GlobalConn, ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Multi, Remedy, Result, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Version, if_exists};
 
 /// How many times the trees are compared while the old primary is sealed, before a promotion gives up.
 const MAX_SEALED_COMPARISONS: usize = 3;
@@ -200,10 +200,9 @@ fn explain_unreadable(err: Error, replica: &MemberState) -> Error {
     }
     let why = format!(
         "ensemble {} cannot be compared with the primary, because {} may not be read; \
-         use {remedy} with all permissions",
+         authenticate with all permissions",
         replica.index + 1,
-        err.path(),
-        remedy = Remedy::Authenticate
+        err.path()
     );
     err.with_detail(why)
 }
@@ -223,11 +222,8 @@ impl ReplicatedCell {
         let has_old_primary =
             survey.members().iter().any(|it| it.identity.member == newest.primary);
         if !has_old_primary && !promotion.old_primary_is_off {
-            let why = format!(
-                "the old primary was not found; make sure that no client reaches it, \
-                       and add {remedy}",
-                remedy = Remedy::OldPrimaryIsOff
-            );
+            let why = "the old primary was not found; make sure that no client reaches it, \
+                       and declare that the old primary is off";
             return Err(self.error(ErrorKind::WrongEnsemble, why));
         }
         Ok(survey)
@@ -332,11 +328,10 @@ impl ReplicatedCell {
             }
             Err(err) => return Err(err),
         };
-        let name = self.name();
         let text = format!(
-            "ensemble {} {problem}; run {remedy} first",
+            "ensemble {} {problem}; promote ensemble {} first",
             chosen.index + 1,
-            remedy = Remedy::Promote(name, Some(primary.index + 1))
+            primary.index + 1
         );
         Ok(Some(Risk::new(RiskKind::NotCompared, text)))
     }
@@ -348,20 +343,13 @@ impl ReplicatedCell {
         if refused.is_empty() || promotion.accept_loss {
             return Ok(());
         }
-        let why = format!(
-            "{}; to promote anyway, add {remedy}",
-            refused.join("; "),
-            remedy = Remedy::AcceptLoss
-        );
+        let why = format!("{}; to promote anyway, accept the loss", refused.join("; "));
         Err(self.error(ErrorKind::WrongEnsemble, why))
     }
 }
 
 fn cannot_undo(copier: &Copier) -> Risk {
-    let advice = &format!(
-        "; use {remedy} with all permissions to undo that part",
-        remedy = Remedy::Authenticate
-    );
+    let advice = "; authenticate with all permissions to undo that part";
     Risk::partial_multi(copier.replica.index + 1, copier.saved_subtrees(), advice)
 }
 
@@ -420,20 +408,17 @@ impl ReplicatedCell {
         }
         let mut why = format!("{}; the cell stays sealed until a promotion succeeds", reason(&err));
         if let Ok(old) = survey.primary() {
-            let name = self.name();
-            why += &format!(", such as {}", Remedy::Promote(name, Some(old.index + 1)));
+            why += &format!(", for example of ensemble {}", old.index + 1);
         }
         self.error(err.kind(), why)
     }
 
     /// Returns the error for a `plan` whose last write got no reply. No later command could name its losses.
     fn explain_unknown(&self, plan: &PromotionPlan) -> Error {
-        let name = self.name();
         let mut why = format!(
             "ensemble {} did not reply, and may be the primary now; \
-             if {remedy} shows that the cell is still sealed, promote again",
-            plan.ensemble,
-            remedy = Remedy::ReplicationStatus(name)
+             if the replication status shows that the cell is still sealed, promote again",
+            plan.ensemble
         );
         for risk in plan.risks.iter().filter(|risk| risk.kind.needs_accept_loss()) {
             why += &format!("; accepted: {risk}");
@@ -470,12 +455,10 @@ impl ReplicatedCell {
         if self.update_identity(&sealed, Multi::new(), |it| it.sealed = None).await.is_ok() {
             return Err(err);
         }
-        let name = self.name();
         let why = format!(
-            "{}; ensemble {1} may still be sealed, and {remedy} unseals it",
+            "{}; ensemble {1} may still be sealed, and promoting it unseals it",
             reason(&explain_unreadable(err, chosen)),
-            old.index + 1,
-            remedy = Remedy::Promote(name, Some(old.index + 1))
+            old.index + 1
         );
         Err(self.error(ErrorKind::NotSent, why))
     }
@@ -521,11 +504,7 @@ impl ReplicatedCell {
     async fn seal(&self, member: &MemberState, term: Term) -> Result<MemberState> {
         self.write_seal(member, term).await.map_err(|err| {
             let number = member.index + 1;
-            let name = self.name();
-            let why = format!(
-                "ensemble {number} was not sealed; run {remedy} again",
-                remedy = Remedy::Promote(name, None)
-            );
+            let why = format!("ensemble {number} was not sealed; promote again");
             self.error(err.kind(), why)
         })
     }

@@ -8,7 +8,7 @@ use super::ReplicatedCell;
 use super::nodes::{Applied, Blocked, Integrity, LowCounters, MemberState, list};
 use super::topology::MemberSurvey;
 use super::witness::Purpose;
-use crate::model::{ErrorKind, Remedy, Result, ZkPath};
+use crate::model::{ErrorKind, Result, ZkPath};
 
 /// The most steps by which a promotion raises one sequence counter. The cell rejects writes meanwhile.
 pub(super) const MAX_PROMOTION_STEPS: u32 = 100_000;
@@ -267,12 +267,10 @@ impl ReplicatedCell {
         // Replicators can still move positions after the last write of a sealed primary.
         let best = survey.primary().ok().or(candidates.iter().copied().max_by_key(rank));
         let number = chosen.index + 1;
-        let name = self.name();
         let text = match best {
             Some(best) if chosen.state().position < best.state().position => format!(
-                "ensemble {number} lacks writes of ensemble {0}; to keep them, run {remedy}",
-                best.index + 1,
-                remedy = Remedy::Promote(name, Some(best.index + 1))
+                "ensemble {number} lacks writes of ensemble {0}; to keep them, promote ensemble {0}",
+                best.index + 1
             ),
             _ if candidates.iter().any(|it| it.index == chosen.index) => return Ok(None),
             _ => format!(
@@ -296,7 +294,6 @@ impl ReplicatedCell {
     /// Returns the risks of `chosen` that only the old primary could rule out.
     pub(super) fn failover_risks(&self, chosen: &MemberState, has_replicator: bool) -> Vec<Risk> {
         let number = chosen.index + 1;
-        let name = self.name();
         let Applied { beat, sees_all_nodes, .. } = &chosen.applied;
         let since = match beat.id {
             Some(_) => format!("in the last {:.1} s", beat.age().as_secs_f64()),
@@ -312,17 +309,15 @@ impl ReplicatedCell {
             Risk::new(RiskKind::UnconfirmedWrites, format!("ensemble {number} {lacks}"))
         } else {
             let text = format!(
-                "ensemble {number} has no running replicator, such as {remedy}, \
-                 so it gets nothing that other tools write, and {lacks}",
-                remedy = Remedy::Replicate(name)
+                "ensemble {number} has no running replicator, \
+                 so it gets nothing that other tools write, and {lacks}"
             );
             Risk::new(RiskKind::NoReplicator, text)
         }];
         if !sees_all_nodes {
             let text = format!(
                 "the replicator of ensemble {number} was not a superuser, so it may not have seen every node; \
-                 a node that it may not read can be missing, although the rest of its multi is there (see {remedy})",
-                remedy = Remedy::Authenticate
+                 a node that it may not read can be missing, although the rest of its multi is there"
             );
             risks.push(Risk::new(RiskKind::HiddenNodes, text));
         }
@@ -397,7 +392,6 @@ impl ReplicatedCell {
 
     /// Returns what the operator must do after the promotion of `chosen`.
     fn next_steps(&self, survey: &MemberSurvey, chosen: &MemberState) -> Result<Vec<String>> {
-        let name = self.name();
         let remaining = remaining(survey, chosen);
         let missing: Vec<_> =
             (0..self.ensembles.len()).filter(|it| !remaining.contains(it)).collect();
@@ -406,17 +400,16 @@ impl ReplicatedCell {
             let them = if missing.len() == 1 { "it" } else { "them" };
             steps.push(format!(
                 "to end the outage, make sure that nobody has promoted {} or will, \
-                 remove {them} from \"replicas\", and run {}",
-                ensembles(&missing),
-                Remedy::RemoveEnsembles(name)
+                 remove {them} from \"replicas\", and initialize the cell, declaring that removed ensembles are off",
+                ensembles(&missing)
             ));
         }
         if survey.primary().is_err() {
-            steps.push(format!(
+            steps.push(
                 "to use the old primary again, save what only it has, list it in \"replicas\", \
-                 and run {remedy}",
-                remedy = Remedy::TakeOver(name)
-            ));
+                 and take it over"
+                    .into(),
+            );
         }
         if !chosen.is_primary() {
             steps.push("give the new primary's address to tools that do not use zkcells".into());

@@ -14,7 +14,7 @@ use super::topology::{MemberSurvey, STRAGGLER_WAIT};
 use super::witness::Purpose;
 use super::{GlobalConn, ReplicatedCell};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Remedy, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 use crate::tree::Pair;
 
 /// How often the metrics are updated.
@@ -177,20 +177,13 @@ impl GlobalConn {
         let keeps_up = status.is_followed && self.diff(index + 1, top, count).await.is_ok();
         let count =
             if keeps_up { Ok(lasting) } else { cell.count_differences(primary, index).await };
-        let name = self.0.name();
         let advice = match (&count, &status.replicator) {
-            (Err(err), _) if err.kind() == ErrorKind::NoAuth => &format!(
-                "the comparison needs {remedy} with all permissions",
-                remedy = Remedy::Authenticate
-            ),
-            _ if keeps_up => &format!(
-                "its replicator has not noticed; run {remedy}",
-                remedy = Remedy::RepairReplicas(name)
-            ),
-            (_, Some(_)) => "its replicator is behind or has stopped",
-            (_, None) => {
-                &format!("it has no replicator; run {remedy}", remedy = Remedy::Replicate(name))
+            (Err(err), _) if err.kind() == ErrorKind::NoAuth => {
+                "the comparison needs credentials with all permissions"
             }
+            _ if keeps_up => "its replicator has not noticed; repair the replicas",
+            (_, Some(_)) => "its replicator is behind or has stopped",
+            (_, None) => "it has no replicator; run one",
         };
         let why = match count {
             Ok(0) if keeps_up => return,
@@ -293,12 +286,11 @@ impl ReplicatedCell {
         } else {
             "locks"
         };
-        let name = self.name();
         let why = format!(
             "only {count} of the {needed} required replicas are usable, so {rejected} fail; \
              check that this configuration is up to date, and recover them; \
-             if they are lost and were not promoted since, remove them from \"replicas\" and run {}",
-            Remedy::RemoveEnsembles(name)
+             if they are lost and were not promoted since, remove them from \"replicas\" and initialize the cell, \
+             declaring that removed ensembles are off"
         );
         Err(self.error(ErrorKind::NotReplicated, why))
     }

@@ -11,7 +11,7 @@ use super::nodes::{Applied, Beat, Blocked, Heartbeat, MemberIdentity, MemberStat
 use super::{ReplicatedCell, reason};
 use crate::conn::ConnExt as _;
 use crate::conn::scoped::ScopedConn;
-use crate::model::{Error, ErrorKind, Moment, Multi, Remedy, Result, Stat, Version, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Multi, Result, Stat, Version, if_exists};
 use crate::runtime::background::sleep;
 
 /// How long a survey waits for the remaining ensembles after enough have replied.
@@ -127,8 +127,7 @@ impl ReplicatedCell {
             _ if !primary.members.contains(&own.member) => "is not a member;",
             _ => return Ok(()),
         };
-        let name = self.name();
-        let why = format!("{problem} overwrite it with {remedy}", remedy = Remedy::TakeOver(name));
+        let why = format!("{problem} take it over, which overwrites it");
         Err(self.wrong_ensemble(index, &why))
     }
 
@@ -139,23 +138,16 @@ impl ReplicatedCell {
         if *stored == own {
             return Ok(());
         }
-        let name = self.name();
         let why = format!(
             "the cell replicates {stored}, but this configuration has {own}; \
-             correct \"root\" and \"exclude\", or, if the cell is to change for all clients, \
-             run {remedy}",
-            remedy = Remedy::Redefine(name)
+             correct \"root\" and \"exclude\", or, if the cell is to change for all clients, redefine it"
         );
         Err(self.error(ErrorKind::Config, why))
     }
 
     /// Returns the error for the ensemble `index`, which has no identity.
     pub(super) fn empty_error(&self, index: usize) -> Error {
-        let name = self.name();
-        let why = &format!(
-            "is new or has lost its data; add it with {remedy}",
-            remedy = Remedy::Init(name)
-        );
+        let why = "is new or has lost its data; initialize the replicated cell to add it";
         self.wrong_ensemble(index, why)
     }
 
@@ -166,12 +158,8 @@ impl ReplicatedCell {
     }
 
     pub(super) fn sealed_error(&self, index: usize) -> Error {
-        let name = self.name();
-        let why = &format!(
-            "is sealed for a promotion; if that was interrupted, \
-                   run {remedy} again",
-            remedy = Remedy::Promote(name, None)
-        );
+        let why = "is sealed for a promotion; if that was interrupted, \
+                   promote again";
         self.error(ErrorKind::NotSent, format!("ensemble {} {why}", index + 1))
     }
 
@@ -262,10 +250,7 @@ impl<'a> MemberSurvey<'a> {
             let name = self.cell.name();
             let why = match self.first_error() {
                 _ if self.replies.is_empty() => "a replicated cell needs at least one ensemble",
-                _ if self.is_new() => &format!(
-                    "no ensemble has an identity; run {remedy}",
-                    remedy = Remedy::Init(name)
-                ),
+                _ if self.is_new() => "no ensemble has an identity; initialize the replicated cell",
                 Some(err) => return err,
                 None => &format!(
                     "the ensembles belong to different cells; check the addresses, \
@@ -301,11 +286,7 @@ impl<'a> MemberSurvey<'a> {
     /// Returns the primary, which may be sealed.
     pub(super) fn primary(&self) -> Result<&MemberState> {
         let newest = self.newest()?;
-        let name = self.cell.name();
-        let advice = &format!(
-            "make a replica the primary with {remedy}",
-            remedy = Remedy::Promote(name, None)
-        );
+        let advice = "promote a replica";
         match self.members().into_iter().find(|it| it.identity.member == newest.primary) {
             Some(it) if it.identity.term == newest.term && it.identity.blocked.is_none() => Ok(it),
             Some(it) if it.identity.blocked == Some(Blocked::Replaced) => {

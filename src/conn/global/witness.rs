@@ -15,7 +15,7 @@ use super::nodes::{MemberIdentity, parse};
 use super::route::Route;
 use super::{ReplicatedCell, reason, until};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Moment, Remedy, Result, if_exists};
+use crate::model::{Error, ErrorKind, Moment, Result, if_exists};
 use crate::runtime::background::sleep;
 
 /// How often replicas are asked again while a check lacks witnesses.
@@ -154,16 +154,14 @@ impl ReplicatedCell {
 
     /// Returns the error for the primary `index`, whose replicas are no witnesses because of `problems`.
     pub(super) fn unchecked_error(&self, index: usize, problems: &[String]) -> Error {
-        let name = self.name();
         let problems = match problems {
             [] => "the configuration lacks some of them".into(),
             problems => problems.join("; "),
         };
         let why = format!(
             "too few replicas show that ensemble {} is still the primary ({problems}); \
-             see {remedy}",
-            index + 1,
-            remedy = Remedy::ReplicationStatus(name)
+             see the replication status",
+            index + 1
         );
         self.error(ErrorKind::NotSent, why)
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{CellRoute, MetaConn};
 use crate::conn::{Conn as _, Pending};
-use crate::model::{ErrorKind, Mode, Op, Remedy, Reply, Request, Result, ZkPath};
+use crate::model::{ErrorKind, Mode, Op, Reply, Request, Result, ZkPath};
 
 impl MetaConn {
     pub(super) fn create(&self, request: Request) -> Result<Pending<Reply>> {
@@ -85,9 +85,7 @@ impl CellRoute {
                 let cell = &self.cell;
                 Err(err.with_detail(format!(
                     "the chroot in the address of {cell} is not on its servers; \
-                     check the address, or create it with the node /zk/{cell}, \
-                     for example with {remedy}",
-                    remedy = Remedy::CreateNodeWithParents(&format!("/zk/{cell}"))
+                     check the address, or create /zk/{cell} with its parents"
                 )))
             }
             _ => Ok(()),

@@ -17,7 +17,7 @@ use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
-use crate::model::{Error, ErrorKind, Rebase, Remedy, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Rebase, Result, ZkPath};
 
 /// Creates connections to cells with one kind of address.
 pub trait Dialer: Debug + Send + Sync + 'static {
@@ -260,10 +260,8 @@ impl CellConfig {
             Address::Memory(_) => (self.address.clone(), top),
             Address::Replicated(_) => {
                 let err = Error::new("cell", self.name.as_str(), ErrorKind::Unsupported);
-                return Err(err.with_detail(format!(
-                    "the cell has several ensembles; choose one with {remedy}",
-                    remedy = Remedy::OneEnsemble
-                )));
+                return Err(err
+                    .with_detail("the cell has several ensembles; connect to one by its address"));
             }
         };
         Ok((dial_ensemble(&CellConfig { address, ..self.clone() }, give_up_after)?.conn, top))

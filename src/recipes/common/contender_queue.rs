@@ -41,8 +41,8 @@ use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Remedy,
-    Result, Session, Version, ZkPath, if_exists,
+    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Result,
+    Session, Version, ZkPath, if_exists,
 };
 use crate::runtime::background::BACKGROUND;
 use crate::runtime::backoff;
@@ -164,8 +164,7 @@ impl ContenderQueue {
         };
         Ok(Rivals::Known(format!(
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
-             them with {remedy}",
-            remedy = Remedy::Layout(Some(name))
+             them by choosing the {name} layout"
         )))
     }
 
@@ -329,11 +328,8 @@ impl Place<'_> {
         let mut children = self.until_listed(listing).await?;
         // One check is enough, because later contenders of a semaphore see this node and leave.
         if is_semaphore(&self.waiter, &children).await? {
-            let why = format!(
-                "it is a semaphore; use {remedy}, or choose another path",
-                remedy = Remedy::Semaphore
-            );
-            return Err(refuse(self.waiter, why).await);
+            let why = "it is a semaphore; take one of its permits, or choose another path";
+            return Err(refuse(self.waiter, why.into()).await);
         }
         loop {
             let dir = &self.waiter.limit.path;

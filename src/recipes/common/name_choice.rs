@@ -14,7 +14,7 @@ use tracing::warn;
 use super::layout::Layout;
 use super::node_names::{self, ContenderName, LockRole, distance};
 use super::sequence_reset::is_ordered;
-use crate::model::{Remedy, ZkPath};
+use crate::model::ZkPath;
 
 /// The names of one kind of lock in one library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,9 +202,8 @@ impl NameChoice {
             };
             let name = style.names().name();
             let mut warning = format!(
-                "using the names of {name}, as other contenders do; an empty queue does not show them, so \
-                 choose them with {remedy}",
-                remedy = Remedy::Layout(Some(name))
+                "using the names of {name}, as other contenders do; always choose the {name} layout, \
+                 because an empty queue does not show these names"
             );
             if role == LockRole::Reader && style.names() == Layout::Kazoo {
                 warning
@@ -250,16 +249,14 @@ impl NameChoice {
 /// Explains why no name is visible to all contenders with `styles`.
 fn refusal(styles: &[Style], role: LockRole) -> String {
     let (kind, advice) = match role {
-        LockRole::Lock => ("lock", "choose the names"),
+        LockRole::Lock => ("lock", "choose a layout"),
         LockRole::Reader | LockRole::Writer => {
-            ("read-write lock", "take a plain lock, or choose the names")
+            ("read-write lock", "take a plain lock, or choose a layout")
         }
     };
     format!(
-        "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} \
-         with {remedy}",
-        listed(styles),
-        remedy = Remedy::Layout(None)
+        "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} explicitly",
+        listed(styles)
     )
 }
 

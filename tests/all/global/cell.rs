@@ -66,20 +66,3 @@ async fn a_cells_session_timeout_applies_to_its_ensembles() {
     let session = MetaConn::new(cells).session("/zk/nyc").await.unwrap();
     assert_eq!(session.timeout(), Duration::from_secs(7));
 }
-
-#[test]
-fn commands_in_messages_are_valid() {
-    let zk = crate::support::command::Workdir::new("{}");
-    let file = concat!(env!("ZKCELLS_REPOSITORY"), "/crates/zk/src/remedies.rs");
-    let text = std::fs::read_to_string(file).unwrap().replace("{number}", "2");
-    let commands: Vec<_> = text
-        .split('`')
-        .filter_map(|part| part.strip_prefix("zk "))
-        .filter(|it| it.starts_with("global "))
-        .collect();
-    assert!(commands.len() > 5, "{commands:?}");
-    for command in commands {
-        // Wrong usage has the code 2.
-        assert_eq!(zk.run(&command.split(' ').collect::<Vec<_>>()).0, Some(1), "{command}");
-    }
-}

@@ -23,7 +23,7 @@ async fn assert_forecast(client: &Client, expected: &[RiskKind]) -> (String, Cli
         assert_fails(
             operator.conn.promote(failover()).await,
             ErrorKind::WrongEnsemble,
-            "`Promotion::accept_loss`",
+            "accept the loss",
         );
         promotion = lossy_failover();
     }

@@ -126,7 +126,7 @@ async fn an_old_primary_does_not_shed_its_replicas_unasked() {
     let old = cut_off(Client::new(requiring(1)).await);
     let _new = replace_primary(&old).await;
     let alone = GlobalConn::new([old.direct(0)], requiring(1));
-    assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
+    assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "removed ensembles are off");
     alone.init_with(removing()).await.unwrap();
 }
 
@@ -139,7 +139,7 @@ async fn an_old_primary_does_not_swap_its_replicas_unasked() {
         GlobalConn::new([old.direct(0), fresh.connect(), MemoryConn::new()], requiring(1));
     for existing in [Existing::Refuse, Existing::Overwrite] {
         let refused = swapped.init_with(existing).await;
-        assert_fails(refused, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
+        assert_fails(refused, ErrorKind::WrongEnsemble, "removed ensembles are off");
     }
     assert_eq!(fresh.connect().exists("/zkcells").await.unwrap(), None);
 }
@@ -156,7 +156,7 @@ async fn rival_primaries_do_not_shed_each_other_unasked() {
         promotion.accept_loss = true;
         operator.conn.promote(promotion).await.unwrap();
         let alone = GlobalConn::new([old.direct(own)], requiring(0));
-        assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "`Setup::removed_are_off`");
+        assert_fails(alone.init().await, ErrorKind::WrongEnsemble, "removed ensembles are off");
     }
 }
 

@@ -44,13 +44,9 @@ async fn a_promotion_that_could_lose_a_write_is_refused() {
     assert_fails(
         operator.conn.promote(Promotion::default()).await,
         refused,
-        "`Promotion::old_primary_is_off`",
+        "the old primary is off",
     );
-    assert_fails(
-        operator.conn.promote(failover_to(2)).await,
-        refused,
-        "run `GlobalConn::promote` with ensemble 3",
-    );
+    assert_fails(operator.conn.promote(failover_to(2)).await, refused, "promote ensemble 3");
     operator.line(2).lose_connection();
     assert_fails(
         operator.conn.promote(failover()).await,
@@ -168,7 +164,7 @@ async fn a_failover_without_a_replicator_needs_accept_loss() {
     assert_fails(
         operator.conn.promote(failover()).await,
         ErrorKind::WrongEnsemble,
-        "`Promotion::accept_loss`",
+        "accept the loss",
     );
     operator.conn.promote(lossy_failover()).await.unwrap();
 }
@@ -223,7 +219,7 @@ async fn status_reports_an_acl_that_a_running_replicator_has_not_noticed() {
         let acl = if is_open { other_acl() } else { Acl::open() };
         client.direct(0).set_acl("/a", acl, Version::Any).await.unwrap();
         let problem = client.conn.status().await.remove(1).problem;
-        problem.is_some_and(|it| it.to_string().contains("GlobalConn::repair"))
+        problem.is_some_and(|it| it.to_string().contains("repair the replicas"))
     })
     .await;
 }

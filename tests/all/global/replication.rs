@@ -195,7 +195,7 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
             assert_fails(
                 conn.create("/b", "", Mode::Persistent).await,
                 ErrorKind::WrongEnsemble,
-                "GlobalConn::promote",
+                "promote a replica",
             );
             assert_fails(conn.get("/a").await, ErrorKind::WrongEnsemble, "lost its data");
             assert_fails(
@@ -212,7 +212,7 @@ async fn an_empty_or_foreign_primary_is_neither_read_nor_written() {
 #[tokio::test]
 async fn a_new_cell_needs_init_which_overwrites_nothing_by_itself() {
     let client = Client::of([(); 3].map(|()| MemoryConn::new()), requiring(1));
-    assert_fails(client.set("1").await, ErrorKind::WrongEnsemble, "GlobalConn::init");
+    assert_fails(client.set("1").await, ErrorKind::WrongEnsemble, "initialize the replicated cell");
     client.direct(2).create("/precious", "", Mode::Persistent).await.unwrap();
     assert_fails(
         client.conn.init().await,
@@ -257,7 +257,7 @@ async fn a_node_that_the_replicator_may_not_read_is_not_confirmed_and_delays_no_
     })
     .await;
     let unchecked = client.conn.status().await.remove(1).problem.unwrap();
-    assert!(unchecked.to_string().contains("needs `SessionOptions::with_auth`"), "{unchecked}");
+    assert!(unchecked.to_string().contains("needs credentials"), "{unchecked}");
     assert_eq!(follower.line(2).get("/p").await.unwrap().data, "x");
 }
 

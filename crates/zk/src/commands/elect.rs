@@ -33,7 +33,7 @@ pub(crate) struct ElectArgs {
     /// Text to publish while this process is the leader, such as its address
     #[arg(long, value_name = "TEXT")]
     info: Option<String>,
-    /// Name the nodes as SYSTEM does, to share the election with its clients [default: vitess]
+    /// Use the node layout of SYSTEM, to share the election with its clients [default: vitess]
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
 }

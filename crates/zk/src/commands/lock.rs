@@ -91,7 +91,7 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["shared", "write", "once_per"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     permits: Option<u32>,
-    /// Name the nodes as SYSTEM does, to share the lock with its clients [default: as the other
+    /// Use the node layout of SYSTEM, to share the lock with its clients [default: as the other
     /// contenders do, or else vitess; zksync for read-write locks]
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,

@@ -2,6 +2,7 @@
 
 pub(crate) mod describe;
 pub(crate) mod health;
+mod hint;
 pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod observed;

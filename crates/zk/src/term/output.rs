@@ -12,6 +12,7 @@ use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
+use super::hint::hint;
 use super::names::{display_name, is_node};
 use super::{log, progress};
 use crate::exit::Stop;
@@ -276,7 +277,8 @@ pub(crate) fn print_error(err: &Error) {
 
 /// Like [`print_error`], for an error with text from the command line in place of a path.
 pub(crate) fn print_error_as_typed(err: &Error) {
-    log::print(Level::ERROR, &with_causes(err));
+    let hint = hint(err).map(|hint| format!(" ({hint})")).unwrap_or_default();
+    log::print(Level::ERROR, &(with_causes(err) + &hint));
 }
 
 /// Returns the text of an error and of its causes.

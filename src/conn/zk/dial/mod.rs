@@ -27,7 +27,7 @@ use super::client::{
 };
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
-use crate::model::{Auth, ErrorKind, Moment, Remedy};
+use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_address, survey};
 use probe_result::ProbeResult;
@@ -439,10 +439,7 @@ pub(super) fn explain_rejection(
              and use a cell port if this is a gateway"
         ),
         None if options.auth.is_empty() => {
-            format!(
-                "{host} requires authentication; use {remedy}, or \"auth\" in the configuration",
-                remedy = Remedy::Authenticate
-            )
+            format!("{host} requires authentication; set \"auth\" in the configuration")
         }
         None if sasl.is_some() => {
             format!(

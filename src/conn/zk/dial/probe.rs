@@ -8,7 +8,6 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -22,7 +21,7 @@ use super::probe_result::ProbeResult;
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use crate::conn::engine::late_copy::ServerKind;
-use crate::model::{Moment, Remedy};
+use crate::model::Moment;
 
 /// How long to wait for further addresses after the first has responded.
 const SERVING_GRACE: Duration = Duration::from_millis(100);
@@ -94,7 +93,7 @@ impl HostFailures {
     pub(super) fn advice(&self) -> &'static str {
         let any = |wanted| self.0.iter().any(|(_, result)| *result == wanted);
         if self.has_read_only() {
-            &READ_ONLY_ADVICE
+            "start more servers of this ensemble, or accept stale reads with \"allow_read_only\" in the configuration"
         } else if any(ProbeResult::HungUp) {
             "a connection limit (maxClientCnxns or maxCnxns) may be reached, or there is \
              no quorum: open fewer connections, or raise the limit"
@@ -439,24 +438,13 @@ async fn exchange(
     (String::from_utf8_lossy(&reply).into_owned(), ended)
 }
 
-static READ_ONLY_ADVICE: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "start more servers of this ensemble, or accept stale reads with {} or \"allow_read_only\" in the configuration",
-        Remedy::AllowReadOnly
-    )
-});
-
-static TLS_ADVICE: LazyLock<String> = LazyLock::new(|| {
-    format!("this port is for TLS; use it with {}, or \"tls\" in the configuration", Remedy::Tls)
-});
-
 /// Names the protocol of a server that sent `reply`, if it is not ZooKeeper's.
 fn protocol(reply: &[u8]) -> Option<&'static str> {
     match reply {
         [b'S', b'S', b'H', b'-', ..] => Some("this is an SSH server, not ZooKeeper"),
         [b'H', b'T', b'T', b'P', b'/', ..] => Some("this is an HTTP server, not ZooKeeper"),
         // An alert, or the reply to a handshake.
-        [21 | 22, 3, ..] => Some(&TLS_ADVICE),
+        [21 | 22, 3, ..] => Some("this port is for TLS; set \"tls\" in the configuration"),
         _ => None,
     }
 }

@@ -19,7 +19,7 @@ use zkcells_tls::{
     explain_certificate, read_identity, read_trust_store,
 };
 
-use crate::model::{Remedy, Secret, StorePassword, Tls};
+use crate::model::{Secret, StorePassword, Tls};
 
 impl Password for StorePassword {
     fn read(&self) -> Result<String, String> {
@@ -161,7 +161,7 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
     let (provider, versions) = algorithms(&settings.protocols, &settings.cipher_suites);
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
-            let setting = &format!("tls.ca_password or {remedy}", remedy = Remedy::TlsCaPassword);
+            let setting = "tls.ca_password";
             let password = settings.ca_password.as_ref().map(|it| it as _);
             let unlock = Unlock { password, setting };
             read_trust_store(file, unlock, &provider)?
@@ -177,7 +177,7 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
         (None, None) => Ok((builder.with_no_client_auth(), None)),
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
         (Some(cert), key) => {
-            let setting = &format!("tls.password or {remedy}", remedy = Remedy::TlsPassword);
+            let setting = "tls.password";
             let password = settings.password.as_ref().map(|it| it as _);
             let unlock = Unlock { password, setting };
             let identity = read_identity(cert, key, unlock, &provider)?;

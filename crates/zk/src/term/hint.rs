@@ -1,0 +1,32 @@
+//! Names the flags of `zk` for what the library's errors advise in plain words.
+
+use zkcells::Error;
+use zkcells::ErrorKind::{
+    AuthFailed, BadArguments, Config, InvalidAcl, NoCellRoot, NotSent, TooLarge, Unsupported,
+};
+
+/// Returns a hint for the kind of `err`, unless `err` already names a flag.
+///
+/// Most kinds have several causes, so the error must also mention the subject of the hint.
+pub(super) fn hint(err: &Error) -> Option<&'static str> {
+    let detail = err.detail().filter(|detail| !detail.contains(" --"))?;
+    let mentions = |subject| detail.contains(subject);
+    Some(match err.kind() {
+        AuthFailed if mentions("\"auth\"") => "see --auth",
+        AuthFailed if mentions("tls") => "see the --tls options in zk --help",
+        BadArguments if matches!(err.op(), "lock" | "elect") && mentions("layout") => "see --names",
+        BadArguments if mentions("one of its permits") => "see --permits",
+        Config if mentions("configure a cell") => {
+            "zk cells add NAME HOST:PORT, or zk --server HOST:PORT"
+        }
+        Config | InvalidAcl if mentions("SHA-1") => {
+            "zk acl set -n --show-secrets digest:USER:PERMISSIONS ANY_NODE prints the hash"
+        }
+        InvalidAcl if mentions("has no ACLs") => "see --no-acl",
+        NoCellRoot => "zk touch creates a node",
+        NotSent if mentions("allow_read_only") => "see --allow-read-only",
+        TooLarge if mentions("max_request") => "see --max-request",
+        Unsupported if mentions("sequence counters") => "see --no-counters of zk sync",
+        _ => return None,
+    })
+}
