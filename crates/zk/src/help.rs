@@ -1,4 +1,4 @@
-//! The layout of the help: `zk -h` on one screen, `zk --help` with everything, and each subcommand's own options first.
+//! The layout of the help: `zk -h` on one screen, `zk --help` by topic, and each subcommand's own options first.
 
 use std::fmt::Write as _;
 
@@ -12,7 +12,11 @@ use super::parser::Args;
 /// The subcommands of `zk -h`.
 const EVERYDAY: &str = "cells ls cat find set rm diff patch undo backup restore status ui";
 
-/// The headings and subcommands of `zk --help`.
+/// The subcommands that few users need. `zk --help` leaves them out, but the reference and the manual have them.
+const UNLISTED: [&str; 9] =
+    ["chmod", "elock", "qlock", "zip", "unzip", "pdns", "man", "load", "shards"];
+
+/// The headings and subcommands of `zk --help` and of the reference.
 const GROUPS: [(&str, &str); 9] = [
     ("Read and search", "ls cat stat tree find grep du sessions watch wait log"),
     ("Write", "create touch set patch edit rm multi apply undo"),
@@ -98,18 +102,18 @@ fn introduction(command: &Command) -> String {
     format!("{about}\n\n{title}Usage:{title:#} {} [OPTIONS] <COMMAND>\n", program())
 }
 
-/// Returns `heading`, and a line for each of the subcommands `names`.
+/// Returns `heading`, and a line for each listed subcommand among `names`. Without any, it returns nothing.
 fn section(command: &Command, heading: &str, names: &str) -> String {
     let title = command.get_styles().get_header();
     let bold = command.get_styles().get_literal();
-    let mut text = format!("\n{title}{heading}:{title:#}\n");
-    for name in names.split(' ') {
+    let mut text = String::new();
+    for name in names.split(' ').filter(|name| !UNLISTED.contains(name)) {
         if let Some(about) = command.find_subcommand(name).and_then(Command::get_about) {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "  {bold}{name:11}{bold:#}  {about}");
         }
     }
-    text
+    if text.is_empty() { text } else { format!("\n{title}{heading}:{title:#}\n{text}") }
 }
 
 fn short_help(command: &Command) -> StyledStr {
@@ -117,7 +121,7 @@ fn short_help(command: &Command) -> StyledStr {
     let start = format!(
         "\n  {zk} --server localhost:2181 ls /    one ensemble, without a configuration\n  \
          {zk} ls '/zk/*/app'                  a node in each cell of \"{zk} cells add\"\n\n\
-         \"{zk} --help\" lists all subcommands and options; \"{zk} ls --help\" explains one."
+         \"{zk} --help\" lists more subcommands and options; \"{zk} ls --help\" explains one."
     );
     [introduction(command), section(command, "Everyday subcommands", EVERYDAY), start]
         .concat()
@@ -175,7 +179,20 @@ mod tests {
     }
 
     #[test]
-    fn the_long_help_lists_each_subcommand_once() {
+    fn the_long_help_leaves_out_only_the_unlisted_subcommands() {
+        let text = help("zk --help");
+        for name in GROUPS.iter().flat_map(|(_, names)| names.split(' ')) {
+            assert_eq!(
+                text.contains(&format!("\n  {name:11}  ")),
+                !UNLISTED.contains(&name),
+                "{name}"
+            );
+        }
+        assert!(!text.contains("From Vitess"), "{text}");
+    }
+
+    #[test]
+    fn each_subcommand_is_in_one_group() {
         let mut listed: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         let mut known: Vec<_> =
             all().into_iter().map(|(name, _)| name).filter(|name| !name.contains(' ')).collect();
@@ -261,7 +278,8 @@ mod tests {
     #[test]
     fn the_reference_is_the_help() {
         let mut page = String::from(
-            "# Command reference\n\nThis page is generated from the parser of `zk`.\n",
+            "# Command reference\n\nThis page is generated from the parser of `zk`. \
+             It also has the subcommands that `zk --help` does not list.\n",
         );
         page += &format!("\n```text\n{}\n```\n", help("zk --help"));
         let all = all();
