@@ -298,6 +298,15 @@ fn rebase_event(rebases: &[Rebase], event: TreeEvent) -> TreeEvent {
     TreeEvent::Changed(event)
 }
 
+impl Drop for TreeWatch {
+    fn drop(&mut self) {
+        // The connection may keep its sender for long, and the receiver may own that connection. The receiver is
+        // dropped after the lock is released, because closing a connection can send events.
+        let receiver = self.overflow.receiver.lock().take();
+        drop(receiver);
+    }
+}
+
 impl Stream for TreeWatch {
     type Item = TreeEvent;
 

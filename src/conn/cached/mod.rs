@@ -14,7 +14,6 @@ mod order;
 mod preload;
 mod stamps;
 pub(crate) mod subtree;
-mod sync_queue;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,7 +30,6 @@ pub(crate) use self::subtree::Listener;
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
 use self::subtree::{Subtrees, Ticket, WatchedSubtree};
-use self::sync_queue::SyncQueues;
 use super::{Conn, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
@@ -97,7 +95,6 @@ struct CacheState {
     subtrees: Subtrees,
     /// Reads in flight. Later reads with the same key share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
-    sync_queues: Arc<SyncQueues>,
 }
 
 /// The reply to a read that may have several callers.
@@ -156,9 +153,7 @@ impl CachedConn {
             .build();
         let subtrees = Subtrees::new(conn.clone(), listener);
         let fills = Mutex::default();
-        let sync_queues = Arc::default();
-        let cache =
-            Arc::new(CacheState { conn, options, callers, entries, subtrees, fills, sync_queues });
+        let cache = Arc::new(CacheState { conn, options, callers, entries, subtrees, fills });
         preload::start(&cache);
         CachedConn(cache)
     }
@@ -221,8 +216,7 @@ impl CachedConn {
     /// Reads a node as [`read`](Self::read) does, but not older than any write that was confirmed to any
     /// client before this call.
     ///
-    /// It waits for a [`sync`](crate::ConnExt::sync), and so for a majority of the servers. Concurrent
-    /// callers share one `sync`.
+    /// It waits for a [`sync`](crate::ConnExt::sync), and so for a majority of the servers.
     ///
     /// Only the data of an existing node can then come from memory. Its ACL, and the counters of children in
     /// its stat, have the [limits](Self#limits) of other cached replies.
@@ -231,7 +225,7 @@ impl CachedConn {
     ///
     /// The errors of `read` and `sync`. Without a quorum, it fails.
     pub fn fresh(&self, read: Read) -> Pending<CachedReply> {
-        let synced = self.0.shared_sync(Request::new(Op::Sync, read.path().clone()));
+        let synced = self.0.conn.call(Request::new(Op::Sync, read.path().clone()));
         let cache = self.0.clone();
         Pending::new(async move {
             synced.await?;
@@ -327,18 +321,10 @@ impl CacheState {
             outdated.iter().for_each(|subtree| subtree.synced());
             Ok(reply)
         };
+        let synced = self.conn.call(request).and_then(outdate);
         match self.callers {
-            // A shared sync could be sent after later calls.
-            Callers::One => order::track(subtrees, self.conn.call(request).and_then(outdate)),
-            Callers::Independent => self.shared_sync(request).and_then(outdate),
-        }
-    }
-
-    /// Waits for a sync that is sent after this call. Concurrent callers share it.
-    fn shared_sync(&self, request: Request) -> Pending<Reply> {
-        match self.subtrees.root(&request.path) {
-            Some(root) => self.sync_queues.wait(&self.conn, &root, request),
-            None => self.conn.call(request),
+            Callers::One => order::track(subtrees, synced),
+            Callers::Independent => synced,
         }
     }
 

@@ -15,8 +15,7 @@ use crate::model::Reply;
 pub(super) enum Callers {
     /// One client. Its calls take effect in their order.
     One,
-    /// The clients of the HTTP API. They share syncs, and the write of one client does not affect the reads of
-    /// the others.
+    /// The clients of the HTTP API. The write of one client does not affect the reads of the others.
     Independent,
 }
 

@@ -151,11 +151,6 @@ impl Subtrees {
         }
     }
 
-    /// The root of the subtree of `path`. Syncing one path is enough for all nodes in it.
-    pub(super) fn root(&self, path: &ZkPath) -> Option<Box<str>> {
-        self.of(path.as_str()).map(|subtree| subtree.prefix.clone())
-    }
-
     /// Returns the subtree of `path`, and those that may be the same cell under another name.
     pub(super) fn with_aliases(&self, path: &ZkPath) -> Vec<Arc<WatchedSubtree>> {
         let Some(own) = self.of(path.as_str()) else { return Vec::new() };

@@ -155,23 +155,17 @@ async fn a_subtree_can_be_read_in_advance() {
 }
 
 #[tokio::test]
-async fn fresh_reads_that_wait_for_a_sync_share_the_next_one() {
-    let syncs = Arc::new(AtomicUsize::new(0));
-    let count = syncs.clone();
-    let conn = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
-        let Op::Sync = request.op else { return None };
-        count.fetch_add(1, Ordering::SeqCst);
-        Some(Pending::new(async {
-            tokio::task::yield_now().await;
-            Ok(Reply::Done)
-        }))
-    });
-    let conn = CachedConn::new(conn, CacheOptions::default());
-    let waiting: Vec<_> = (0..100).map(|_| conn.fresh(get("/"))).collect();
-    futures::future::try_join_all(waiting).await.unwrap();
-    assert_eq!(syncs.load(Ordering::SeqCst), 2);
-    conn.fresh(get("/")).await.unwrap();
-    assert_eq!(syncs.load(Ordering::SeqCst), 3);
+async fn a_dropped_cache_ends_its_session() {
+    for abandoned_reads in 0..3 {
+        let (conn, other, _) = cached().await;
+        conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
+        let (_, deleted) = other.exists_watch("/mine").await.unwrap();
+        let reads: Vec<_> = (0..abandoned_reads).map(|_| conn.fresh(get("/a"))).collect();
+        drop(reads);
+        drop(conn);
+        let deleted = tokio::time::timeout(Duration::from_secs(60), deleted).await;
+        assert!(deleted.is_ok(), "the session is alive after {abandoned_reads} abandoned reads");
+    }
 }
 
 /// A cache with `/x` and `/y` at "old", and the connection below it. The cache has not yet received the
