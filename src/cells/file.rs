@@ -445,7 +445,7 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         return Err(format!("server_principal is for the scheme kerberos; {EXPECTED_AUTH}"));
     }
     let secret = match (file, env) {
-        (Some(file), None) => return Auth::from_file(&scheme, &context.directory.join(file)),
+        (Some(file), None) => return Auth::read(&scheme, &context.directory.join(file)),
         (None, Some(variable)) => secret::from_variable(&variable, context.environment)?,
         (Some(_), Some(_)) => {
             return Err(format!("file and env are mutually exclusive; {EXPECTED_AUTH}"));

@@ -39,14 +39,30 @@ impl Auth {
     ///
     /// `Config` if the file cannot be read, other users may write it, or it has no usable section `Client`.
     pub fn from_jaas(file: impl AsRef<Path>) -> Result<Auth> {
+        Auth::from_file("jaas", file)
+    }
+
+    /// Reads the secret of `scheme` from `file`, such as `user:password` for `digest` or `sasl`.
+    ///
+    /// A connection reads the file again if a server rejects the credentials.
+    ///
+    /// ```
+    /// let err = zkcells::Auth::from_file("digest", "missing.txt").unwrap_err();
+    /// assert_eq!(err.kind(), zkcells::ErrorKind::Config);
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme.
+    pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
-        Auth::from_file("jaas", file).map_err(|why| {
+        Auth::read(scheme, file).map_err(|why| {
             Error::new("config", file.display().to_string(), ErrorKind::Config).with_detail(why)
         })
     }
 
     /// Reads the secret of `scheme` from `file`, and remembers that file. The error is one line.
-    pub fn from_file(scheme: &str, file: &Path) -> Result<Auth, String> {
+    pub(super) fn read(scheme: &str, file: &Path) -> Result<Auth, String> {
         let auth = Auth::configured(scheme, Secret::from_file(file)?)?;
         // The process may change its working directory.
         let path = std::path::absolute(file).unwrap_or_else(|_| file.into());

@@ -28,7 +28,7 @@ use crate::runtime::background::check_not_forked;
 use crate::runtime::reports;
 use crate::view::{self, State, TreeView, ViewOptions};
 
-type Check<T> = dyn Fn(&T) -> Result<(), String> + Send + Sync;
+type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 
 /// A node whose data is a `T` as JSON.
 ///
@@ -100,7 +100,7 @@ impl<T> TypedNode<T> {
     #[must_use]
     pub fn with_check(
         mut self,
-        check: impl Fn(&T) -> Result<(), String> + Send + Sync + 'static,
+        check: impl Fn(&T) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.check = Arc::new(check);
         self
@@ -217,7 +217,8 @@ impl<T: DeserializeOwned> TypedNode<T> {
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {
         let path = self.path(op)?;
-        let error = |why| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+        let error =
+            |why: BoxError| Error::new(op, path, ErrorKind::BadData).with_detail(why.to_string());
         let value = json::decode(op, path.as_str(), data)?;
         (self.check)(&value).map_err(error)?;
         Ok(value)

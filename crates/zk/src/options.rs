@@ -275,7 +275,7 @@ impl SecurityOptions {
                 Auth::with_secret(Auth::KERBEROS, Secret::new(principal))
             }
             Some((scheme, file)) if Path::new(file).is_file() => {
-                Auth::from_file(scheme, Path::new(file))
+                Auth::from_file(scheme, file).map_err(|err| err.detail().unwrap_or_default().into())
             }
             _ => Err("expected SCHEME:FILE, such as digest:alice.txt, and an existing file".into()),
         };
