@@ -127,29 +127,6 @@ pub mod replication {
         RiskKind, Role, Setup,
     };
 }
-/// The nodes through which a split closes a cell and leaves its new address, for proxies and for the tool that splits.
-///
-/// A [`MetaConn`] obeys them by itself, if the cell has [`may_move_to`](CellConfig::may_move_to).
-///
-/// ```text
-/// /zkcells/splits/<subtree>     outside any chroot; the name is the cell's root on the servers, escaped
-///     plan                      ephemeral: a split is running, and asks the gateways for their sessions
-///     gateways/…                their reports
-///     state                     missing while the cell is served here; otherwise a `State`
-///     reverted/<copy>           the move to that copy was reverted, so clients that have followed it return
-/// ```
-///
-/// Anyone may be able to write these nodes. So they are read only for a cell with `may_move_to`, and lead only to the
-/// servers in that key.
-///
-/// # The fence
-///
-/// **Each connection to the subtree watches `state`, and passes on nothing that arrives after the event.** A server
-/// sends an event before the reply to any later request. So each write that was confirmed is older than the pause,
-/// however long a process was frozen or cut off. No clock is involved.
-pub mod split {
-    pub use crate::conn::meta::split::{SplitPaths, State};
-}
 pub mod telemetry;
 pub mod tree;
 pub mod view;

@@ -29,7 +29,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, gateway_port or may_move_to, or for a replicated cell \
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or gateway_port, or for a replicated cell \
                       replicas, require, max_lease, exclude and reads instead of addrs";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
@@ -163,7 +163,6 @@ fn read_cell(
     let mut local_sessions = true;
     let mut merge_reads = true;
     let mut max_read_bytes = None;
-    let mut may_move_to = None;
     let mut gateway_port = None;
     for (key, value) in fields {
         match key.as_str() {
@@ -224,11 +223,6 @@ fn read_cell(
                 let port = read_size(&value).and_then(|number| u16::try_from(number).ok());
                 gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
             }
-            "may_move_to" => match Address::read(value, context.directory) {
-                Ok(Address::Zk(hosts)) => may_move_to = Some(hosts),
-                Ok(_) => return Err("may_move_to: expected \"host:port,host:port\"".into()),
-                Err(why) => return Err(format!("may_move_to: {why}")),
-            },
             "acl" => acl = Some(read_acl(value)?),
             "tls" => tls = read_tls(value, context)?,
             other => {
@@ -276,7 +270,6 @@ fn read_cell(
         local_sessions,
         merge_reads,
         max_read_bytes,
-        may_move_to,
         gateway_port,
         ..cell
     })

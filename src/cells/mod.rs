@@ -28,7 +28,7 @@
 //! ```
 //!
 //! * `<cell>` is a cell. The default port is 2181. `dns-srv://name` takes the servers from SRV records: see
-//!   [`Hosts`].
+//!   [`Hosts`](crate::Hosts).
 //! * `root` mounts an existing tree: `/zk/<cell>/x` is the node `<root>/x`. Without `root`, the
 //!   servers store the whole path `/zk/<cell>/x`, as with Vitess.
 //! * `tls` encrypts the connections: `true`, or an object with `ca`, `cert`, `key`, `password`, `ca_password` and
@@ -41,8 +41,6 @@
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
 //! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
 //! * `max_read_bytes` [bounds the replies in flight](crate::SessionOptions::with_max_read_bytes).
-//! * `may_move_to` names the servers to which `zk split` may move the cell. Without it, no node can pause or redirect
-//!   the cell.
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -95,7 +93,7 @@ pub use builder::CellsBuilder;
 pub use replicas::{Reads, Replicas, Require};
 pub use subprocess::Subprocess;
 
-use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Hosts, Rebase, Result, Tls, ZkPath};
+use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, Tls, ZkPath};
 
 use embedded::Embedded;
 use file::FileEntries;
@@ -163,8 +161,6 @@ pub struct CellConfig {
     pub merge_reads: bool,
     /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
-    /// The servers to which `zk split` may move the cell. Without them, the cell ignores the nodes of a split.
-    pub may_move_to: Option<Hosts>,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,
     /// Whether a missing root may be created, whatever else the ensemble has.
@@ -193,7 +189,6 @@ impl CellConfig {
             local_sessions: true,
             merge_reads: true,
             max_read_bytes: None,
-            may_move_to: None,
             gateway_port: None,
             is_new: false,
             replica: 0,

@@ -113,15 +113,6 @@ impl Watch {
         self.path = path;
         self
     }
-
-    /// Takes the event if it has come. A task that waits for the watch is still woken, but must not poll it again.
-    pub(crate) fn try_take(&mut self) -> Option<EventKind> {
-        match self.fired.try_recv() {
-            Ok(kind) => Some(kind),
-            Err(oneshot::error::TryRecvError::Closed) => Some(EventKind::SessionEnded),
-            Err(oneshot::error::TryRecvError::Empty) => None,
-        }
-    }
 }
 
 impl Future for Watch {

@@ -9,7 +9,6 @@ use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use super::diff::Scope;
-use super::scan::Entry;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
@@ -32,8 +31,6 @@ pub struct Origin {
     pub places: Vec<Place>,
     /// The paths that are the top of a whole ensemble, and not of a chroot.
     pub ensembles: Vec<ZkPath>,
-    /// The nodes with the forwarding addresses that `zk split` has left on those ensembles, parents first.
-    pub forwarding: Vec<Entry>,
 }
 
 /// The servers of one subtree of an [`Origin`].

@@ -88,7 +88,7 @@ async fn metric_at(address: &str, name: &str) -> u64 {
 }
 
 /// Returns the whole reply to a `GET`.
-pub(crate) async fn fetch(address: &str, path: &str) -> String {
+async fn fetch(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -65,7 +65,6 @@ const SERVER_LAYERS: &[&str] = &[
     "gateway::cache::shared_link",
     "gateway::upstream",
     "gateway::upstream::cell",
-    "gateway::upstream::fence_task",
     "gateway::upstream::link_task",
     "gateway::upstream::running_cell",
     "gateway::check",

@@ -83,7 +83,6 @@ mod sessions;
 mod shard_lock;
 mod sharing;
 mod snapshots;
-mod split;
 mod tree;
 mod twin;
 mod typed_nodes;

@@ -4,7 +4,6 @@
 
 pub mod archive;
 pub mod decode;
-mod forwarding;
 pub mod inspect;
 pub mod offline;
 mod path_filter;

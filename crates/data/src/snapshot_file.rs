@@ -17,7 +17,9 @@
 //! joined at the end.
 
 use std::collections::HashMap;
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek, Write};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, Write};
+use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use zkcells::{Acl, Stat, null};
@@ -33,10 +35,10 @@ const OPEN_ACL_ID: i64 = -1;
 const MAX_KNOWN_ACL_BYTES: usize = 4 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The two parts of a snapshot that grow, each in an `S`.
-pub(crate) struct Parts<S: Write> {
-    acls: BufWriter<S>,
-    nodes: BufWriter<S>,
+/// The two parts of a snapshot that grow, each in a temporary file.
+pub(crate) struct Parts {
+    acls: BufWriter<File>,
+    nodes: BufWriter<File>,
     /// The buffer in which a node is encoded.
     record: BytesMut,
     /// The number of ACLs, which is also the last id.
@@ -47,12 +49,12 @@ pub(crate) struct Parts<S: Write> {
     open: Vec<Acl>,
 }
 
-impl<S: Read + Write + Seek> Parts<S> {
-    /// Returns the parts of a snapshot without nodes. `storage` returns an empty place for one part.
-    pub(crate) fn new(storage: impl Fn() -> io::Result<S>) -> io::Result<Self> {
+impl Parts {
+    /// Returns the parts of a snapshot without nodes. Their files are in `dir`.
+    pub(crate) fn new(dir: &Path) -> io::Result<Self> {
         Ok(Parts {
-            acls: BufWriter::with_capacity(BUFFER_BYTES, storage()?),
-            nodes: BufWriter::with_capacity(BUFFER_BYTES, storage()?),
+            acls: BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile_in(dir)?),
+            nodes: BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile_in(dir)?),
             record: BytesMut::new(),
             acl_count: 0,
             known: HashMap::new(),
@@ -109,14 +111,11 @@ impl<S: Read + Write + Seek> Parts<S> {
         Ok(id)
     }
 
-    /// Writes the whole snapshot to `to`. `sessions` has the timeout of each session in milliseconds.
-    pub(crate) fn join(self, sessions: &HashMap<i64, i32>, to: &mut dyn Write) -> io::Result<()> {
+    /// Writes the whole snapshot to `to`.
+    pub(crate) fn join(self, to: &mut dyn Write) -> io::Result<()> {
         let mut start = BytesMut::from(HEADER);
-        i32::try_from(sessions.len()).map_err(|_| io::ErrorKind::FileTooLarge)?.write(&mut start);
-        for (session, timeout) in sessions {
-            session.write(&mut start);
-            timeout.write(&mut start);
-        }
+        let session_count: i32 = 0;
+        session_count.write(&mut start);
         self.acl_count.write(&mut start);
         let content = Read::chain(&start[..], rewound(self.acls)?).chain(rewound(self.nodes)?);
         let mut content = BufReader::with_capacity(BUFFER_BYTES, content.chain(END));
@@ -132,7 +131,7 @@ impl<S: Read + Write + Seek> Parts<S> {
     }
 }
 
-fn rewound<S: Write + Seek>(part: BufWriter<S>) -> io::Result<S> {
-    let mut storage = part.into_inner().map_err(io::IntoInnerError::into_error)?;
-    storage.rewind().map(|()| storage)
+fn rewound(part: BufWriter<File>) -> io::Result<File> {
+    let mut file = part.into_inner().map_err(io::IntoInnerError::into_error)?;
+    file.rewind().map(|()| file)
 }

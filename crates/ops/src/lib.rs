@@ -9,7 +9,6 @@
 //! | What is wrong, or soon will be? | [`doctor`], [`check_files`] |
 //! | May this member stop? Has it rejoined? | [`can_stop`], [`wait_for`], [`RollingRestart`] |
 //! | Can the members change without risk? | [`ChangePlan`] |
-//! | How does a cell move to its own servers? | [`split`] |
 //!
 //! The obvious signs mislead: a removed member reports "follower", and a leader with a stalled disk looks perfect. So
 //! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
@@ -33,7 +32,6 @@ mod maintenance;
 mod members;
 mod model;
 mod reservation;
-pub mod split;
 
 pub use doctor::{SavedFiles, ServerConfig, check_files, check_servers, doctor, enforces_quotas};
 pub use maintenance::{

@@ -53,7 +53,6 @@ pub use self::gateway::observe::recorder::record_metrics;
 pub use self::gateway::{Gateway, GatewayBuilder};
 pub use self::limits::Limits;
 use self::listener::stream::SecurePort;
-pub use self::served::copy_with_sessions;
 use self::served::{InitialTree, RequestFault, Served, ServedSettings};
 use self::socket::listen_error;
 

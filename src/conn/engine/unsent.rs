@@ -1,4 +1,4 @@
-//! `UnsentCalls`: the bounded queue in which calls wait for a session, a primary, or a check of their cell.
+//! `UnsentCalls`: the bounded queue in which calls wait for a session or a primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,10 +120,6 @@ impl<T: Unsent> UnsentCalls<T> {
 
     pub(crate) fn first(&self) -> Option<&T> {
         self.calls.values().next()
-    }
-
-    pub(crate) fn last(&mut self) -> Option<&mut T> {
-        self.calls.values_mut().next_back()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::forwarding::{AddressHandle, Forwarding};
-use super::split::{self, SplitPaths, State};
 use crate::cells::{Address, CellConfig, Replicas};
 use crate::conn::Conn;
 use crate::conn::global::{GlobalConn, GlobalOptions};
@@ -30,23 +28,17 @@ pub trait Dialer: Debug + Send + Sync + 'static {
 /// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
 type MoveFn = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
 
-/// Returns a connection in the same session that obeys the fence of `zk split`, if the cell can move now.
-type FenceFn = Box<dyn Fn(&CellConfig) -> Option<CellConnection> + Send + Sync>;
-
 /// A connection to a cell, which may be able to move to another address.
 pub struct CellConnection {
     conn: Arc<dyn Conn>,
     moves: Option<MoveFn>,
-    /// Knows where `zk split` has moved the cell.
-    pub(super) forwarded: Option<AddressHandle>,
-    fences: Option<FenceFn>,
 }
 
 impl CellConnection {
     /// A connection that cannot move. If the address of the cell changes, a new connection is
     /// created.
     pub fn new(conn: impl Conn) -> Self {
-        CellConnection { conn: Arc::new(conn), moves: None, forwarded: None, fences: None }
+        CellConnection { conn: Arc::new(conn), moves: None }
     }
 
     /// Sets the function that moves the connection when only the address of the cell has changed.
@@ -65,16 +57,6 @@ impl CellConnection {
         &self.conn
     }
 
-    /// Applies a new `may_move_to`, and keeps the session. `cell` is the current configuration with that key changed.
-    pub(super) fn allow_moves(&mut self, cell: &CellConfig) {
-        if let Some(fenced) = self.fences.as_ref().and_then(|fences| fences(cell)) {
-            *self = fenced;
-        }
-        if let Some(handle) = &self.forwarded {
-            handle.allow(cell);
-        }
-    }
-
     pub(crate) fn change_address(&self, cell: &CellConfig) -> bool {
         self.moves.as_ref().is_some_and(|moves| moves(cell))
     }
@@ -88,51 +70,23 @@ impl fmt::Debug for CellConnection {
 
 /// Returns the default list of dialers. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
 pub fn default_dialers(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
-    vec![Arc::new(CellDialer { sessions: Arc::default(), give_up_after })]
+    vec![Arc::new(CellDialer { sessions: SharedSessions::default(), give_up_after })]
 }
 
 /// Connects to cells with any address. Cells on the same servers share a session.
 #[derive(Debug)]
 struct CellDialer {
-    sessions: Arc<SharedSessions>,
+    sessions: SharedSessions,
     give_up_after: Option<Duration>,
-}
-
-impl CellDialer {
-    fn on_servers(&self, cell: &CellConfig) -> Result<CellConnection> {
-        let sessions = self.sessions.clone();
-        let give_up_after = self.give_up_after;
-        let dial = move |cell: &CellConfig| match &cell.address {
-            Address::Zk(hosts) => {
-                sessions.conn(hosts, cell.mount().to(), cell.session_options(give_up_after))
-            }
-            _ => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)),
-        };
-        let conn = dial(cell)?;
-        if let Some(paths) = SplitPaths::if_movable(cell) {
-            return Ok(forwarding(Forwarding::new(conn, cell, paths, Box::new(dial))));
-        }
-        let plain = movable(conn.clone());
-        let fences = move |cell: &CellConfig| {
-            let paths = SplitPaths::if_movable(cell)?;
-            // `allow` adds the key, and so checks the session that callers already use.
-            let before = CellConfig { may_move_to: None, ..cell.clone() };
-            Some(forwarding(Forwarding::new(conn.clone(), &before, paths, Box::new(dial.clone()))))
-        };
-        Ok(CellConnection { fences: Some(Box::new(fences)), ..plain })
-    }
-}
-
-fn forwarding(conn: Forwarding) -> CellConnection {
-    let handle = conn.address_handle();
-    let dialled = CellConnection { forwarded: Some(handle.clone()), ..CellConnection::new(conn) };
-    dialled.on_address_change(move |cell| handle.move_to(cell))
 }
 
 impl Dialer for CellDialer {
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>> {
         Some(match &cell.address {
-            Address::Zk(_) => self.on_servers(cell),
+            Address::Zk(hosts) => self
+                .sessions
+                .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
+                .map(movable),
             Address::Memory(_) => in_memory(cell),
             Address::Replicated(set) => cell
                 .connect_to_replicas(self.give_up_after, |_| {})
@@ -339,31 +293,6 @@ impl CellConfig {
             None => Ok(MemoryEnsemble::new()),
             Some(file) => MemoryEnsemble::load(file),
         })
-    }
-
-    /// Returns the cell with the address to which a split has moved it, if any, and warns of a move.
-    ///
-    /// If the servers do not reply within `wait`, the address stays unchanged.
-    ///
-    /// # Errors
-    ///
-    /// `Config` if the forwarding address may not be followed.
-    pub async fn locate(self, wait: Duration) -> Result<CellConfig> {
-        let mut cell = self;
-        let Some(paths) = SplitPaths::if_movable(&cell) else { return Ok(cell) };
-        for _ in 0..SplitPaths::MAX_FORWARDS {
-            let (conn, _) = cell.connect_without_chroot(Some(Duration::ZERO))?;
-            let state = tokio::time::timeout(wait, paths.read_state(&*conn)).await;
-            if state.is_ok() {
-                // Otherwise the session expires.
-                let _ = conn.close().await;
-            }
-            let Ok(Ok(Some(State::Moved { to, .. }))) = state else { break };
-            let refused = Error::new("cell", cell.name.as_str(), ErrorKind::Config);
-            cell = cell.forwarded(&to).map_err(|why| refused.with_detail(why))?;
-            split::warn_of_move(&cell);
-        }
-        Ok(cell)
     }
 }
 

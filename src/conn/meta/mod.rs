@@ -3,20 +3,18 @@
 mod cell_list;
 mod cell_root;
 pub(crate) mod dialer;
-mod forwarding;
 mod many;
 pub(crate) mod pool;
 mod read_server;
 mod reload;
 mod root_check;
-pub(crate) mod split;
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::{Conn, Pending};
-use crate::cells::{CellConfig, Cells};
-use crate::model::{CellName, Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
+use crate::cells::Cells;
+use crate::model::{Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
 use dialer::Dialer;
 use pool::{CellRoute, ConnCache};
 
@@ -35,10 +33,6 @@ use pool::{CellRoute, ConnCache};
 ///
 /// Replicated cells are not checked. The check costs a healthy cell one request, and is not repeated: if the root is
 /// deleted later, the cell looks empty until the next write recreates it. Backups always check for themselves.
-///
-/// If `zk split` has moved a cell, the connection follows it to its new servers, in a new session, and logs a warning
-/// that the configuration is out of date. For that it keeps one watch per cell, and a write that is the first request
-/// of a session waits one round trip.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.
@@ -121,11 +115,6 @@ impl MetaConn {
     pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
         self.0.cache.supply(cell, Arc::new(conn))?;
         Ok(self)
-    }
-
-    /// Returns the configuration with the address to which a split has moved `cell`, if a call has followed it there.
-    pub fn moved_to(&self, cell: &CellName) -> Option<CellConfig> {
-        self.0.cache.moved_to(cell)
     }
 
     /// The current cells.

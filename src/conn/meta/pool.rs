@@ -69,8 +69,6 @@ pub(crate) struct CellRoute {
 struct Slot {
     cell: CellConfig,
     dialled: CellConnection,
-    /// The first connection of `dialled`, which a reload may wrap. Callers may still have it.
-    first: Arc<dyn Conn>,
     /// The connection of the cell's routes, with the address of the read server that it uses.
     routed: Option<(Option<String>, Arc<dyn Conn>)>,
 }
@@ -117,12 +115,6 @@ impl ConnCache {
         Ok(())
     }
 
-    /// Implements [`moved_to`](super::moved_to).
-    pub(super) fn moved_to(&self, cell: &CellName) -> Option<CellConfig> {
-        let handle = self.0.state.lock().slots.as_ref()?.get(cell)?.dialled.forwarded.clone();
-        handle?.destination()
-    }
-
     /// Returns the route for `name`, the cell name or alias in a path.
     pub(crate) fn route(&self, name: &str) -> Result<Arc<CellRoute>> {
         let state = &mut *self.0.state.lock();
@@ -142,7 +134,6 @@ impl ConnCache {
     /// Returns the connection to `cell`. It takes paths as on the cell's servers.
     ///
     /// Closing the connection closes it for all users; the next call creates a new connection.
-    /// If a reload gives the cell a `may_move_to`, only connections that are requested afterwards obey `zk split`.
     ///
     /// # Errors
     ///
@@ -208,7 +199,7 @@ impl ConnCache {
 
 impl Slot {
     fn new(cell: CellConfig, dialled: CellConnection) -> Self {
-        Slot { cell, first: dialled.conn().clone(), dialled, routed: None }
+        Slot { cell, dialled, routed: None }
     }
 
     /// Changes the configuration. Returns whether the connection can still be used.
@@ -219,20 +210,13 @@ impl Slot {
         cell: CellConfig,
         may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
     ) -> bool {
-        if self.cell.may_move_to != cell.may_move_to {
-            self.cell.may_move_to = cell.may_move_to.clone();
-            self.dialled.allow_moves(&self.cell);
-            self.routed = None;
-        }
-        let forwarded = self.dialled.forwarded.as_ref();
         if self.cell == cell {
             return true;
         }
         let is_only_address =
             CellConfig { address: cell.address.clone(), ..self.cell.clone() } == cell;
-        let has_moved = is_only_address
-            && (forwarded.is_some_and(|handle| handle.catch_up(&cell))
-                || (may_move(&self.cell, &cell) && self.dialled.change_address(&cell)));
+        let has_moved =
+            is_only_address && may_move(&self.cell, &cell) && self.dialled.change_address(&cell);
         self.cell = cell;
         self.routed = None;
         has_moved
@@ -301,9 +285,7 @@ impl Pool {
     fn forget(&self, cell: &CellName, conn: &Arc<dyn Conn>) {
         let state = &mut *self.state.lock();
         if let Some(slots) = state.slots.as_mut()
-            && slots.get(cell).is_some_and(|slot| {
-                [&slot.first, slot.dialled.conn()].iter().any(|it| Arc::ptr_eq(it, conn))
-            })
+            && slots.get(cell).is_some_and(|slot| Arc::ptr_eq(slot.dialled.conn(), conn))
         {
             slots.remove(cell);
             state.routes.clear();

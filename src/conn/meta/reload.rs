@@ -46,8 +46,8 @@ impl Reload {
 impl MetaConn {
     /// Reads the configuration again from its source and applies it. Blocks while files are read.
     ///
-    /// Unchanged cells keep their sessions, also if `may_move_to` has changed. If only the address of a cell has
-    /// changed, the same ensemble is assumed: the session moves there with its ephemeral nodes and watches.
+    /// Unchanged cells keep their sessions. If only the address of a cell has changed, the same ensemble is assumed:
+    /// the session moves there with its ephemeral nodes and watches.
     /// Connections to removed cells, and to cells with other changes, are closed once their pending requests have
     /// completed; their locks are reported as lost. Watches on the children of `/zk` fire if the list of cells has
     /// changed.

@@ -253,25 +253,6 @@ impl ZkConn {
         true
     }
 
-    /// Returns a connection with the same session that takes paths as on the servers.
-    pub(crate) fn without_chroot(&self) -> ZkConn {
-        ZkConn { chroot: None, ..self.clone() }
-    }
-
-    /// The order of its writes, for a wrapper that holds writes back.
-    pub(crate) fn write_order(&self) -> WriteOrder {
-        self.order.clone()
-    }
-
-    /// Fails if `request` cannot be sent, whatever the state of the servers is.
-    pub(crate) fn check(&self, request: &Request) -> Result<()> {
-        match request.check(self.max_request) {
-            // Below a chroot, `/` is an ordinary node.
-            Err(err) if err.kind() == ErrorKind::NodeExists => Ok(()),
-            checked => checked,
-        }
-    }
-
     /// The current servers, with the chroot.
     fn address(&self) -> Hosts {
         match &self.chroot {

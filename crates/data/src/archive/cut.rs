@@ -15,14 +15,13 @@ use zkcells::tree::plumbing::{
     CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
     depth_first, is_large, looks_virtual, some_of, stats_by_size,
 };
-use zkcells::tree::{Consistency, Entries, Entry, Origin, Place, ScanOptions, Scope, Source, scan};
+use zkcells::tree::{Consistency, Entries, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
 use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
-use crate::forwarding::Forwarding;
 use crate::sources::{check_root_identity, root_identity};
 
 /// How many cuts are tried while nodes change without events.
@@ -167,22 +166,6 @@ async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bo
         let (czxid, _) = now;
         now == *before || (czxid != 0 && czxid == before.0)
     }))
-}
-
-/// Returns the subtrees of `root` that a cut leaves out, and the forwarding addresses among them.
-async fn left_out(conn: &dyn Conn, root: &ZkPath) -> Result<(Reserved, Vec<Entry>), Error> {
-    let mut reserved = Reserved::at(conn, root).await?;
-    if reserved.ensembles.is_empty() {
-        return Ok((reserved, Vec::new()));
-    }
-    let forwarding = Forwarding::read(root, |path, options| scan(conn, path, options)).await?;
-    for subtree in forwarding.subtrees {
-        // A closed copy would make every backup partial. An open one stays, because the address may be forged.
-        if conn.children(&subtree).await.is_err_and(|err| err.kind() == ErrorKind::NoAuth) {
-            reserved.subtrees.push(subtree);
-        }
-    }
-    Ok((reserved, forwarding.nodes))
 }
 
 /// Whether the other roots are still read after this error of one root.
@@ -354,15 +337,14 @@ impl<'a> Cut<'a> {
             self.exclude(Reserved::at(conn, &ZkPath::root()).await?);
         }
         let probes = roots.iter().map(|root| {
-            try_join3(conn.session(root), left_out(conn, root), list.check_root(conn, root))
+            try_join3(conn.session(root), Reserved::at(conn, root), list.check_root(conn, root))
         });
         let probes = join_all(probes).await;
         let mut cells = BTreeMap::<_, Vec<ZkPath>>::new();
         for (root, probe) in roots.into_iter().zip(probes) {
             match probe {
-                Ok((session, (reserved, forwarding), ())) => {
+                Ok((session, reserved, ())) => {
                     self.exclude(reserved);
-                    self.origin.forwarding.extend(forwarding);
                     cells.entry(list.history_of(&root, &session)).or_default().push(root);
                 }
                 Err(err) if makes_partial(&err) => {

@@ -43,8 +43,6 @@ pub(super) struct HeaderLine {
     places: Vec<Place>,
     #[serde(default, skip_serializing_if = "is_default")]
     ensembles: Vec<ZkPath>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    forwarding: Vec<NodeLine>,
     #[serde(default, skip_serializing_if = "is_default")]
     excluded: Vec<ZkPath>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -72,30 +70,20 @@ impl HeaderLine {
         };
         let zkcells_backup = if source.has_stats() { VERSION } else { FIRST_VERSION };
         let no_acl = options.no_acl || !source.has_acls();
-        let Origin { time, places, ensembles, forwarding, .. } = source.origin();
+        let Origin { time, places, ensembles, .. } = source.origin();
         let time = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let time = time.and_then(|time| time.as_millis().try_into().ok());
-        let mut header = HeaderLine {
+        HeaderLine {
             zkcells_backup,
             roots,
             time,
             places,
             ensembles,
-            forwarding: Vec::new(),
             excluded,
             no_acl,
             zxids,
             inconsistent,
-        };
-        header.forwarding = forwarding.iter().map(|entry| NodeLine::of(entry, &header)).collect();
-        header
-    }
-
-    fn forwarding(&self) -> io::Result<Vec<Entry>> {
-        let entry = |line: &NodeLine| {
-            line.clone().into_entry(ZkPath::new(&line.path).map_err(io::Error::other)?, self)
-        };
-        self.forwarding.iter().map(entry).collect()
+        }
     }
 
     pub(super) fn origin(&self) -> Origin {
@@ -104,8 +92,6 @@ impl HeaderLine {
         origin.time = time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time));
         origin.places = self.places.clone();
         origin.ensembles = self.ensembles.clone();
-        // The reader has checked them.
-        origin.forwarding = self.forwarding().unwrap_or_default();
         origin
     }
 
@@ -137,7 +123,7 @@ pub(super) struct EndLine {
 type StatFields = (i64, i64, i64, i64, i64, i32, i32, i32, i32);
 
 /// One saved node. `owner` is the session of an ephemeral node. Without a stat, `next` is the sequence counter.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct NodeLine {
     path: String,
@@ -286,7 +272,7 @@ impl<'a> BackupReader<'a> {
             [b'P', b'K', ..] => return Err(io::Error::other("it is a zip archive; use zk unzip")),
             _ => Vec::new(),
         };
-        let header: HeaderLine =
+        let header =
             match serde_json::from_slice(&first).ok().map(|it: VersionField| it.zkcells_backup) {
                 Some(FIRST_VERSION..=VERSION) => serde_json::from_slice(&first)?,
                 Some(version) => {
@@ -296,7 +282,6 @@ impl<'a> BackupReader<'a> {
                 }
                 None => return Err(io::Error::other("it is not a backup of zkcells")),
             };
-        header.forwarding()?;
         Ok(BackupReader { text, header, previous: None, nodes: 0, roots: 0 })
     }
 

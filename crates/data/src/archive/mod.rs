@@ -65,7 +65,7 @@ pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 /// | `roots`, `excluded` | the saved subtrees, and the parts left out |
 /// | `time` | the start, in milliseconds since 1970 by the client's clock |
 /// | `places` | objects with a saved `path`, its `servers`, and its `server_path` including the chroot |
-/// | `ensembles`, `forwarding` | the paths that are whole ensembles, and the nodes of their forwarding addresses |
+/// | `ensembles` | the paths that are whole ensembles |
 /// | `zxids` or `inconsistent` | each cell's first root with the zxid of its cut, or why there is no cut |
 /// | `no_acl` | `true` if ACLs were not saved |
 ///

@@ -2,8 +2,7 @@
 //!
 //! The parts of the file go to unnamed temporary files, which are joined at the end.
 
-use std::collections::{BTreeSet, HashMap};
-use std::fs::File;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
@@ -136,16 +135,6 @@ pub async fn write_snapshot(
         }
         report(Ok(&entry));
     }
-    for entry in source.origin().forwarding {
-        // They count only at the top of an ensemble.
-        let path = rebase.apply(&entry.path);
-        if let Some(path) = path.filter(|path| path.components().next() == Some("zkcells")) {
-            let Stat { czxid, mzxid, pzxid, .. } = entry.stat;
-            writer.written.zxid = writer.written.zxid.max(czxid).max(mzxid).max(pzxid);
-            let stat = Stat { cversion: entry.stat.next_sequence().cast_signed(), ..entry.stat };
-            writer.write(path, &entry.data, &entry.acl, stat)?;
-        }
-    }
     writer.finish()
 }
 
@@ -153,7 +142,7 @@ pub async fn write_snapshot(
 struct TreeWriter<'a> {
     dir: &'a Path,
     options: &'a SnapshotOptions,
-    parts: Parts<File>,
+    parts: Parts,
     has_stats: bool,
     /// The stat of a node that the source lacks, or has no stat for.
     new_stat: Stat,
@@ -174,7 +163,7 @@ impl<'a> TreeWriter<'a> {
         options: &'a SnapshotOptions,
         roots: Vec<ZkPath>,
     ) -> Result<Self, Error> {
-        let parts = prepare(dir).and_then(|()| Parts::new(|| tempfile::tempfile_in(dir)));
+        let parts = prepare(dir).and_then(|()| Parts::new(dir));
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let now = i64::try_from(now).unwrap_or_default();
         let cut = match source.consistency() {
@@ -343,14 +332,14 @@ fn prepare(dir: &Path) -> io::Result<()> {
 }
 
 /// Joins the parts, and makes `version-2` appear in `dir` with the whole file or not at all.
-fn publish(parts: Parts<File>, dir: &Path, zxid: i64) -> io::Result<PathBuf> {
+fn publish(parts: Parts, dir: &Path, zxid: i64) -> io::Result<PathBuf> {
     let name = format!("snapshot.{zxid:x}");
     let mut staging = files::temporary_with_mode(0o700).tempdir_in(dir)?;
     let mut file = files::options_with_mode(0o600)
         .write(true)
         .create_new(true)
         .open(staging.path().join(&name))?;
-    parts.join(&HashMap::new(), &mut file)?;
+    parts.join(&mut file)?;
     file.sync_all()?;
     // Windows cannot rename a directory with an open file.
     drop(file);

@@ -2,14 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use futures::{FutureExt as _, stream};
+use futures::stream;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
 use super::store::{NodeId, UNREADABLE};
-use crate::forwarding::Forwarding;
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
@@ -152,14 +151,7 @@ impl Source for OfflineConn {
     }
 
     fn origin(&self) -> Origin {
-        let mut origin = self.0.origin.clone();
-        if origin.forwarding.is_empty() && origin.ensembles.contains(&ZkPath::root()) {
-            let scan = |path, options| self.entries(vec![path], options);
-            // A tree in memory is always ready, and fails only for nodes that are missing or unreadable.
-            let found = Forwarding::read(&ZkPath::root(), scan).now_or_never().and_then(Result::ok);
-            origin.forwarding = found.unwrap_or_default().nodes;
-        }
-        origin
+        self.0.origin.clone()
     }
 
     fn has_stats(&self) -> bool {

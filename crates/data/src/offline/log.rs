@@ -20,8 +20,6 @@ use super::input::{Fields, Input, file_error, invalid, read_error};
 
 const MAGIC: &[u8] = b"ZKLG";
 const END_MARK: u8 = 0x42;
-/// The size of the magic number, the version and the database id.
-const FILE_HEADER_BYTES: u64 = 16;
 /// The size of a record's checksum and length.
 const RECORD_HEADER_BYTES: usize = 12;
 /// The size of the tree's digest and its version, which follow a transaction since ZooKeeper 3.6.
@@ -260,63 +258,6 @@ fn open(file: &Path) -> io::Result<Input> {
         let _database_id = input.long()?;
     }
     Ok(input)
-}
-
-/// The transactions of a running server, from the start of one log, as they are written. It does not look for gaps.
-pub(super) struct LogTail {
-    directory: PathBuf,
-    file: NumberedFile,
-    /// Where the next record starts.
-    offset: u64,
-    /// The file from `offset` on, until its current end was reached.
-    input: Option<(u64, Input)>,
-}
-
-impl LogTail {
-    pub(super) fn new(directory: &Path, file: NumberedFile) -> Self {
-        LogTail { directory: directory.into(), file, offset: FILE_HEADER_BYTES, input: None }
-    }
-
-    /// Returns the next transaction, or `None` if the server has not written it yet.
-    pub(super) fn next(&mut self) -> Result<Option<Transaction>, Error> {
-        loop {
-            if let Some(next) = self.next_in_file()? {
-                return Ok(Some(next));
-            }
-            let files = NumberedFile::list(&self.directory, "log")?;
-            let Some(newer) = files.into_iter().find(|file| file.zxid > self.file.zxid) else {
-                return Ok(None);
-            };
-            // A server completes a log before it starts the next one, perhaps since the last read.
-            if let Some(next) = self.next_in_file()? {
-                return Ok(Some(next));
-            }
-            *self = LogTail::new(&self.directory, newer);
-        }
-    }
-
-    fn next_in_file(&mut self) -> Result<Option<Transaction>, Error> {
-        let is_fresh = self.input.is_none();
-        let (start, mut input) = match self.input.take() {
-            Some(open) => open,
-            None => {
-                let failed = |err| read_error(&self.file.path, &err);
-                let mut file = File::open(&self.file.path).map_err(failed)?;
-                file.seek(io::SeekFrom::Start(self.offset)).map_err(failed)?;
-                (self.offset, Input::new(file))
-            }
-        };
-        // `read_record` would make sure that only zeros follow, which takes long.
-        let is_end =
-            input.peek(RECORD_HEADER_BYTES).map_or(true, |it| it.iter().all(|byte| *byte == 0));
-        if !is_end && let Ok(Record::Whole(next)) = read_record(&mut input) {
-            self.offset = start + input.offset();
-            self.input = Some((start, input));
-            return Ok(Some(next));
-        }
-        // The buffer may be older than the file. Anything else is a record that is being written.
-        if is_fresh { Ok(None) } else { self.next_in_file() }
-    }
 }
 
 /// Whether `zxid` stands for the start of an epoch. No transaction has such an id.

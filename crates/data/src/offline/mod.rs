@@ -6,7 +6,6 @@ mod deletion;
 mod files;
 mod history;
 mod input;
-mod live;
 mod log;
 mod replay;
 mod snapshot;
@@ -31,7 +30,6 @@ pub use self::deletion::Deletion;
 pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
-pub use self::live::{CopiedNode, LiveTree, Marker, SessionUse, SubtreeCopy, SubtreeWrite};
 pub use self::log::{LoggedOp, Transaction};
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
@@ -158,7 +156,7 @@ impl OfflineConn {
             };
             Saved {
                 warnings: replayed.warnings,
-                sessions: Some(replayed.sessions.into_keys().collect()),
+                sessions: Some(replayed.sessions),
                 ..Saved::new(name, replayed.store, consistency)
             }
         } else if *options != OfflineOptions::default() {

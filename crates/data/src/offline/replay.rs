@@ -4,7 +4,7 @@
 //! Each transaction holds its results, not its conditions, so replaying that range repairs the tree. At a point
 //! inside the range, the tree is a mix of states, and an older snapshot is needed.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::Path;
 
@@ -26,8 +26,7 @@ const INITIAL_NODES: usize = 4;
 /// The tree after the transaction `zxid`.
 pub(super) struct Replayed {
     pub(super) store: Store,
-    /// The timeout of each open session, in milliseconds.
-    pub(super) sessions: HashMap<i64, i32>,
+    pub(super) sessions: HashSet<i64>,
     pub(super) zxid: i64,
     /// Why the ensemble perhaps never had this tree.
     pub(super) doubt: Option<String>,
@@ -222,7 +221,7 @@ impl Directory<'_> {
         // 0x100000008 was committed. So the last zxid of an epoch is kept here, until a digest of a later epoch
         // confirms that nothing followed it.
         let mut epoch_end = None;
-        let ephemerals = &mut ephemerals_of(store);
+        let ephemerals = ephemerals_of(store);
         let mut replay = Replay { store, sessions: &mut snapshot.sessions, ephemerals };
         while self.target != Some(zxid) {
             let advice = |err| advise(err, &advice_after(zxid, &self.logs, &self.snapshots));
@@ -319,22 +318,23 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
 /// Returns the owner and id of each node that may be ephemeral.
 ///
 /// That includes TTL nodes, because a session of server 255 that was being closed is missing from its snapshot.
-pub(super) fn ephemerals_of(store: &Store) -> BTreeSet<(i64, NodeId)> {
+fn ephemerals_of(store: &Store) -> BTreeSet<(i64, NodeId)> {
     let present = store.ids().filter(|id| store.parent(*id).is_some());
     let owned = present.filter(|id| store.meta(*id).mode() != Some(Mode::Container));
     owned.map(|id| (store.meta(id).owner, id)).filter(|(owner, _)| *owner != 0).collect()
 }
 
 /// Applies changes to a tree that may already have them, or later ones.
-pub(super) struct Replay<'a> {
-    pub(super) store: &'a mut Store,
-    pub(super) sessions: &'a mut HashMap<i64, i32>,
-    pub(super) ephemerals: &'a mut BTreeSet<(i64, NodeId)>,
+struct Replay<'a> {
+    store: &'a mut Store,
+    sessions: &'a mut HashSet<i64>,
+    /// The session and id of each ephemeral node.
+    ephemerals: BTreeSet<(i64, NodeId)>,
 }
 
 impl Replay<'_> {
     /// Applies `change`. A node that is missing is skipped: a later transaction deletes it.
-    pub(super) fn apply(&mut self, transaction: &Transaction, change: &LoggedOp) -> io::Result<()> {
+    fn apply(&mut self, transaction: &Transaction, change: &LoggedOp) -> io::Result<()> {
         let Transaction { zxid, time, session, .. } = *transaction;
         match change {
             LoggedOp::Create { path, data, acl, mode, next_sequence } => {
@@ -389,8 +389,8 @@ impl Replay<'_> {
                     self.remove(id);
                 }
             }
-            LoggedOp::OpenSession(timeout) => {
-                self.sessions.insert(session, timeout.as_millis().try_into().unwrap_or(i32::MAX));
+            LoggedOp::OpenSession(_) => {
+                self.sessions.insert(session);
             }
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! blocks with the last zxid may follow. A server keeps writing while it saves a snapshot, so nodes may be newer
 //! than the zxid in the file's name, and may refer to ACLs that the table lacks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -24,8 +24,8 @@ const ZXID_BLOCK_BYTES: usize = 21;
 /// The content of a snapshot.
 pub(super) struct Snapshot {
     pub(super) store: Store,
-    /// The sessions that were open when the server began to write the file, with their timeouts in milliseconds.
-    pub(super) sessions: HashMap<i64, i32>,
+    /// The sessions that were open when the server began to write the file.
+    pub(super) sessions: HashSet<i64>,
     /// The highest zxid of a node.
     pub(super) newest_node: i64,
     /// The last zxid when the server had written all nodes, if the file has it.
@@ -43,7 +43,7 @@ impl Snapshot {
         let file = file.into();
         Snapshot {
             store,
-            sessions: HashMap::new(),
+            sessions: HashSet::new(),
             newest_node: 0,
             finished_at: None,
             digest: None,
@@ -78,7 +78,8 @@ impl Snapshot {
         }
         let _database_id = input.long()?;
         for _ in 0..input.count()? {
-            self.sessions.insert(input.long()?, input.int()?);
+            self.sessions.insert(input.long()?);
+            let _timeout = input.int()?;
         }
         let mut acls = HashMap::from([(OPEN_ACL, self.store.acl_id(&Acl::open()))]);
         for _ in 0..input.count()? {
@@ -155,7 +156,7 @@ impl Snapshot {
             pzxid: input.long()?,
             is_ephemeral: false,
         };
-        meta.is_ephemeral = meta.owner != 0 && self.sessions.contains_key(&meta.owner);
+        meta.is_ephemeral = meta.owner != 0 && self.sessions.contains(&meta.owner);
         if meta.acl == UNKNOWN_ACL {
             self.missing_acls.push((id, input.place(offset), acl_id));
         }

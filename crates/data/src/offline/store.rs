@@ -149,12 +149,6 @@ impl<B: AsRef<[u8]>> Store<B> {
         str::from_utf8(self.name_bytes(id)).unwrap_or_default()
     }
 
-    /// Returns the data of a node; `None` for null.
-    pub(super) fn data(&self, id: NodeId) -> Option<&[u8]> {
-        let slot = self.slot(id);
-        (slot.data_length >= 0).then(|| &self.bytes.as_ref()[slot.data_start()..slot.end()])
-    }
-
     /// Returns the parent; `None` for the root and for removed nodes.
     pub(super) fn parent(&self, id: NodeId) -> Option<NodeId> {
         Some(self.slot(id).parent).filter(|parent| *parent != NO_PARENT)

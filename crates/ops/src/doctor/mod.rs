@@ -5,7 +5,6 @@ mod files;
 mod nodes;
 mod orphans;
 mod quotas;
-mod split;
 mod startup;
 #[cfg(test)]
 mod tests;
@@ -133,10 +132,7 @@ async fn check_group(
     for (index, target) in group {
         exam.report = common.clone().about(target);
         exam.check_limits(target);
-        if let Some(finding) = split::check_address(target) {
-            exam.report.add(finding, options);
-        }
-        let checks = [&NEED_NODES[..], &NEED_QUOTAS, &[Check::Split]].concat();
+        let checks = [&NEED_NODES[..], &NEED_QUOTAS].concat();
         exam.report.checks.require(&checks, options);
         match exam.check_nodes(target, &mut pace).await {
             Ok(()) => exam.report.checks.complete(&checks),
@@ -306,13 +302,6 @@ impl<'a> Exam<'a> {
             target.connect(self.options.read_timeout)
         };
         let (conn, root) = connected.map_err(|err| err.to_string())?;
-        if self.surveyed.survey.has_splits && self.options.wants(Check::Split) {
-            match split::check_state(&*conn, target).await {
-                Ok(Some(finding)) => self.report.add(finding, self.options),
-                Ok(None) => {}
-                Err(err) => self.report.checks.leave(&[Check::Split], &err.to_string()),
-            }
-        }
         let checked = self.check_tree(&*conn, root, target, pace).await;
         // A session that cannot be closed expires.
         let _ = conn.close().await;

@@ -77,40 +77,20 @@ pub async fn status(targets: &[Target], options: &CheckOptions) -> Vec<Report> {
 
 async fn status_of(group: &[(usize, &Target)], options: &CheckOptions) -> Vec<(usize, Report)> {
     let Some((_, first)) = group.first() else { return Vec::new() };
-    let (report, has_splits) = report_of(first, options).await;
-    let mut reports = Vec::new();
-    for (index, target) in group {
-        let located =
-            if has_splits { Some(target.located(options.probe_timeout).await) } else { None };
-        let report = match located {
-            Some(Ok(moved)) if !moved.shares_servers_with(target) => Report {
-                moved_to: Some(moved.config.address.clone()),
-                ..report_of(&moved, options).await.0
-            },
-            Some(Err(err)) => Report {
-                verdict: Verdict::Unknown,
-                summary: err.detail().unwrap_or_default().into(),
-                ..Report::new("")
-            },
-            _ => report.clone(),
-        };
-        reports.push((*index, report.about(target)));
-    }
-    reports
+    let report = report_of(first, options).await;
+    group.iter().map(|(index, target)| (*index, report.clone().about(target))).collect()
 }
 
-/// Returns the report about the servers of `target`, and whether a cell may have moved away from them.
-async fn report_of(target: &Target, options: &CheckOptions) -> (Report, bool) {
+/// Returns the report about the servers of `target`.
+async fn report_of(target: &Target, options: &CheckOptions) -> Report {
     if target.hosts().is_none() {
-        return (in_memory(), false);
+        return in_memory();
     }
     let mut surveyed = survey::survey(target, None, options).await;
     surveyed.add_digests().await;
-    let survey = surveyed.survey;
     let mut checks = ALSO_IN_STATUS.to_vec();
     checks.extend(Check::ALL.iter().filter(|check| check.decides_verdict()));
-    let report = survey.judge(&options.limited_to(&checks));
-    (report, survey.has_splits)
+    surveyed.survey.judge(&options.limited_to(&checks))
 }
 
 /// Groups the targets that have the same servers. Each keeps its index.

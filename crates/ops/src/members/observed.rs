@@ -23,9 +23,6 @@ pub struct Survey {
     pub(crate) servers: Vec<Observed>,
     /// `None` if they could not be read.
     pub(crate) reservations: Option<Vec<Reservation>>,
-    /// Whether `zk split` has run here, so that a cell may have moved.
-    #[serde(skip)]
-    pub(crate) has_splits: bool,
     /// When the survey was made, in seconds since 1970.
     #[serde(default)]
     pub(crate) time: u64,

@@ -20,7 +20,6 @@ use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::conn::plumbing::wall_clock;
 use zkcells::conn::servers::{ProbedServer, ServerSession, Servers};
-use zkcells::split::SplitPaths;
 use zkcells::{
     Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, ScopedConn, SessionOptions, ZkPath,
 };
@@ -123,10 +122,7 @@ pub(crate) async fn survey(
     let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
     let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
     if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
-        let splits = timeout(options.probe_timeout, session.exists(SplitPaths::PARENT));
-        let (listed, splits) =
-            futures::join!(timeout(options.probe_timeout, reservation::list(session)), splits);
-        survey.has_splits = !matches!(splits, Ok(Ok(None)));
+        let listed = timeout(options.probe_timeout, reservation::list(session)).await;
         survey.reservations = listed.ok().and_then(Result::ok);
     }
     if all.len() > 1 || survey.membership().is_some() {

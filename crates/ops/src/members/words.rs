@@ -120,11 +120,6 @@ impl Prober {
         request(&self.server, "srvr", SRVR_BYTES, self.probe_timeout).await
     }
 
-    /// Returns the settings as lines of `name=value`, if the server allows that word.
-    pub(crate) async fn conf(&self) -> Option<String> {
-        self.word("conf", SHORT_BYTES).await
-    }
-
     async fn ask(&self, word: &str, limit: usize) -> WordReply {
         request(&self.server, word, limit, self.timeout_for(limit)).await.0
     }

@@ -148,8 +148,6 @@ checks! {
         "set enforceQuota=true on all members; that needs ZooKeeper 3.7 and a hard limit";
     UnsafeSetting, "unsafe-setting", Warning, "A server does not sync its log to the disk, or ignores ACLs.",
         "remove this setting, unless the server is for tests";
-    Split, "split", Failure, "`zk split` has paused, closed or moved the cell.",
-        "\"zk split CELL --status\" shows where the cell is";
     Configuration, "configuration", Failure, "The configuration of a cell does not match its servers.",
         "correct the cell in zk_client.json, or the options";
     Gateway, "gateway", Failure, "A gateway on this machine could not serve the cell safely.",

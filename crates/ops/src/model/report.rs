@@ -187,9 +187,6 @@ pub struct Report {
     pub verdict: Verdict,
     /// The reason for the verdict, in one line.
     pub summary: String,
-    /// Where `zk split` has moved the cell, if its configuration is out of date.
-    #[serde(skip)]
-    pub moved_to: Option<zkcells::Address>,
     /// How many voters the configuration has.
     pub voters: Option<usize>,
     /// How many more voters can fail without an outage.
@@ -215,7 +212,6 @@ impl Report {
             ensemble: None,
             verdict: Verdict::Unknown,
             summary: String::new(),
-            moved_to: None,
             voters: None,
             spare_voters: None,
             members: Vec::new(),

@@ -20,8 +20,6 @@ pub struct Target {
     /// The path that stands for the root of the cell in findings and in `subtrees`.
     pub(crate) top: ZkPath,
     pub(crate) subtrees: Vec<ZkPath>,
-    /// The configured address, if a forwarding address has led away from it.
-    pub(crate) moved_from: Option<Address>,
 }
 
 impl Target {
@@ -32,13 +30,7 @@ impl Target {
             let mut config = cell.clone();
             config.address = address.clone();
             config.replica = ensemble.map_or(0, |number| number - 1);
-            Target {
-                config,
-                ensemble,
-                top: top.clone(),
-                subtrees: vec![top.clone()],
-                moved_from: None,
-            }
+            Target { config, ensemble, top: top.clone(), subtrees: vec![top.clone()] }
         };
         match &cell.address {
             Address::Replicated(replicas) => replicas
@@ -73,20 +65,6 @@ impl Target {
             }
         }
         self
-    }
-
-    /// Returns this target at the servers to which `zk split` has moved it, if any. The old ones get `wait` to respond.
-    ///
-    /// # Errors
-    ///
-    /// `Config` if the configuration does not allow its credentials to go there.
-    pub async fn located(&self, wait: Duration) -> Result<Target, Error> {
-        if self.ensemble.is_some() {
-            return Ok(self.clone());
-        }
-        let config = self.config.clone().locate(wait).await?;
-        let moved_from = Some(self.config.address.clone()).filter(|old| *old != config.address);
-        Ok(Target { config, moved_from, ..self.clone() })
     }
 
     /// Returns the servers; `None` for a cell in memory.

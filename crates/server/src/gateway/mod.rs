@@ -340,11 +340,7 @@ impl Gateway {
 
 /// Returns the state of the HTTP ports beside `core`.
 fn site_of(core: &Arc<Core>) -> Result<Arc<Site>, Error> {
-    let site =
-        Site::new(core.options.web.clone(), core.cells(), core.clone(), core.web_resources())?;
-    let sources = site.sources.clone();
-    core.settings.http_writers.get_or_init(|| Box::new(move || sources.writers()));
-    Ok(site)
+    Site::new(core.options.web.clone(), core.cells(), core.clone(), core.web_resources())
 }
 
 async fn wait_until(limit: Duration, is_done: impl Fn() -> bool) {

@@ -14,25 +14,12 @@ use crate::four_letter_words::Health;
 use crate::top::{TopOrder, TopReport};
 use crate::web::site::Host;
 
-impl Core {
-    /// Whether `zk split` has paused a cell of the first port.
-    fn has_paused_cell(&self) -> bool {
-        let root = self.options.root.as_ref();
-        self.upstreams().iter().any(|upstream| {
-            root.is_none_or(|cell| *cell == upstream.config.name)
-                && upstream.fence.as_ref().is_some_and(|fence| fence.is_paused())
-        })
-    }
-}
-
 impl Host for Core {
     fn readiness(&self) -> Result<(), &'static str> {
         match self.port_health(&self.first_port()) {
             _ if self.is_draining() => Err("shutting down"),
             _ if !self.options.has_zookeeper_ports => Ok(()),
             Health::Serving => Ok(()),
-            // A pause hits all gateways, and a load balancer would need several checks to admit them again.
-            _ if self.has_paused_cell() => Ok(()),
             // Clients that do not allow read-only mode are refused.
             Health::ReadOnly => Err("read-only: all cells are down"),
             Health::Down => Err("all cells are down"),

@@ -111,7 +111,6 @@ impl Core {
             files: Arc::new(Semaphore::new(files - http_files)),
             dedicated: AtomicUsize::new(0),
             warnings: Warnings::default(),
-            http_writers: Default::default(),
         });
         let core = Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
@@ -159,7 +158,7 @@ impl Core {
         }
         for name in &known {
             let config = cells.cell(name)?;
-            if !current.1.get_mut(name.as_str()).is_some_and(|cell| cell.accepts(&config)) {
+            if current.1.get(name.as_str()).is_none_or(|cell| cell.config != config) {
                 started.push((name.to_string(), RunningCell::start(config, &self.settings)?));
             }
         }

@@ -206,28 +206,3 @@ impl Served {
         });
     }
 }
-
-/// Returns a new ensemble as if it had started from a snapshot of `source`.
-///
-/// It has the nodes of `source`, and the sessions of its network clients. They are disconnected, and get a fresh timeout.
-pub fn copy_with_sessions(source: &MemoryEnsemble) -> MemoryEnsemble {
-    let copy = Served::of(&MemoryEnsemble::new());
-    Served::of(source).locked(|source| {
-        copy.locked(|state| {
-            state.change(|store| store.load(&source.store().snapshot()));
-            let now = state.now();
-            state.served.last_session = source.served.last_session + (1 << 16);
-            for (session, client) in &source.served.clients {
-                let resumable = NetworkClient {
-                    password: client.password.clone(),
-                    timeout: client.timeout,
-                    last_request: now,
-                    link: None,
-                    local_to: None,
-                };
-                state.served.clients.insert(*session, resumable);
-            }
-        });
-    });
-    copy.ensemble
-}

@@ -51,9 +51,6 @@ impl FromRequestParts<AppState> for Source {
         let client = HttpClient::from_request_parts(parts, app).await?;
         let why = "too many different credentials are in use; try again later";
         let source = app.site.source(auth.transpose()?, client);
-        if let Some(source) = source.as_ref().filter(|_| !parts.method.is_safe()) {
-            source.has_written.store(true, std::sync::atomic::Ordering::Relaxed);
-        }
         source.map(Source).ok_or_else(|| failure(StatusCode::SERVICE_UNAVAILABLE, why))
     }
 }

@@ -14,7 +14,7 @@ use super::monitor::EnsembleMonitor;
 use super::sources::{HttpSource, IDLE_TIMEOUT};
 use crate::gateway::observe::metrics::EnsembleReport;
 
-/// The time between two reads of a cell's root. They also show where `zk split` has moved the cell.
+/// The time between two reads of a cell's root.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a read that has failed, so that a recovery shows soon.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,8 +35,6 @@ pub(super) enum RootProbe {
 #[derive(Default)]
 struct Findings {
     root: RootProbe,
-    /// The configuration with the address to which `zk split` has moved the cell.
-    moved: Option<CellConfig>,
     /// The index of the ensemble that serves the cell.
     primary: usize,
     /// When the next read is due, unless that is now.
@@ -59,7 +57,6 @@ struct ReplicaObserver {
 
 /// What is known about the health of a cell.
 pub(super) struct MonitoredCell {
-    /// The configuration, with the cell's current address.
     pub(super) config: CellConfig,
     /// Each ensemble with its address.
     pub(super) ensembles: Vec<(Address, Arc<EnsembleMonitor>)>,
@@ -96,22 +93,9 @@ impl Fleet {
     }
 
     /// Returns the doctor's latest reports about the ensembles of `cells`.
-    ///
-    /// `source` is opened only to follow the cells that may move.
-    pub(super) fn reports(
-        &self,
-        cells: &Cells,
-        source: impl Fn() -> Option<Arc<HttpSource>>,
-    ) -> Vec<EnsembleReport> {
-        let follow = |cell: &mut WatchedCell| {
-            if cell.config.may_move_to.is_some()
-                && let Some(source) = source()
-            {
-                cell.read_root(&source, &self.changed);
-            }
-        };
+    pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
         let mut reports = Vec::new();
-        for cell in self.survey(cells, follow) {
+        for cell in self.survey(cells, |_| {}) {
             for (number, (_, monitor)) in (1..).zip(&cell.ensembles) {
                 let report = monitor.health.lock().examination.report();
                 let cell = cell.config.name.clone();
@@ -148,7 +132,7 @@ impl Fleet {
             while cell.tasks.try_join_next().is_some() {}
             refresh(&mut cell);
             let findings = cell.findings.lock();
-            let config = findings.moved.as_ref().unwrap_or(&cell.config).clone();
+            let config = cell.config.clone();
             let monitored = |ensemble: CellConfig| {
                 let address = ensemble.address.clone();
                 let find = |all: &[(CellConfig, Arc<EnsembleMonitor>)]| {
@@ -203,16 +187,11 @@ impl WatchedCell {
                 }
                 _ => RootProbe::Responded,
             };
-            let moved = source.uncached.moved_to(&name);
             let mut findings = findings.lock();
-            let has_moved = moved.is_some() && moved != findings.moved;
-            if has_moved {
-                findings.moved = moved;
-            }
             if root != RootProbe::Responded {
                 findings.next_read = Some(Moment::after(RETRY_INTERVAL));
             }
-            if std::mem::replace(&mut findings.root, root) != root || has_moved {
+            if std::mem::replace(&mut findings.root, root) != root {
                 changed.send_replace(());
             }
         });

@@ -60,7 +60,7 @@ pub(crate) struct Site {
     pub(super) host: Arc<dyn Host>,
     pub(super) resources: Resources,
     pub(crate) login: Login,
-    pub(crate) sources: Arc<HttpSources>,
+    sources: HttpSources,
     pub(super) fleet: Fleet,
     pub(super) history: History,
     pub(super) warnings: Warnings,
@@ -78,7 +78,7 @@ impl Site {
     ) -> Result<Arc<Site>, Error> {
         Ok(Arc::new(Site {
             login: Login::load(&options.login)?,
-            sources: Arc::default(),
+            sources: HttpSources::default(),
             fleet: Fleet::default(),
             history: History::default(),
             warnings: Warnings::default(),
@@ -137,7 +137,7 @@ impl Site {
     /// Returns the metrics of the host, and the health of the ensembles. The first call starts to check these.
     pub(super) fn metrics(&self) -> String {
         let mut page = self.host.metrics(self.sources.cached_bytes());
-        page.members(&self.fleet.reports(&self.cells(), || self.anonymous()));
+        page.members(&self.fleet.reports(&self.cells()));
         page.0
     }
 }

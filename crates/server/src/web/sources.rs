@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,8 +69,6 @@ pub(super) struct HttpSource {
     pub(super) credentials: Option<Vec<u8>>,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
-    /// Whether a request that may write has used it.
-    pub(super) has_written: AtomicBool,
     /// The bytes that this cache reserves, and the gateway's count of them.
     reserved: (u64, Arc<AtomicU64>),
 }
@@ -104,7 +102,7 @@ impl UsedSource {
 
 /// The open connections, by the hash of their credentials. So the time of a lookup reveals no password.
 #[derive(Default)]
-pub(crate) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
+pub(super) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
 
 impl HttpSources {
     /// Returns the connection with the credentials of `settings`. Returns `None` if too many are in use, in all or by `client`.
@@ -142,13 +140,6 @@ impl HttpSources {
         for UsedSource { source, .. } in self.0.lock().values() {
             source.uncached.replace(cells.clone());
         }
-    }
-
-    /// Returns the connections that have written.
-    pub(crate) fn writers(&self) -> Vec<Arc<MetaConn>> {
-        let all = self.0.lock();
-        let writers = all.values().filter(|it| it.source.has_written.load(Ordering::Relaxed));
-        writers.map(|it| it.source.uncached.clone()).collect()
     }
 
     /// Returns how many bytes all caches hold, which may be far less than they reserve.
@@ -195,7 +186,6 @@ impl HttpSource {
         let options = cache.clone().with_max_bytes(max_bytes);
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
         let reserved = (max_bytes, cached_bytes.clone());
-        let has_written = AtomicBool::new(false);
-        HttpSource { uncached, conn, user, credentials, changes, has_written, reserved }
+        HttpSource { uncached, conn, user, credentials, changes, reserved }
     }
 }

@@ -94,9 +94,9 @@ async fn tree_of(
 }
 
 /// Returns the connection on which the paths of the stored `change` lead to its nodes.
-pub(crate) async fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
+pub(crate) fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
     if change.header.is_for_quotas {
-        return Arc::new(quota_routes(context, change).await);
+        return Arc::new(quota_routes(context, change));
     }
     nodes_of(context, change)
 }
@@ -112,9 +112,9 @@ fn nodes_of(context: &Context, change: &Change) -> Arc<dyn Conn> {
 }
 
 /// Returns the routes to the quotas in the cells of the stored `change`.
-pub(crate) async fn quota_routes(context: &Context, change: &Change) -> Routes {
+pub(crate) fn quota_routes(context: &Context, change: &Change) -> Routes {
     let paths = change.trees.values().map(|tree| &*tree.path).collect();
-    Routes::to_quotas(context, paths, &renames_of(context, change)).await
+    Routes::to_quotas(context, paths, &renames_of(context, change))
 }
 
 fn renames_of(context: &Context, change: &Change) -> Vec<Rebase> {

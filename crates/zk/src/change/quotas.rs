@@ -46,7 +46,7 @@ pub(crate) async fn check_plan(context: &Context, change: &Change) -> Result<(),
     if !change.header.is_for_quotas {
         return Ok(());
     }
-    let routes = identity::quota_routes(context, change).await;
+    let routes = identity::quota_routes(context, change);
     for edit in change.rollout.plan().edits() {
         if let Edit::Create(Entry { path, .. }) = edit?
             && let Some(node) = path.parent().filter(|_| path.name() == LIMITS_NODE)

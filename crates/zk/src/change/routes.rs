@@ -29,14 +29,14 @@ impl Route {
     /// Returns the route from each path of `cell` to its quota directory: the parent of its limits and its stats.
     ///
     /// One of `renames` may lead to the present name of the cell.
-    async fn to_quotas(context: &Context, cell: &str, renames: &[Rebase]) -> Result<Route, Error> {
+    fn to_quotas(context: &Context, cell: &str, renames: &[Rebase]) -> Result<Route, Error> {
         let rename = renames.iter().find(|rename| cell_of(rename.from().as_str()) == cell);
         let (name, typed) = match (cell_depth(), rename) {
             (0, _) => (CellName::local(), ZkPath::root()),
             (_, Some(rename)) => (Cells::cell_of(rename.to())?, rename.from().clone()),
             (_, None) => CellName::new(cell).map(|name| (name.clone(), Cells::path_of(&name)))?,
         };
-        let config = context.cells.cell(&name)?.locate(context.timeout).await?;
+        let config = context.cells.cell(&name)?;
         let (conn, top) = config.connect_without_chroot(context.give_up_after)?;
         let conn = Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(context.timeout));
         let directory =
@@ -94,18 +94,12 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Returns the routes to the quotas of the cells of `paths`.
-    pub(crate) async fn to_quotas(
-        context: &Context,
-        paths: Vec<&str>,
-        renames: &[Rebase],
-    ) -> Routes {
+    pub(crate) fn to_quotas(context: &Context, paths: Vec<&str>, renames: &[Rebase]) -> Routes {
         let mut cells: Vec<_> = paths.into_iter().map(Routes::key).collect();
         cells.sort_unstable();
         cells.dedup();
-        let routes: Vec<_> =
-            cells.iter().map(|cell| Route::to_quotas(context, cell, renames)).collect();
-        let routes = join_all(routes).await;
-        Routes { cells: cells.into_iter().map(String::from).zip(routes).collect(), others: None }
+        let route = |cell: &str| (cell.to_string(), Route::to_quotas(context, cell, renames));
+        Routes { cells: cells.into_iter().map(route).collect(), others: None }
     }
 
     /// Returns the connection of `context`, on which each old name of `renames` stands for its new name.

@@ -253,9 +253,6 @@ async fn check_cells(
             targets.push(subtrees.clone().into_iter().fold(target, Target::with_subtrees));
         }
     }
-    let located =
-        targets.iter().map(|target| target.located(options.probe_timeout)).collect::<Vec<_>>();
-    let targets = futures::future::try_join_all(located).await?;
     let progress = Progress::new("nodes read");
     let results = doctor(&targets, options, &|nodes| progress.add(nodes)).await;
     Ok(results.into_iter().map(|(report, survey)| (report, Some(survey))).collect())

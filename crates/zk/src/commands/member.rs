@@ -187,7 +187,7 @@ pub(crate) struct PlanArgs {
 }
 
 impl EnsembleArgs {
-    async fn target(&self, context: &Context) -> Result<Target, Stop> {
+    fn target(&self, context: &Context) -> Result<Target, Stop> {
         let usage =
             |why: String| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
         let [cell] = &cells_named(context, self.cell.as_slice())?[..] else {
@@ -196,18 +196,17 @@ impl EnsembleArgs {
         let targets = targets_of(context, cell)?;
         let number = self.ensemble.or((targets.len() == 1).then_some(1));
         let target = number.and_then(|number| targets.get(number.checked_sub(1)?)).cloned();
-        let target = target.ok_or_else(|| {
+        target.ok_or_else(|| {
             usage(format!(
                 "{cell} has {}; choose one with --ensemble",
                 counted(targets.len(), "ensemble")
             ))
-        })?;
-        Ok(target.located(context.timeout).await?)
+        })
     }
 }
 
 impl GateArgs {
-    async fn open(&self, context: &Context) -> Result<(Target, GateOptions), Stop> {
+    fn open(&self, context: &Context) -> Result<(Target, GateOptions), Stop> {
         let mut options = GateOptions::default();
         options.checks = self.probe.options(context);
         options.checks.skipped = self.skip.clone();
@@ -216,7 +215,7 @@ impl GateArgs {
         options.sync_limit = self.sync_limit;
         options.holder = self.holder.clone();
         options.on_message = |text| print_message(text);
-        Ok((self.ensemble.target(context).await?, options))
+        Ok((self.ensemble.target(context)?, options))
     }
 }
 
@@ -270,19 +269,19 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
     let wait = context.wait_limit;
     match command {
         MemberCommand::CanStop { member, gate } => {
-            let (target, options) = gate.open(context.named("member can-stop")).await?;
+            let (target, options) = gate.open(context.named("member can-stop"))?;
             let permit = can_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
             print_new_notes(&permit, &mut Vec::new());
             Ok(print_step(context, "reserved", &permit, "may stop, and is reserved")?)
         }
         MemberCommand::Wait { member, gate } => {
-            let (target, options) = gate.open(context.named("member wait")).await?;
+            let (target, options) = gate.open(context.named("member wait"))?;
             let permit = wait_for(&target, &member, wait.unwrap_or(DEFAULT_WAIT), &options).await?;
             print_new_notes(&permit, &mut Vec::new());
             Ok(print_step(context, "rejoined", &permit, "is caught up")?)
         }
         MemberCommand::Release { member, ensemble } => {
-            let target = ensemble.target(context.named("member release")).await?;
+            let target = ensemble.target(context.named("member release"))?;
             let (id, was_reserved) = release(&target, &member, &GateOptions::default()).await?;
             context.out.item(|| {
                 Item::default()
@@ -342,7 +341,7 @@ async fn restart(
     command: &[OsString],
     wait: Duration,
 ) -> Result<(), Halt> {
-    let (target, options) = args.gate.open(context).await?;
+    let (target, options) = args.gate.open(context)?;
     let mut restart = RollingRestart::plan(&target, only, &options).await?;
     context
         .out
@@ -470,7 +469,7 @@ async fn change(
     request: ChangeRequest<'_>,
     args: &PlanArgs,
 ) -> Result<(), Halt> {
-    let (target, options) = args.gate.open(context).await?;
+    let (target, options) = args.gate.open(context)?;
     let mut plan = ChangePlan::new(&target, request, &options).await?;
     let version = format!("{:x}", plan.membership().version);
     let steps: Vec<_> = plan.steps().iter().map(Change::to_string).collect();

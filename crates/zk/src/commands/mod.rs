@@ -42,7 +42,6 @@ pub(super) mod servers;
 mod sessions;
 mod set;
 mod shards;
-mod split;
 mod stat;
 mod status;
 mod sync;
@@ -81,8 +80,6 @@ pub(super) enum Subcommand {
     /// Restart, add, remove and replace members safely
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Move a cell to its own servers, and keep its sessions
-    Split(Box<split::SplitArgs>),
     /// List the children of nodes
     Ls(ls::LsArgs),
     /// Print node data
@@ -233,7 +230,6 @@ impl Subcommand {
         match self {
             Self::Lock(_) => Some("zk lock"),
             Self::Elect(_) => Some("zk elect"),
-            Self::Split(_) => Some("zk split"),
             Self::Queue(args) if args.is_worker() => Some("zk queue work"),
             #[cfg(feature = "servers")]
             Self::Server(server) => server.needs_unix(),
@@ -258,7 +254,7 @@ impl Subcommand {
     pub(super) fn names_data_directory(&self) -> bool {
         let is_directory = |text: &String| location::file_name(text).is_dir();
         match self {
-            Self::Log(_) | Self::Split(_) => true,
+            Self::Log(_) => true,
             Self::Restore(args) => is_directory(&args.file),
             Self::Sync(args) => is_directory(&args.source),
             Self::Diff(args) => is_directory(&args.source) || args.target.iter().any(is_directory),
@@ -315,7 +311,7 @@ impl Subcommand {
             Self::Create(args) if args.ephemeral => OutputFormat::Objects,
             #[cfg(feature = "servers")]
             Self::Top(_) => OutputFormat::Objects,
-            Self::Member(_) | Self::Split(_) => OutputFormat::Objects,
+            Self::Member(_) => OutputFormat::Objects,
             // Standard output belongs to the worker's command.
             Self::Queue(args) if args.is_worker() => OutputFormat::Text,
             Self::Barrier(_) | Self::Queue(_) => OutputFormat::Array,
@@ -341,7 +337,6 @@ impl Subcommand {
             Self::Status(args) => status::run(context.named("status"), args).boxed(),
             Self::Doctor(args) => doctor::run(context.named("doctor"), args).boxed(),
             Self::Member(args) => member::run(context.named("member"), args).boxed(),
-            Self::Split(args) => split::run(context.named("split"), *args).boxed(),
             Self::Log(args) => log::run(context.named("log"), args).boxed(),
             Self::Touch(args) => touch::run(context.named("touch"), args).boxed(),
             Self::Acl(args) => acl::run(context.named("acl"), args).boxed(),

@@ -133,9 +133,8 @@ pub(super) async fn run(context: &mut Context, action: QuotaCommand) -> Result<(
     }
 }
 
-async fn routes_of(context: &Context, targets: &[NodeTarget]) -> Routes {
+fn routes_of(context: &Context, targets: &[NodeTarget]) -> Routes {
     Routes::to_quotas(context, targets.iter().map(|target| target.path.as_str()).collect(), &[])
-        .await
 }
 
 const COLUMNS: [&str; 6] = ["nodes", "warn_nodes", "max_nodes", "bytes", "warn_bytes", "max_bytes"];
@@ -145,7 +144,7 @@ type Row = (ZkPath, [Option<i64>; 6]);
 
 async fn print(context: &mut Context, nodes: &PathArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, nodes).await;
-    let routes = routes_of(context, &targets).await;
+    let routes = routes_of(context, &targets);
     let conn = context.conn.clone();
     let reads: Vec<_> =
         targets.iter().map(|target| rows_of(&*conn, &routes, &target.path)).collect();
@@ -207,7 +206,7 @@ async fn change(
     args: &PlanArgs,
 ) -> Result<(), Stop> {
     let (targets, failures) = target::resolve_all(context, nodes).await;
-    let routes = Arc::new(routes_of(context, &targets).await);
+    let routes = Arc::new(routes_of(context, &targets));
     let conn = context.conn.clone();
     let action = if limits.is_some() { "set" } else { "remove" };
     let mut planner =

@@ -440,7 +440,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
 
 /// Describes where and when a backup was made, and what was left out on request.
 fn describe_backup(source: &Location) -> Option<String> {
-    let Origin { time: made, ensembles, forwarding, .. } = source.origin();
+    let Origin { time: made, ensembles, .. } = source.origin();
     let millis = made?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
     let places = selected_places(source);
     let (first, others) = places.split_first()?;
@@ -457,9 +457,6 @@ fn describe_backup(source: &Location) -> Option<String> {
     lacks.extend((!excluded.is_empty()).then(|| some_of(&excluded)));
     if !lacks.is_empty() {
         text += &format!(", without {}", lacks.join(" and "));
-    }
-    if !forwarding.is_empty() {
-        text += "; only --data-dir restores its forwarding addresses";
     }
     Some(text)
 }

@@ -223,7 +223,7 @@ async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop>
     let options = args.probe.options(context);
     let mut meters = Vec::new();
     for target in targets_of(context, cell)? {
-        let started = TrafficMeter::start(&target.located(context.timeout).await?, &options).await;
+        let started = TrafficMeter::start(&target, &options).await;
         meters.push(
             started
                 .map_err(|why| Error::new("top", "", ErrorKind::Unsupported).with_detail(why))?,

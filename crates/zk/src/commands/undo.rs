@@ -279,7 +279,7 @@ async fn roll_back(
 ) -> Result<Round, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
-    let conn = identity::connect(context, &original).await;
+    let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut left, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
@@ -427,7 +427,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
-    let conn = identity::connect(context, &change).await;
+    let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err, "make the plan again");
     check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
@@ -485,7 +485,7 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
     let advice = format!("zk undo {id} rolls back what has been written");
-    let conn = identity::connect(context, &change).await;
+    let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err, &advice);
     check_trees(context, &*conn, &mut change, Origin::Journal).await.map_err(stale)?;
     let mut execution = Execution::resume(change, Some(file));

@@ -102,7 +102,8 @@ impl MemoryEnsemble {
 
     /// Returns a copy of the ensemble's nodes, for [`restore`](Self::restore).
     pub fn snapshot(&self) -> MemorySnapshot {
-        self.state().snapshot()
+        let state = self.state();
+        MemorySnapshot { tree: state.tree.clone(), zxid: state.zxid }
     }
 
     /// Replaces the ensemble by an older copy. Later writes get the zxids of the lost ones.
@@ -148,11 +149,6 @@ impl MemoryEnsemble {
 }
 
 impl EnsembleState {
-    /// Returns a copy of the nodes and the zxid.
-    pub fn snapshot(&self) -> MemorySnapshot {
-        MemorySnapshot { tree: self.tree.clone(), zxid: self.zxid }
-    }
-
     /// Replaces the nodes and the zxid by `snapshot`. No watch fires, and no session ends.
     pub fn load(&mut self, snapshot: &MemorySnapshot) {
         self.tree = snapshot.tree.clone();

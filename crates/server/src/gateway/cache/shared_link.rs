@@ -706,14 +706,7 @@ impl SharedLink {
     }
 
     /// Notes that bytes have arrived, and handles the frames that they complete.
-    ///
-    /// `check` gets the path of each event, and can break the link.
-    pub(crate) fn on_input(
-        &self,
-        frames: Vec<Bytes>,
-        check: impl Fn(&str) -> io::Result<()>,
-        now: Moment,
-    ) -> io::Result<()> {
+    pub(crate) fn on_input(&self, frames: Vec<Bytes>, now: Moment) -> io::Result<()> {
         let state = &mut *self.state.lock();
         state.requests.asked = None;
         for payload in frames {
@@ -722,7 +715,6 @@ impl SharedLink {
                 self.on_reply(state, reply, now)?;
                 continue;
             };
-            check(&event.path)?;
             if let Some(kind) = event.change() {
                 state.requests.staged.push((event.path.into(), kind, reply.zxid));
             }

@@ -106,16 +106,7 @@ pub(super) async fn serve(
     if has_left(&socket) {
         return;
     }
-    let mut opened = Box::pin(upstream.open(&request, deadline)).await;
-    if opened.is_err() && Box::pin(upstream.is_from_reverted_move(request.last_zxid_seen)).await {
-        if request.session_id != 0 {
-            socket.put(&ConnectResponse::expired(&request).encode());
-            return Box::pin(socket.close()).await;
-        }
-        request.last_zxid_seen = 0;
-        opened = Box::pin(upstream.open(&request, deadline)).await;
-    }
-    let (link, permit) = match opened {
+    let (link, permit) = match Box::pin(upstream.open(&request, deadline)).await {
         Ok(opened) => opened,
         Err(refusal) => {
             let reason = format!("no connection to {}: {}", upstream.name(), refusal.why);
@@ -139,7 +130,7 @@ pub(super) async fn serve(
     }
     let mut connection = CellPortConnection {
         translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
-        relay: Relay::new(&upstream, auditor),
+        relay: Relay::new(auditor),
         has_who_am_i: link.has_who_am_i,
         link: LinkEnd::new(link, permit),
         output: BytesMut::new(),
@@ -190,15 +181,14 @@ impl CellPortConnection {
         }
         let forwarded = self.forward_requests(cx);
         // Also the last requests of a client that has left must be sent, such as `closeSession`.
-        let mut is_active = self.link.flush(&mut self.relay, cx)?;
-        is_active |= forwarded?;
+        self.link.flush(&mut self.relay, cx)?;
+        let mut is_active = forwarded?;
         while self.unsent() <= self.core.options.limits.unsent
             && let Poll::Ready(arrival) = self.link.poll_next(cx)?
         {
             is_active = true;
-            if let Arrival::Frame(payload) = arrival
-                && let Some(incoming) = self.relay.receive(payload)?
-            {
+            if let Arrival::Frame(payload) = arrival {
+                let incoming = self.relay.receive(payload)?;
                 self.receive(incoming)?;
             }
             let held = self.unsent() + self.link.unread();

@@ -82,8 +82,6 @@ impl ClientEnd {
 /// A link that belongs to one client.
 pub(super) struct LinkEnd {
     link: ServerLink,
-    /// Frames that the relay has held back, and now takes again.
-    released: VecDeque<Bytes>,
     _permit: LinkPermit,
 }
 
@@ -96,7 +94,7 @@ pub(super) enum Arrival {
 
 impl LinkEnd {
     pub(super) fn new(link: ServerLink, _permit: LinkPermit) -> Self {
-        LinkEnd { link, released: VecDeque::new(), _permit }
+        LinkEnd { link, _permit }
     }
 
     /// Returns the size of the frames that have arrived, wholly or in part.
@@ -104,30 +102,22 @@ impl LinkEnd {
         self.link.socket.unread()
     }
 
-    /// Sends the output of `relay`. Returns whether frames may now pass that had to wait.
+    /// Sends the output of `relay`.
     pub(super) fn flush<T>(
         &mut self,
         relay: &mut Relay<T>,
         cx: &mut Context<'_>,
-    ) -> io::Result<bool> {
-        let released = relay.take_released();
-        let has_released = released.is_some();
-        if let Some(frames) = released {
-            self.released = frames;
-        }
+    ) -> io::Result<()> {
         let socket = &mut self.link.socket;
         socket.output.unsplit(std::mem::take(&mut relay.output));
         if !socket.output.is_empty() {
             socket.write_all(cx)?;
         }
-        Ok(has_released)
+        Ok(())
     }
 
     /// Reads from the server.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Arrival>> {
-        if let Some(payload) = self.released.pop_front() {
-            return Poll::Ready(Ok(Arrival::Frame(payload)));
-        }
         match self.link.socket.next_frame(MAX_REPLY)? {
             Some(payload) => Poll::Ready(Ok(Arrival::Frame(payload))),
             None => self.link.socket.poll_fill(cx).map_ok(|()| Arrival::Bytes),

@@ -119,7 +119,7 @@ impl Cell {
 }
 
 /// Makes `ensemble` serve network clients on `host`.
-pub(super) fn serve_ensemble(network: &Network, host: HostId, ensemble: &MemoryEnsemble) {
+fn serve_ensemble(network: &Network, host: HostId, ensemble: &MemoryEnsemble) {
     let settings = ServedSettings {
         tick: TICK,
         max_session_timeout: Some(TICK * 60),
@@ -152,8 +152,6 @@ pub(super) struct Configuration {
     pub(super) missing: Option<usize>,
     /// The size of the cache, unless it is the default.
     pub(super) cache_bytes: Option<u64>,
-    /// For a control: the links of clients do not watch the state of a split.
-    pub(super) lacks_fence: bool,
 }
 
 impl Configuration {
@@ -162,12 +160,7 @@ impl Configuration {
         for (index, (name, (chroot, root))) in CELLS.into_iter().zip(ROOTS).enumerate() {
             if self.missing != Some(index) {
                 let addrs = format!("127.0.0.1:{}{chroot}", index + 1);
-                let mut cell = json!({ "addrs": addrs, "root": root });
-                // Both kinds of cells are simulated, with the fence of a split and without it.
-                if index == super::split::OLD {
-                    cell["may_move_to"] = format!("127.0.0.1:{}", super::split::NEW + 1).into();
-                }
-                config.insert(name.into(), cell);
+                config.insert(name.into(), json!({ "addrs": addrs, "root": root }));
             }
         }
         let config = serde_json::Value::Object(config).to_string();
@@ -260,9 +253,6 @@ impl Fleet {
 
     fn start_gateway(&self, gateway: usize, configuration: Configuration) -> Instance {
         let process = Process::new(&self.network, gateway_host(gateway));
-        if configuration.lacks_fence {
-            process.remove_fence();
-        }
         let mut options = Gateway::builder(configuration.cells()).without_top();
         if let Some(bytes) = configuration.cache_bytes {
             options = options.with_cache(CacheOptions::default().with_max_bytes(bytes));

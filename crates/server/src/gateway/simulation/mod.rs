@@ -22,7 +22,6 @@ mod fleet;
 mod history;
 mod network;
 mod scenarios;
-mod split;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

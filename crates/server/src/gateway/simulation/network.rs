@@ -257,8 +257,6 @@ struct ProcessState {
     /// The tasks that were woken during a freeze.
     woken: Vec<Waker>,
     tasks: Vec<AbortHandle>,
-    /// For a control: the links of clients do not watch the state of a split.
-    lacks_fence: bool,
 }
 
 impl Process {
@@ -294,14 +292,6 @@ impl Process {
         let handle = tokio::spawn(gated).abort_handle();
         self.state.lock().tasks.push(handle.clone());
         handle
-    }
-
-    pub(super) fn remove_fence(&self) {
-        self.state.lock().lacks_fence = true;
-    }
-
-    pub(crate) fn lacks_fence(&self) -> bool {
-        self.state.lock().lacks_fence
     }
 
     pub(super) fn freeze(&self) {

@@ -1,8 +1,7 @@
 //! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
 
-use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,12 +14,11 @@ use zkcells::conn::plumbing::Backoff;
 use zkcells::conn::servers::Servers;
 use zkcells::replication::Primary;
 use zkcells::{
-    Acl, Address, CacheOptions, CellConfig, CellName, Cells, ConnExt as _, DEFAULT_TIMEOUT, Error,
-    ErrorKind, MetaConn, Moment,
+    Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
+    Moment,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 
-use super::fence::{Arrival, Fence};
 use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
 use crate::connection::ServerState;
 use crate::gateway::cache::peer::{Peer, SharedReply};
@@ -32,9 +30,6 @@ use crate::served::Served;
 
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);
-
-/// How long the reply to a handshake waits for the shared link, which shows whether the cell has moved.
-const GREETING_WAIT: Duration = Duration::from_secs(1);
 
 /// The settings and resources that all cells of a gateway share.
 pub(crate) struct GatewaySettings {
@@ -50,8 +45,6 @@ pub(crate) struct GatewaySettings {
     /// The number of links that belong to one client.
     pub(crate) dedicated: AtomicUsize,
     pub(crate) warnings: Warnings,
-    /// Returns the connections with which the HTTP API has written. A `zk split` gets a list of their sessions.
-    pub(crate) http_writers: OnceLock<Box<dyn Fn() -> Vec<Arc<MetaConn>> + Send + Sync>>,
     /// The simulated process in which the gateway runs.
     #[cfg(test)]
     pub(crate) process: Option<Arc<crate::gateway::simulation::Process>>,
@@ -96,15 +89,10 @@ impl GatewaySettings {
 pub(crate) struct LinkPermit {
     _file: OwnedSemaphorePermit,
     settings: Arc<GatewaySettings>,
-    /// The fence that lists the link's session.
-    listed: Option<(Arc<Fence>, i64)>,
 }
 
 impl Drop for LinkPermit {
     fn drop(&mut self) {
-        if let Some((fence, session)) = &self.listed {
-            fence.on_link_closed(*session);
-        }
         self.settings.dedicated.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -120,14 +108,6 @@ pub(crate) enum RootState {
     Usable,
 }
 
-/// How the gateway has found the ensemble of a cell.
-pub(crate) enum Origin {
-    Configuration,
-    Forwarded(Arrival),
-    /// It is the primary of a replicated cell.
-    Primary(Primary),
-}
-
 /// The ensemble that serves a cell.
 pub(crate) struct Upstream {
     pub(crate) config: CellConfig,
@@ -138,8 +118,6 @@ pub(crate) struct Upstream {
     pub(crate) shared: SharedLink,
     /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
     pub(crate) meaning: String,
-    /// `None` for a cell that `zk split` cannot move.
-    pub(crate) fence: Option<Arc<Fence>>,
     pub(crate) dialer: LinkDialer,
     pub(crate) settings: Arc<GatewaySettings>,
     /// The chroot of the address; empty if there is none.
@@ -174,14 +152,9 @@ fn unchecked(err: &Error) -> Refusal {
 impl Upstream {
     pub(crate) fn new(
         config: CellConfig,
-        origin: Origin,
+        primary: Option<Primary>,
         settings: &Arc<GatewaySettings>,
     ) -> Result<Arc<Upstream>, Error> {
-        let (primary, fence) = match origin {
-            Origin::Configuration => (None, Fence::new(&config, None)),
-            Origin::Forwarded(arrival) => (None, Fence::new(&config, Some(arrival))),
-            Origin::Primary(primary) => (Some(primary), None),
-        };
         let (dialer, chroot) = match &config.address {
             Address::Zk(hosts) => (
                 LinkDialer::Servers(Servers::new(hosts, config.tls.clone())),
@@ -236,7 +209,6 @@ impl Upstream {
                 RootState::Usable
             }),
             settings: settings.clone(),
-            fence,
             chroot,
             dialer,
             primary,
@@ -257,20 +229,6 @@ impl Upstream {
     pub(crate) fn subscribe(self: &Arc<Self>, peer: &Arc<Peer>, route: usize) -> Subscription {
         self.shared.subscribe(peer, route);
         Subscription(self.clone(), peer.key)
-    }
-
-    /// Whether the links of clients watch the cell's state node.
-    pub(crate) fn guards_links(&self) -> bool {
-        #[cfg(test)]
-        if self.settings.process.as_ref().is_some_and(|process| process.lacks_fence()) {
-            return false;
-        }
-        self.fence.is_some()
-    }
-
-    /// Takes an event for `path` on any link. Fails if that link must close, because `zk split` closes the cell.
-    pub(crate) fn check_event(&self, path: &str) -> io::Result<()> {
-        self.fence.as_ref().map_or(Ok(()), |fence| fence.on_event(path))
     }
 
     pub(crate) fn is_enforcing(&self) -> bool {
@@ -321,9 +279,6 @@ impl Upstream {
         if self.root_state() == RootState::Missing {
             return Err(Refusal::new(ErrorKind::NoCellRoot.to_string()));
         }
-        if let Some(why) = self.fence.as_ref().and_then(|fence| fence.why_closed()) {
-            return Err(Refusal::new(why));
-        }
         if *self.obstacle.lock() == Some(Obstacle::Full) {
             return Err(full("the shared link goes first"));
         }
@@ -333,60 +288,7 @@ impl Upstream {
         };
         let link = self.dial(request, deadline).await?;
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
-        let mut permit = LinkPermit { _file, settings: self.settings.clone(), listed: None };
-        if let Some(fence) = &self.fence {
-            let session = link.session().filter(|session| session.timeout > 0);
-            if let Some(session) = &session {
-                fence.on_link_opened(session.session_id);
-                permit.listed = Some((fence.clone(), session.session_id));
-            }
-            // The shared link checks that forwarded servers still have the copy, unless it is down or cannot log in.
-            // If the gateway has no valid credentials at all, nothing can check that.
-            let is_unverified = fence.is_forwarded() && (!self.is_up() || self.is_enforcing());
-            if session.is_none() || fence.is_planned() || is_unverified {
-                Box::pin(self.confirm_greeting(fence, deadline)).await?;
-            }
-        }
-        Ok((link, permit))
-    }
-
-    /// Fails unless the cell is still served here, now that a server has replied to a client's handshake.
-    ///
-    /// After a move, the old servers report every session of the cell as expired. During a pause, they open sessions that
-    /// the copy lacks.
-    async fn confirm_greeting(&self, fence: &Fence, deadline: Moment) -> Result<(), Refusal> {
-        let is_open = if self.is_enforcing() {
-            let Some(conn) = fence.authenticated().await else { return Ok(()) };
-            let is_open = async {
-                let is_served = fence.paths.read_state(conn).await?.is_none();
-                let has_copy =
-                    !fence.is_forwarded() || conn.exists(&fence.paths.directory).await?.is_some();
-                Ok::<_, zkcells::Error>(is_served && has_copy)
-            };
-            match timeout(deadline.remaining(), is_open).await {
-                Ok(Ok(is_open)) => is_open,
-                Ok(Err(err)) => err.kind() == ErrorKind::AuthFailed,
-                Err(_) => false,
-            }
-        } else {
-            let exists = Request::Exists { path: fence.paths.state.to_string(), watch: false };
-            let requests = [Request::Sync { path: "/".into() }, exists];
-            // A client that is held during a pause would miss the moment at which another gateway opens.
-            let wait = if fence.is_planned() { Duration::ZERO } else { GREETING_WAIT };
-            let replies = self.call(&requests, deadline.min(Moment::after(wait))).await;
-            replies
-                .is_ok_and(|all| all.last().is_some_and(|it| it.reply.code == ErrorCode::NO_NODE))
-        };
-        if is_open { Ok(()) } else { Err(Refusal::new("zk split may have closed the cell")) }
-    }
-
-    /// Whether a client has seen `zxid` on the servers of a move that was reverted. These servers refuse it forever.
-    pub(crate) async fn is_from_reverted_move(&self, zxid: i64) -> bool {
-        let Some(fence) = self.fence.as_ref().filter(|_| zxid > 0) else { return false };
-        let exists = Request::Exists { path: fence.paths.reverted.to_string(), watch: false };
-        let replies = self.call(&[Request::Sync { path: "/".into() }, exists], Moment::now()).await;
-        let last = replies.ok().and_then(|mut all| all.pop());
-        last.is_some_and(|it| it.reply.code == ErrorCode::OK && it.reply.zxid < zxid)
+        Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
     }
 
     pub(crate) async fn dial(

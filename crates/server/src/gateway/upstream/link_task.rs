@@ -37,8 +37,6 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
 
 use super::cell::{RootState, Upstream};
-use super::fence::Destination;
-use super::fence_task;
 use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use crate::gateway::cache::position::Tag;
 use crate::gateway::cache::shared_link::Continuity;
@@ -89,25 +87,24 @@ enum Connected {
     Link(Box<ReadyLink>),
     /// The cell enforces authentication.
     Enforcing,
-    Moved(Box<Destination>),
 }
 
-/// Runs for as long as `upstream` serves its cell. Returns where the cell has moved.
-pub(crate) async fn run(upstream: &Upstream) -> Option<Destination> {
+/// Runs for as long as `upstream` serves its cell.
+pub(crate) async fn run(upstream: &Upstream) {
     match &upstream.dialer {
         LinkDialer::Memory(server) => tokio::select! {
-            moved = keep_connected(upstream) => Some(moved),
-            () = server.expire_sessions() => None,
+            () = keep_connected(upstream) => {}
+            () = server.expire_sessions() => {}
         },
         LinkDialer::Servers(servers) => tokio::select! {
-            moved = keep_connected(upstream) => Some(moved),
-            () = members::follow(&upstream.config, servers) => None,
+            () = keep_connected(upstream) => {}
+            () = members::follow(&upstream.config, servers) => {}
         },
-        _ => Some(keep_connected(upstream).await),
+        _ => keep_connected(upstream).await,
     }
 }
 
-async fn keep_connected(upstream: &Upstream) -> Destination {
+async fn keep_connected(upstream: &Upstream) {
     let shared = &upstream.shared;
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     let mut outage = OutageLog::new(upstream.name());
@@ -119,7 +116,6 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
         }
         upstream.set_obstacle(connected.as_ref().err().map(|refusal| refusal.obstacle));
         match connected {
-            Ok(Connected::Moved(destination)) => return *destination,
             Ok(Connected::Link(ready)) => {
                 let ReadyLink { link, zxid, lineage, continuity } = *ready;
                 backoff.reset();
@@ -135,11 +131,7 @@ async fn keep_connected(upstream: &Upstream) -> Destination {
                 upstream.set_root_state(RootState::Usable);
                 shared.on_enforcing(Moment::now());
                 last = None;
-                let is_up = tokio::select! {
-                    is_up = stays_up(upstream) => is_up,
-                    () = fence_task::attend_with_credentials(upstream) => true,
-                };
-                if !is_up {
+                if !stays_up(upstream).await {
                     shared.on_refused(Moment::now());
                 }
             }
@@ -162,7 +154,6 @@ async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
     let err = tokio::select! {
         biased;
         Err(err) = exchange(upstream, &mut link) => err,
-        never = fence_task::attend(upstream) => match never {},
         () = until_frozen(upstream, server) => io::Error::other("its server does not respond, but another one does"),
     };
     upstream.shared.on_broken(Moment::now());
@@ -188,11 +179,7 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
                 let frames = std::iter::from_fn(|| {
                     socket.next_reply(MAX_REPLY, ErrorCode::MARSHALLING).transpose()
                 });
-                shared.on_input(
-                    frames.collect::<io::Result<_>>()?,
-                    |path| upstream.check_event(path),
-                    now,
-                )?;
+                shared.on_input(frames.collect::<io::Result<_>>()?, now)?;
                 settings.trim_caches();
             }
             if is_tick {
@@ -223,7 +210,7 @@ async fn until_frozen(upstream: &Upstream, server: Option<SocketAddr>) {
     }
 }
 
-/// Connects to the cell, in the session of the `last` link if that is alive. Waits while `zk split` has paused the cell.
+/// Connects to the cell, in the session of the `last` link if that is alive.
 async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connected, Refusal> {
     let deadline = Moment::after(DEFAULT_TIMEOUT);
     if upstream.has_certificate() {
@@ -243,13 +230,9 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
     }
     match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
         Ok(Ok(reply)) if reply.code == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => {
-            let moved = fence_task::pass_with_credentials(upstream).await?;
-            Ok(moved.map_or(Connected::Enforcing, |to| Connected::Moved(Box::new(to))))
+            Ok(Connected::Enforcing)
         }
         Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
-            if let Some(destination) = fence_task::pass(upstream, &mut link).await? {
-                return Ok(Connected::Moved(Box::new(destination)));
-            }
             let ready = prepare(upstream, link, reply.zxid, last).await;
             let ready = ready.ok_or_else(|| Refusal::new("the server did not complete a read"))?;
             Ok(Connected::Link(Box::new(ready)))
@@ -308,7 +291,6 @@ async fn prepare(
         upstream.warn("it may have been restored or wiped, so its readers are disconnected");
     }
     let missed = std::mem::take(&mut link.events);
-    missed.iter().try_for_each(|(_, event)| upstream.check_event(&event.path)).ok()?;
     let continuity = match last {
         None => Continuity::Fresh,
         Some(_) if !is_same_tree => Continuity::Broken,
@@ -359,10 +341,6 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
     let list = Request::GetChildren { path: upstream.below_chroot("/"), watch: false };
     let zk_exists = Request::Exists { path: upstream.below_chroot(Cells::PREFIX), watch: false };
     while upstream.root_state() != RootState::Usable {
-        // The only watch of the link is the fence's.
-        if !link.events.is_empty() {
-            return None;
-        }
         let found = call(link, &exists).await?;
         match found.code {
             ErrorCode::OK | ErrorCode::NO_AUTH => break,

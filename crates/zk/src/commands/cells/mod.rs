@@ -106,7 +106,7 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
             None
         }
     };
-    let mut known: Vec<CellConfig> =
+    let known: Vec<CellConfig> =
         cells.known().iter().filter_map(|name| cells.cell(name).ok()).collect();
     let mut states: Vec<Option<Result<Probe, Error>>> = if args.no_connect {
         known.iter().map(|_| None).collect()
@@ -115,7 +115,7 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
         let checks = known.iter().map(|cell| probe_cell(&*context.conn, cell, context.timeout));
         join_all(checks).await.into_iter().map(Some).collect()
     };
-    add_verdicts(&mut known, &mut states, &args.probe.options(context)).await;
+    add_verdicts(&known, &mut states, &args.probe.options(context)).await;
     let mut rows = Vec::new();
     for (cell, state) in known.iter().zip(states) {
         match &state {
@@ -136,23 +136,20 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     table_with_header(&mut context.out, header, &rows)
 }
 
-/// Checks the members of the cells that have responded, and corrects the address of each that has moved.
+/// Checks the members of the cells that have responded.
 async fn add_verdicts(
-    cells: &mut [CellConfig],
+    cells: &[CellConfig],
     states: &mut [Option<Result<Probe, Error>>],
     options: &CheckOptions,
 ) {
     let probes = states.iter_mut().map(|state| state.as_mut()?.as_mut().ok());
     let probes: Vec<_> =
-        cells.iter_mut().zip(probes).filter_map(|(cell, probe)| Some((cell, probe?))).collect();
+        cells.iter().zip(probes).filter_map(|(cell, probe)| Some((cell, probe?))).collect();
     let targets: Vec<_> = probes.iter().flat_map(|(cell, _)| Target::all_of(cell)).collect();
     let reports = status(&targets, options).await;
     for (cell, probe) in probes {
         let worst =
             reports.iter().filter(|it| it.cell == cell.name.as_str()).max_by_key(|it| it.verdict);
-        if let Some(address) = worst.and_then(|report| report.moved_to.clone()) {
-            cell.address = address;
-        }
         probe.verdict = worst.map(|report| match report.ensemble {
             Some(number) => (report.verdict, format!("ensemble {number}: {}", report.summary)),
             None => (report.verdict, report.summary.clone()),

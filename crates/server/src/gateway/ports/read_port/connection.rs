@@ -223,12 +223,9 @@ impl Connection {
         let mut has_news = false;
         for (route, link) in &mut self.links {
             let Some(relay) = self.machine.relay(*route) else { continue };
-            match link.flush(relay, cx) {
-                Ok(has_released) => has_news |= has_released,
-                Err(_) => {
-                    has_news = true;
-                    self.machine.handle(Input::LinkBroke(*route))?;
-                }
+            if link.flush(relay, cx).is_err() {
+                has_news = true;
+                self.machine.handle(Input::LinkBroke(*route))?;
             }
         }
         self.client.send(self.machine.take_output());

@@ -359,12 +359,11 @@ impl Machine {
         let route = &mut routes[index];
         let Some(session) = &mut route.session else { return Ok(()) };
         match session.relay.receive(payload) {
-            Ok(None) => Ok(()),
-            Ok(Some(Incoming::Event(zxid, event))) => {
+            Ok(Incoming::Event(zxid, event)) => {
                 session.deliver(&route.translation.mount, (zxid, event), output);
                 Ok(())
             }
-            Ok(Some(Incoming::Reply(sent, reply))) => {
+            Ok(Incoming::Reply(sent, reply)) => {
                 session.on_reply(&sent, reply.code);
                 self.on_reply(index, &sent, &reply)
             }

@@ -173,7 +173,7 @@ impl Route {
             _ if upstream.is_enforcing() => Stage::Unauthenticated,
             _ => Stage::Open,
         };
-        let relay = Relay::new(&upstream, None);
+        let relay = Relay::new(None);
         let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
         let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
         self.session = Some(Box::new(DedicatedSession::new(relay, stage, catch_up, timeout, now)));
