@@ -54,6 +54,7 @@ mod lock_names;
 mod logs;
 mod meta;
 mod moves;
+mod moving_guide;
 mod naming;
 mod observability;
 mod old_ensembles;

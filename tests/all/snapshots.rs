@@ -145,7 +145,7 @@ async fn assert_all_serve(ensemble: &Ensemble, top: &str, expected: &Dump) {
 }
 
 /// Replaces the data of all servers with the snapshot `file`.
-async fn start_from(ensemble: &Ensemble, file: &Path) {
+pub(crate) async fn start_from(ensemble: &Ensemble, file: &Path) {
     let servers = 1..=ensemble.count();
     servers.clone().for_each(|n| ensemble.kill(n));
     for n in servers.clone() {
